@@ -112,7 +112,7 @@ class Lending(ActorSupervisor):
         super().close()
 
 
-class Kept(RayBackend):
+class Recorded(RayBackend):
     """A backend with that supervisor."""
 
     supervisor_class = Lending
@@ -122,7 +122,7 @@ class Engine(engines.Ray):
     """A Ray engine that keeps its actors for the next run."""
 
     def backend(self, experiment: Experiment, folder: Path | None = None) -> RayBackend:
-        return Kept(experiment, self)
+        return Recorded(experiment, self)
 
 
 def engine(n: int, d: int, updates: int) -> float:

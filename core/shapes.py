@@ -60,7 +60,7 @@ def strip_wrapper_prefixes(names: Sequence[str]) -> dict[str, str]:
     """
     names_of = {name: name.replace(COMPILED, "") for name in names}
     if all(name.startswith(PARALLEL) for name in names_of.values()):
-        return {name: kept.removeprefix(PARALLEL) for name, kept in names_of.items()}
+        return {name: full_name.removeprefix(PARALLEL) for name, full_name in names_of.items()}
     return names_of
 
 

@@ -85,8 +85,8 @@ class Topology:
         self.names = None if names is None else tuple(names)
         self._graph = graph
         self._made = matrix
-        kept = min(period or 1, MAX_CACHED_ROUNDS)
-        self._matrix = lru_cache(maxsize=kept)(lambda k: finished(matrix(k)))
+        cache_size = min(period or 1, MAX_CACHED_ROUNDS)
+        self._matrix = lru_cache(maxsize=cache_size)(lambda k: finished(matrix(k)))
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the attributes to pickle, without the cache of matrices."""

@@ -23,7 +23,7 @@ from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import BuiltinEngine
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.backend import GossipBackend
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import WorkerState
 
 
 class Answer(NamedTuple):
@@ -32,7 +32,7 @@ class Answer(NamedTuple):
     serial: int
     loss: float | None
     payload: NDArray | bytes
-    kept: Kept
+    kept: WorkerState
     spent_s: float
     nbytes: int = 0
 

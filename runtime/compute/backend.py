@@ -13,9 +13,10 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from offbeat.algorithms.server.forecast import Forecast
+from offbeat.core.renamed_members import RenamedAttribute, renamed_members
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.loop_model import LoopModel
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import WorkerState
 
 MAX_FAILURES = 3  # of one job, before the run ends with an error
 
@@ -46,6 +47,7 @@ ComputeEvent = Job | ProcessLost | ProcessReady | JobFailed
 """What a backend reports. A ``Job`` is one that now has its result."""
 
 
+@renamed_members(RenamedAttribute("kept", "shared_worker_state"))
 class ComputeBackend(ABC):
     """Computes the jobs of a run. Subclass it to add an engine, and return it from ``Engine``.
 
@@ -54,15 +56,15 @@ class ComputeBackend(ABC):
     it still needs again, after ``ProcessReady`` or to another worker.
 
     Attributes:
-        kept: The state ``[n, ...]`` of all workers, if the backend computes in this process. When a
-            job arrives, the run writes the job's new state into these arrays.
+        shared_worker_state: The state ``[n, ...]`` of all workers, if the backend computes in this
+            process. When a job arrives, the run writes the job's new state into these arrays.
         loop_model: The model's buffers and frozen parameters, if the workers are users' training
             loops. The backend keeps it up to date.
         sends_forecasts: Whether the run should call ``send_forecast``.
         notes: Faults that the backend has survived, for the run's result. The list is shared.
     """
 
-    kept: Kept | None = None
+    shared_worker_state: WorkerState | None = None
     loop_model: LoopModel | None = None
     sends_forecasts = False
     notes: list[str] | None = None

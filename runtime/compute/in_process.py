@@ -20,7 +20,7 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import POOL, computes_in_threads
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import Kept, Work, make_worker_state
+from offbeat.workers.work.contract import Work, WorkerState, make_worker_state
 
 JOBS_PER_THREAD = 2  # in one batch of a torch task that computes in threads
 
@@ -38,12 +38,10 @@ class InProcessBackend(ComputeBackend):
         uncomputed: The submitted jobs that have no result, oldest first.
     """
 
-    kept: Kept
-
     def __init__(self, task: Task, work: Work, n: int, x: NDArray) -> None:
         self.task = guarded(task)
         self.work = work
-        self.kept = make_worker_state(work, n, x)
+        self.shared_worker_state = self._state = make_worker_state(work, n, x)
         factor = (
             PARALLEL_BATCH_FACTOR
             if self.task.computes_on_device or computes_in_threads(task)
@@ -91,13 +89,13 @@ class InProcessBackend(ComputeBackend):
         # A large job is computed only when it is due, and may update the state in place.
         is_large = jobs[0].x.nbytes >= self._large_model_bytes
         in_place = is_large and not isinstance(self.work, Compressed)
-        views = select_row(self.kept, jobs[0].worker) if in_place else {}
-        state: Kept = {}
+        views = select_row(self._state, jobs[0].worker) if in_place else {}
+        state: WorkerState = {}
         if in_place:
             state = dict(views)
-        elif self.kept:
+        elif self._state:
             workers = [job.worker for job in jobs]
-            state = {name: rows[workers] for name, rows in self.kept.items()}
+            state = {name: rows[workers] for name, rows in self._state.items()}
 
         losses, updates, message = compute_results(self.task, self.work, jobs, state)
         for job, loss, update in zip(jobs, losses, updates, strict=True):
@@ -113,7 +111,7 @@ class InProcessBackend(ComputeBackend):
                     view[:] = beside(state[name], view)
         elif state:
             for index, job in enumerate(jobs):
-                job.kept = select_row(state, index)
+                job.worker_state = select_row(state, index)
 
     def close(self) -> None:
         """Do nothing: there are no processes to stop."""

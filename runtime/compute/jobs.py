@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from offbeat.workers.run_progress import PROGRESS
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.balanced import PLAN_NAMES
-from offbeat.workers.work.contract import Kept, Work
+from offbeat.workers.work.contract import Work, WorkerState
 
 ServerInputs = dict[str, NDArray]
 """Named arrays that the server sends with a job, in addition to the model."""
@@ -41,7 +41,7 @@ class Job:
         assigned_s: The time of assignment.
     """
 
-    # The field names are checkpoint keys.
+    # The field names are checkpoint keys, with ``kept`` for ``worker_state``.
     serial: int
     worker: int
     shard: int  # the data shard to use
@@ -51,7 +51,7 @@ class Job:
     x: Any  # array [d], shared by jobs on the same model; None once the job is dropped
     # The worker's state, as rows [1, ...]; None if its process already has it. In a result it is
     # the new state, without the error-feedback sum h, which the server derives.
-    kept: Kept | None
+    worker_state: WorkerState | None
     note: ServerInputs | None  # the server inputs
 
     # The result
@@ -92,7 +92,7 @@ class Job:
         self.shard = worker
         self.draw = number
         self.steps = 1
-        self.payload = self.kept = self.note = self.buffers = self.constants = None
+        self.payload = self.worker_state = self.note = self.buffers = self.constants = None
         self.nbytes = 0
         self.order = -1
         self.dropped = False
@@ -103,7 +103,9 @@ class Job:
         inputs = (self.note or {}).items()
         return sum(value.nbytes for name, value in inputs if name not in HEADER_INPUTS)
 
-    def set_input(self, shard: int, draw: int, steps: int, kept: Kept | None = None) -> "Job":
+    def set_input(
+        self, shard: int, draw: int, steps: int, kept: WorkerState | None = None
+    ) -> "Job":
         """Set what the job computes.
 
         Args:
@@ -118,14 +120,14 @@ class Job:
         self.shard = shard
         self.draw = draw
         self.steps = steps
-        self.kept = kept
+        self.worker_state = kept
         return self
 
     def set_result(
         self,
         loss: float | None,
         payload: NDArray | bytes,
-        kept: Kept | None = None,
+        kept: WorkerState | None = None,
         spent_s: float = 0.0,
     ) -> "Job":
         """Set the job's result.
@@ -141,12 +143,22 @@ class Job:
         """
         self.loss = loss
         self.payload = payload
-        self.kept = kept
+        self.worker_state = kept
         self.spent_s = spent_s
         return self
 
-    addressed = set_input  # these two are the names in earlier releases
+    # The names in earlier releases
+    addressed = set_input
     answered = set_result
+
+    @property
+    def kept(self) -> WorkerState | None:
+        """``worker_state``, under its name in earlier releases and in checkpoints."""
+        return self.worker_state
+
+    @kept.setter
+    def kept(self, state: WorkerState | None) -> None:
+        self.worker_state = state
 
 
 class JobOptions(NamedTuple):

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.workers.tasks.isolation import is_builtin
-from offbeat.workers.work.contract import Kept, Work, as_work
+from offbeat.workers.work.contract import Work, WorkerState, as_work
 from offbeat.workers.work.steps import LocalSteps
 
 # Keys in the worker state.
@@ -32,7 +32,7 @@ def list_moment_names(work: Work) -> tuple[str, ...]:
     return work.optimizer_state_names
 
 
-def replace_with_stamps(work: Work, state: Kept) -> Kept:
+def replace_with_stamps(work: Work, state: WorkerState) -> WorkerState:
     """Return the initial ``state`` of all workers with stamps instead of the moments."""
     moment_names = list_moment_names(work)
     if not moment_names:

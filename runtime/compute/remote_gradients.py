@@ -15,7 +15,7 @@ from offbeat.runtime.compute.backend import MAX_FAILURES, ComputeBackend, JobFai
 from offbeat.runtime.compute.jobs import Job
 from offbeat.workers.run_progress import PROGRESS, find_progress
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import Kept, Work, make_worker_state
+from offbeat.workers.work.contract import Work, WorkerState, make_worker_state
 
 POLL_S = 1.0  # between checks of the deadline
 
@@ -34,11 +34,17 @@ class RemoteWork(Work):
         self._init_state = partial(make_worker_state, work)
         self._serials = count()
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         return self._init_state(n, x)
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         jobs = []
         for index, node in enumerate(worker.tolist()):
@@ -64,7 +70,7 @@ class RemoteWork(Work):
                         if job.worker == event.worker and job.payload is None:
                             self.backend.submit(job)
         for index, job in enumerate(jobs):
-            for name, row in (job.kept or {}).items():
+            for name, row in (job.worker_state or {}).items():
                 kept[name][index : index + 1] = row
         losses = np.array([job.loss for job in jobs], x.dtype)
         return losses, np.stack([job.payload for job in jobs])

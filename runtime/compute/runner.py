@@ -28,8 +28,8 @@ from offbeat.workers.work.batching import may_batch
 from offbeat.workers.work.compressed import SENT, Compressed
 from offbeat.workers.work.contract import (
     SCALARS,
-    Kept,
     Work,
+    WorkerState,
     get_server_input_shapes,
     make_worker_state,
     updated,
@@ -54,8 +54,8 @@ class Runner:
         retain_freed_memory()
         self.task = guarded(task)
         self.work = work
-        self._states: dict[int, Kept] = {}  # by worker, on the task's device
-        self._previous_moments: dict[int, Kept] = {}  # by worker, from before its last job
+        self._states: dict[int, WorkerState] = {}  # by worker, on the task's device
+        self._previous_moments: dict[int, WorkerState] = {}  # by worker, from before its last job
         self._on_device = self.task.computes_on_device
         self._moment_names = moments.list_moment_names(work)
         self._may_batch = may_batch(task) and may_batch(work)
@@ -108,11 +108,13 @@ class Runner:
                 self._states[job.worker] = select_row(batch_state, index)
             job.set_result(loss, payloads[index], select_row(returned, index), spent_s)
 
-    def _find_state(self, job: Job) -> Kept:
+    def _find_state(self, job: Job) -> WorkerState:
         """Return the state that ``job`` starts from: the server's, the stored one or a new one."""
-        if job.kept is None and job.worker in self._states:
+        if job.worker_state is None and job.worker in self._states:
             return self._states[job.worker]
-        state = make_worker_state(self.work, 1, job.x) if job.kept is None else job.kept
+        state = (
+            make_worker_state(self.work, 1, job.x) if job.worker_state is None else job.worker_state
+        )
         if STAMP in state:
             state = self._add_moments(job, state)
         if not self._on_device:
@@ -125,7 +127,7 @@ class Runner:
             name: self.task.load(row) if name in to_move else row for name, row in state.items()
         }
 
-    def _add_moments(self, job: Job, state: Kept) -> Kept:
+    def _add_moments(self, job: Job, state: WorkerState) -> WorkerState:
         """Add the stored moments that match the stamp in ``state``, or else initial ones."""
         stamp = state[STAMP].item()
         lost = False
@@ -140,16 +142,16 @@ class Runner:
         return state | found | {LOST: np.array([lost], np.int64)}
 
 
-def select_row(state: Kept, index: int) -> Kept:
+def select_row(state: WorkerState, index: int) -> WorkerState:
     """Return views ``[1, ...]`` of one worker's row in ``state``."""
     return {name: rows[index : index + 1] for name, rows in state.items()}
 
 
 def stack_server_inputs(
     jobs: Sequence[Job], work: Work, d: int, to_device: Callable[[NDArray], NDArray]
-) -> Kept:
+) -> WorkerState:
     """Return the jobs' server inputs as rows ``[k, ...]``, with zeros for missing ones."""
-    stacked: Kept = {}
+    stacked: WorkerState = {}
     for name, shape in get_server_input_shapes(work, d).items():
         zeros = np.zeros(shape, dtype_of(jobs[0].x))
         rows = np.array([(job.note or {}).get(name, zeros) for job in jobs])
@@ -168,7 +170,7 @@ def _read_progress(jobs: Sequence[Job]) -> FindStarts | None:
 
 
 def compute_results(
-    task: Task, work: Work, jobs: Sequence[Job], state: Kept, on_device: bool = False
+    task: Task, work: Work, jobs: Sequence[Job], state: WorkerState, on_device: bool = False
 ) -> tuple[list[float], NDArray, Message | None]:
     """Compute k jobs in one call.
 

@@ -19,7 +19,7 @@ MAX_GAP_S = 2.0  # of a longer gap between checks, the rest is this process's ow
 MIN_REPORT_S = 10.0  # no shorter job or silence is reported
 FIRST_JOB_REPORT_S = 60.0  # the same, while no job has finished
 SLOW_FACTOR = 10  # times the usual duration, from which a job is reported
-KEPT_DURATIONS = 5  # per process; their median is its usual duration
+MAX_DURATIONS = 5  # per process; their median is its usual duration
 SILENCE_LIMIT_S = 30.0  # after which a process is replaced, unless job_timeout_s is set
 MAX_REPLACEMENTS = 2  # in a row, of a process whose jobs fail or time out
 MAX_REMEMBERED_FAILURES = 1024  # jobs, per process
@@ -79,7 +79,7 @@ class Watchdog:
         elapsed_s = min(now_s - self._checked_s, MAX_GAP_S)
         self._checked_s = now_s
         for process, stall in _advance_stalls(self._jobs, busy, elapsed_s).items():
-            durations = self._durations.setdefault(process, deque(maxlen=KEPT_DURATIONS))
+            durations = self._durations.setdefault(process, deque(maxlen=MAX_DURATIONS))
             durations.append(stall.seconds)
         _advance_stalls(self._silences, unanswered, elapsed_s)
         overdue = {}

@@ -2,14 +2,14 @@
 
 from offbeat.core.state import check_keys
 from offbeat.workers.work.compressed import WARM
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import WorkerState
 from offbeat.workers.work.optimizers.custom import INSTANCE
 
 # Checkpoints before format 4 lack these, which then start afresh.
 ADDED_KEYS = (INSTANCE, WARM)
 
 
-def merge_worker_state(fresh: Kept, saved: Kept) -> Kept:
+def merge_worker_state(fresh: WorkerState, saved: WorkerState) -> WorkerState:
     """Return the ``saved`` state of workers whose state at the start of a run is ``fresh``.
 
     Raises:

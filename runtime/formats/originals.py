@@ -17,8 +17,8 @@ def keep_originals(folder: Path, paths: Iterable[Path]) -> None:
     They are hard links where the file system allows it: offbeat replaces files by renaming, and
     never writes into them.
     """
-    kept = folder / ORIGINALS
-    if kept.exists():
+    originals = folder / ORIGINALS
+    if originals.exists():
         return
     partial = folder / f"{ORIGINALS}.partial"
     try:
@@ -30,11 +30,11 @@ def keep_originals(folder: Path, paths: Iterable[Path]) -> None:
                 copy.hardlink_to(path)
             except OSError:
                 shutil.copy2(path, copy)
-        partial.rename(kept)
+        partial.rename(originals)
     except OSError as error:
-        raise StorageError(f"{kept}: cannot be written ({error.strerror})") from None
+        raise StorageError(f"{originals}: cannot be written ({error.strerror})") from None
     text = (
-        f"{folder} continues in a newer format. The earlier release's files are kept in {kept}; "
-        "delete that folder when you no longer need them."
+        f"{folder} continues in a newer format. The earlier release's files are kept in "
+        f"{originals}; delete that folder when you no longer need them."
     )
-    log_event("upgraded", text, WARNING, folder=str(kept))
+    log_event("upgraded", text, WARNING, folder=str(originals))

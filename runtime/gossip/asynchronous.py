@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from heapq import heappop, heappush
+from types import MappingProxyType
 from typing import Any, Unpack
 
 import numpy as np
@@ -38,7 +39,7 @@ from offbeat.workers.run_progress import JobStart, RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.execution import computes_in_threads
 from offbeat.workers.work.balanced import DONE, write_plans
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import WorkerState
 
 MAX_REPORTED_LINKS = 10_000  # the summary lists each link's ages up to this many
 
@@ -57,7 +58,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         "order",
         "heap",
         "jobs",
-        "kept",
+        "worker_state",
         "seen",
         "ages",
         "nodes",
@@ -66,6 +67,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         "look_s",
         "lost_s",
     )
+    _KEYS = MappingProxyType({"worker_state": "kept"})
 
     def __init__(
         self,
@@ -81,7 +83,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         self.uplinks = [Uplink(fleet, experiment.seed, i) for i in range(self.n)]
         for node in self.nodes:
             node.device = self.device
-        self.kept = self._make_worker_state()  # of all nodes
+        self.worker_state = self._make_worker_state()  # of all nodes
         self._lend_buffers()
         self._batch_factor = PARALLEL_BATCH_FACTOR if computes_in_threads(experiment.task) else 1
         self.now_s = 0.0
@@ -110,12 +112,9 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def _lend_buffers(self) -> None:
         """Give each node a view of its buffers, which it sends and averages."""
-        if BUFFERS in self.kept:
+        if BUFFERS in self.worker_state:
             for i, node in enumerate(self.nodes):
-                node.worker_state = {BUFFERS: self.kept[BUFFERS][i : i + 1]}
-
-    def _worker_state(self) -> Kept:
-        return self.kept
+                node.worker_state = {BUFFERS: self.worker_state[BUFFERS][i : i + 1]}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
@@ -262,7 +261,7 @@ class AsynchronousLoop(VirtualGossipLoop):
             self.jobs[i]["progress"] = list(progress)
         if self.balancer is not None:
             plan = self.balancer.start_job(i, job.number, start_s)
-            write_plans(self.kept, slice(i, i + 1), [plan])
+            write_plans(self.worker_state, slice(i, i + 1), [plan])
         end_s = self.timing.clock.finish(i, job.number, start_s, self.work.steps)
         if self._absences:
             absences = self._absences[i]
@@ -298,7 +297,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         if job["gradients"] is None:
             self._compute_missing(job)
         for name, row in job["kept"].items():
-            rows = self.kept[name]  # after a restore, the job's rows are arrays
+            rows = self.worker_state[name]  # after a restore, the job's rows are arrays
             rows[i] = load_vector(row, get_device(rows)) if is_tensor(rows) else to_numpy(row)
         now_s = self.now_s
         self.records.rows.append(
@@ -308,7 +307,7 @@ class AsynchronousLoop(VirtualGossipLoop):
             self.records.flush()
         self.gradients_done += 1
         if self.balancer is not None:
-            seconds, samples = now_s - job["start_s"], int(self.kept[DONE][i])
+            seconds, samples = now_s - job["start_s"], int(self.worker_state[DONE][i])
             self.balancer.finish_job(i, job["number"], seconds, samples, self.work.steps)
         node = self.nodes[i]
         self._tell_progress(node, node.round + 1)
@@ -368,13 +367,13 @@ class AsynchronousLoop(VirtualGossipLoop):
             jobs = dict([*jobs.items(), *missing.items()][:batch_size])
         nodes = np.array(list(jobs))
         numbers = np.array([job["number"] for job in jobs.values()])
-        kept = {name: values[nodes] for name, values in self.kept.items()}
+        state = {name: values[nodes] for name, values in self.worker_state.items()}
         by_point = zip(*(job["points"] for job in jobs.values()), strict=True)
         points = tuple(map(self._stack_points, by_point))
-        at_points = self._compute_gradients(points, nodes, numbers, kept)
+        at_points = self._compute_gradients(points, nodes, numbers, state)
         for row, (job, *gradients) in enumerate(zip(jobs.values(), *at_points, strict=True)):
             job["gradients"] = tuple(gradients)
-            job["kept"] = {name: rows[row] for name, rows in kept.items()}
+            job["kept"] = {name: rows[row] for name, rows in state.items()}
 
     def _list_job_starts(self, i: int) -> list[JobStart]:
         job = self.jobs.get(i, {})
@@ -388,7 +387,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         return stack_vectors([load_vector(row, self.device) for row in rows])
 
     def _compute_gradients(
-        self, points: tuple[NDArray, ...], nodes: NDArray, numbers: NDArray, kept: Kept
+        self, points: tuple[NDArray, ...], nodes: NDArray, numbers: NDArray, state: WorkerState
     ) -> list[NDArray]:
         """Return the gradients at each of ``points`` for k nodes; raise Diverged unless finite."""
         if self.work.is_plain_gradient:
@@ -396,7 +395,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         else:
             steps = np.full(len(nodes), self.work.steps)
             with use_progress(self._list_job_starts):
-                results = [*self._compute_at_points(points, nodes, numbers * steps, steps, kept)]
+                results = [*self._compute_at_points(points, nodes, numbers * steps, steps, state)]
         for losses, gradients in results:
             if not (is_finite(losses) and is_finite(gradients)):
                 finite_rows = np.isfinite(to_numpy(losses))

@@ -23,7 +23,7 @@ from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 from offbeat.workers.work.batching import update_jobs
-from offbeat.workers.work.contract import Kept, copy_rows, make_worker_state
+from offbeat.workers.work.contract import WorkerState, copy_rows, make_worker_state
 from offbeat.workers.work.device_state import move_worker_state
 
 COUNTS = ("bytes", "messages", "messages_lost")  # summed over all nodes
@@ -157,6 +157,8 @@ class VirtualGossipLoop(GossipLoop):
         **hooks: Callbacks for checkpoints and progress.
     """
 
+    worker_state: WorkerState  # the optimiser state and the buffers [n, ...] of all nodes
+
     def __init__(
         self,
         experiment: Experiment,
@@ -182,39 +184,40 @@ class VirtualGossipLoop(GossipLoop):
             self.balancer.record = records.note
             self.timing.use_clock(self.balancer.clock)
 
-    @abstractmethod
-    def _worker_state(self) -> Kept:
-        """Return the optimiser state and the buffers ``[n, ...]`` of all nodes."""
-
-    def _make_worker_state(self) -> Kept:
+    def _make_worker_state(self) -> WorkerState:
         """Return the initial state of all nodes' workers."""
         return self._move_worker_state(make_worker_state(self.work, self.n, self.network.start))
 
-    def _move_worker_state(self, state: Kept) -> Kept:
+    def _move_worker_state(self, state: WorkerState) -> WorkerState:
         return state if self.device is None else move_worker_state(self.work, state, self.device)
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        fresh = self._worker_state()
+        fresh = self.worker_state
         super().restore(state)
-        saved = self._worker_state()
+        saved = self.worker_state
         saved.update(self._move_worker_state(merge_worker_state(fresh, saved)))
 
     def node_buffers(self) -> NDArray | None:
-        return self._worker_state().get(BUFFERS)
+        return self.worker_state.get(BUFFERS)
 
     def close(self) -> None:
         if self._backend is not None:
             self._backend.close()
 
     def _compute_at_points(
-        self, points: tuple[NDArray, ...], node: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        points: tuple[NDArray, ...],
+        node: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        worker_state: WorkerState,
     ) -> Iterator[tuple[NDArray, NDArray]]:
         """Yield the losses and gradients of k nodes at each of ``points``, each ``[k, d]``.
 
-        All points start from the same worker state. Only the first updates ``kept [k, ...]``.
+        All points start from the same worker state. Only the first updates it.
         """
-        copies = [copy_rows(kept) for _ in points[1:]]
-        for x, state in zip(points, [kept, *copies], strict=True):
+        copies = [copy_rows(worker_state) for _ in points[1:]]
+        for x, state in zip(points, [worker_state, *copies], strict=True):
             yield update_jobs(self.work, self.task, x, node, draw, steps, state)
 
     @abstractmethod

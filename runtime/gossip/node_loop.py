@@ -47,7 +47,7 @@ from offbeat.runtime.gossip.speed_messages import (
     decode_speeds,
     encode_speeds,
 )
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import WorkerState
 
 RETRANSMIT_S = 5.0  # wall time without progress after which a node repeats its messages
 MAX_EVENTS_PER_TURN = 256  # handled before the next gradient is computed
@@ -136,7 +136,7 @@ class NodeLoop:
         self._job_start_s: dict[int, float] = {}  # of nodes whose job is being computed
         self._last_job_s: float | None = None  # wall time; 0 for the first, which may compile
         # For jobs that run in place, the worker's state before them; None if it was not copied.
-        self._state_before: dict[int, Kept | None] = {}
+        self._state_before: dict[int, WorkerState | None] = {}
         self._last_progress_s = dict.fromkeys(nodes, math.inf)  # wall time
 
         # The next report, guarded by ``_lock``
@@ -604,7 +604,7 @@ class NodeLoop:
         self._last_job_s = 0.0 if self._last_job_s is None else time.monotonic() - began_s
         self._on_result(i, job.number, *result)
 
-    def _copy_if_useful(self, state: Kept) -> Kept | None:
+    def _copy_if_useful(self, state: WorkerState) -> WorkerState | None:
         """Return a copy of a worker's state on the host, or None if that is not worth its time."""
         is_small = sum(row.nbytes for row in state.values()) <= SMALL_STATE_BYTES
         is_on_host = not any(map(is_tensor, state.values()))

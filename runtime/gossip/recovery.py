@@ -17,7 +17,7 @@ from offbeat.runtime.run.records import Records
 from offbeat.runtime.run.saver import CheckpointSaver
 
 MAX_ROLLBACKS = 10  # in a row, without getting further than before
-MAX_KEPT_PARAMETERS = 2**25  # of all nodes together, for checkpoints that are kept in memory
+MAX_RECOVERY_PARAMETERS = 2**25  # of all nodes together, for checkpoints that are kept in memory
 T = TypeVar("T")
 
 
@@ -68,10 +68,10 @@ class RecoveringLoop(GossipLoop):
         super().__init__(experiment, records, **hooks)
         self.restarts = 0
         self._recovers = recovers
-        is_small = self.n * experiment.task.dim <= MAX_KEPT_PARAMETERS
+        is_small = self.n * experiment.task.dim <= MAX_RECOVERY_PARAMETERS
         self._saves_in_memory = recovers and needs_all and is_small and self._save is None
         # The last checkpoint, unless this process has written it, and its rows of metrics.
-        self._kept: tuple[dict[str, Any], int] | None = None
+        self._recovery_point: tuple[dict[str, Any], int] | None = None
         self._keep_again_s = 0.0
         self._empty_records: dict[str, Any] = {}
         self._furthest_step = -1  # at any failure
@@ -89,17 +89,19 @@ class RecoveringLoop(GossipLoop):
         super().restore(_copy_mutable_parts(state))
         self._load(state)
         if self._recovers:
-            self._kept = dict(state), len(self.records.metrics)
+            self._recovery_point = dict(state), len(self.records.metrics)
 
     def _checkpoint(self) -> None:
         began_s = time.monotonic()
         if self._saves_in_memory and not self._interrupted and began_s >= self._keep_again_s:
-            if not (self._waits_for_save and self._kept):  # the last one would be of no use
-                self._kept = _copy_mutable_parts(self.state()), len(self.records.metrics)
+            if not (
+                self._waits_for_save and self._recovery_point
+            ):  # the last one would be of no use
+                self._recovery_point = _copy_mutable_parts(self.state()), len(self.records.metrics)
             self._keep_again_s = began_s + (time.monotonic() - began_s) / MAX_SAVING_SHARE
         super()._checkpoint()
         if isinstance(self._save, CheckpointSaver) and self._save.has_saved:
-            self._kept = None
+            self._recovery_point = None
 
     def _call_with_recovery(self, action: Callable[[], T]) -> T:
         """Return ``action()``. After each failure of a node, roll back and call it again."""
@@ -146,9 +148,9 @@ class RecoveringLoop(GossipLoop):
         self._saves.finish_pending()
         if isinstance(self._save, CheckpointSaver) and self._save.has_saved:
             self.restore(self._save.read())
-            self._kept = None
-        elif self._kept is not None:
-            state, rows = self._kept
+            self._recovery_point = None
+        elif self._recovery_point is not None:
+            state, rows = self._recovery_point
             del self.records.metrics[rows:]
             self.restore(state)
         else:

@@ -10,6 +10,7 @@ import operator
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from types import MappingProxyType
 from typing import Any, Unpack, cast
 
 import numpy as np
@@ -49,7 +50,7 @@ from offbeat.workers.tasks.contract import PREFETCH
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.balanced import DONE, write_plans
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
-from offbeat.workers.work.contract import Kept, copy_rows
+from offbeat.workers.work.contract import copy_rows
 
 log = logging.getLogger("offbeat")
 
@@ -73,8 +74,9 @@ class SynchronousLoop(VirtualGossipLoop):
         "round",
         "node",
         "clock",
-        "_kept",
+        "worker_state",
     )
+    _KEYS = MappingProxyType({"worker_state": "_kept"})
 
     def __init__(
         self,
@@ -104,7 +106,7 @@ class SynchronousLoop(VirtualGossipLoop):
             if not isinstance(channel, NeighbourChannel)
         }
         x = np.repeat(network.start[None], self.n, axis=0) if initial is None else np.array(initial)
-        self._kept = self._make_worker_state()  # of all nodes
+        self.worker_state = self._make_worker_state()  # of all nodes
         self.node = StackedNodes(load_vector(x, self.device), wires, initial is None)
         # Replaces ``node`` if a custom method must be called one node at a time.
         self._separate: SeparateNodes | None = None
@@ -207,11 +209,11 @@ class SynchronousLoop(VirtualGossipLoop):
         # Before computing, so its caches do not split a freed [n, d].
         waits = self._charge_messages(graph, self.clock.find_waits(graph, k))
         before = None
-        kept = {}
+        state_before = {}
         if present is not None:  # an unavailable node's clock follows its neighbours'
             ready_s = np.where(present, waits.ready_s, would_be_ready_s)
             waits = Waits(np.where(present, waits.start_s, ready_s), ready_s, waits.uplink_s)
-            kept = copy_rows(self._kept)
+            state_before = copy_rows(self.worker_state)
             if self._separate is None:
                 before = self.node.snapshot()
         if self._separate is not None:
@@ -232,9 +234,9 @@ class SynchronousLoop(VirtualGossipLoop):
         if present is not None:
             if before is not None:
                 self.node.revert(before, ~present)
-            for name, rows in kept.items():
+            for name, rows in state_before.items():
                 for node in np.flatnonzero(~present).tolist():
-                    self._kept[name][node] = rows[node]
+                    self.worker_state[name][node] = rows[node]
         self.round += 1
         if self.round == 1:  # all long-lived arrays exist now, so freed blocks stay whole
             retain_freed_memory()
@@ -244,7 +246,7 @@ class SynchronousLoop(VirtualGossipLoop):
         """Return the weights and buffers that each node receives, where buffers are averaged."""
         received: dict[int, list[tuple[float, NDArray]]] = {}
         if floats := self.network.mixed_buffers:
-            sent = self._kept[BUFFERS][:, :floats].astype(self.network.start.dtype)
+            sent = self.worker_state[BUFFERS][:, :floats].astype(self.network.start.dtype)
             links = (
                 graph.received(column).tolist() for column in (graph.src, graph.dst, graph.weight)
             )
@@ -257,7 +259,7 @@ class SynchronousLoop(VirtualGossipLoop):
     ) -> None:
         own_weights = graph.matrix.diagonal().tolist() if received else []
         for node, messages in received.items():
-            mix_buffers(self._kept[BUFFERS][node], own_weights[node], messages)
+            mix_buffers(self.worker_state[BUFFERS][node], own_weights[node], messages)
 
     def _set_learning_rate(self) -> None:
         if self._follows_run:
@@ -285,7 +287,7 @@ class SynchronousLoop(VirtualGossipLoop):
         if values is None:
             return False
         if floats := self.network.mixed_buffers:
-            buffers = self._kept[BUFFERS][:, :floats]
+            buffers = self.worker_state[BUFFERS][:, :floats]
             buffers[:] = buffers.astype(dtype_of(values)).mean(axis=0)
         means = get_namespace(values).tile(values.mean(axis=0), (self.n, 1))
         if self._separate is None:
@@ -429,7 +431,7 @@ class SynchronousLoop(VirtualGossipLoop):
         self._draws.fill(draw)
         if self.work.is_plain_gradient and not isinstance(points, tuple):  # no losses are needed
             return self._check_finite(*self.task.slopes(points, self._all, self._draws))
-        job = (self._all, self._draws, self._steps, self._kept)
+        job = (self._all, self._draws, self._steps, self.worker_state)
         starts = [] if self._round_progress is None else [(draw, self._round_progress)]
         with use_progress(lambda shard: starts):
             if isinstance(points, tuple):
@@ -483,7 +485,7 @@ class SynchronousLoop(VirtualGossipLoop):
             self.records.round(self.round, number, active, start_s[active], done_s[active])
             done_s = np.where(present, done_s, waits.ready_s)
         if self.balancer is not None:
-            samples = self._kept[DONE].astype(int).tolist()
+            samples = self.worker_state[DONE].astype(int).tolist()
             for i in range(self.n) if present is None else np.flatnonzero(present).tolist():
                 seconds = done_s.item(i) - start_s.item(i)
                 self.balancer.finish_job(i, number, seconds, samples[i], self.work.steps)
@@ -494,7 +496,7 @@ class SynchronousLoop(VirtualGossipLoop):
         if self.balancer is not None:
             starts = enumerate(start_s.tolist())
             plans = [self.balancer.start_job(i, number, at_s) for i, at_s in starts]
-            write_plans(self._kept, slice(None), plans)
+            write_plans(self.worker_state, slice(None), plans)
 
     def _find_unavailable(self, k: int) -> tuple[NDArray, NDArray] | None:
         """Find the nodes that are unavailable when round ``k`` begins.
@@ -521,9 +523,6 @@ class SynchronousLoop(VirtualGossipLoop):
         if self._separate is not None:
             return to_numpy(self._separate.models())
         return to_numpy(self.method.models(self.node))
-
-    def _worker_state(self) -> Kept:
-        return self._kept
 
     def _measure_staleness(self) -> dict[str, float]:
         return {}  # every value is from the previous round

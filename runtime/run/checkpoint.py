@@ -29,7 +29,7 @@ from offbeat.runtime.run.checkpoint_file import CheckpointFile, label_array, sta
 FORMAT_NAME = "offbeat checkpoint "
 FORMAT = f"{FORMAT_NAME}{CHECKPOINT_FORMAT}"
 READ_ERRORS = ValueError, KeyError, TypeError, OSError, SafetensorError, RecursionError
-KEPT_CHECKPOINTS = 2  # checkpoints
+MAX_CHECKPOINTS = 2
 FIRST_INTERVAL_DIVISOR = 30  # the first interval between saves is the final one divided by this,
 MAX_SAVING_SHARE = 0.01  # unless saving would then take more than this share of the time
 PARAMETERS_PER_S = 2.5e8  # the speed of saving that is assumed until it has been measured
@@ -56,7 +56,7 @@ def capture(
 def commit(file: CheckpointFile) -> None:
     """Complete a captured checkpoint, and remove the old ones."""
     file.commit()
-    for old in _newest_first(file.path.parent)[KEPT_CHECKPOINTS:]:
+    for old in _newest_first(file.path.parent)[MAX_CHECKPOINTS:]:
         system.remove_file(old)
 
 

@@ -47,7 +47,7 @@ class LiveScheduler(JobScheduler):
         self._resumed_at_s = 0.0
         self._forecast_jobs: dict[int, int] = {}  # worker -> serial of the last job with a forecast
         self._forecast_s: dict[int, float] = {}  # worker -> when that forecast was sent
-        if experiment.moments_stay and backend.kept is None:
+        if experiment.moments_stay and backend.shared_worker_state is None:
             self.store.rows = moments.replace_with_stamps(self.work, self.store.rows)
         self.record_event: Callable[[dict[str, Any], float], None] = lambda row, time_s: None
 

@@ -55,7 +55,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("offbeat")
 
-REQUIRED_JOB_FIELDS = [name for name in Job.__slots__ if name not in ("buffers", "constants")]
+JOB_FIELDS = ["kept" if name == "worker_state" else name for name in Job.__slots__]
+REQUIRED_JOB_FIELDS = [name for name in JOB_FIELDS if name not in ("buffers", "constants")]
 
 ServerEvent = Job | Left | Joined | Timer | TraceNote
 
@@ -127,7 +128,7 @@ class JobScheduler(ABC, Stateful):
 
         self.backend = backend or InProcessBackend(task, work, self.n, x)
         self._submit = self.backend.submit
-        self.store = WorkerStateStore(experiment, self.task, x, self.backend.kept)
+        self.store = WorkerStateStore(experiment, self.task, x, self.backend.shared_worker_state)
         self.outages = Outages(fleet, experiment.seed, self._list_jobs)
         self._mark_load_changed = self.outages.loads.changed.add  # called for every job
 
@@ -546,7 +547,7 @@ class JobScheduler(ABC, Stateful):
         if self.mark_job is not None:
             state["arrived_s"] = self.arrived_s
         state["jobs"] = [
-            {key: getattr(job, key) for key in Job.__slots__ if hasattr(job, key)}
+            {key: getattr(job, key) for key in JOB_FIELDS if hasattr(job, key)}
             for job in self.jobs()
         ]
         if store.buffer_mean is not None:
@@ -585,8 +586,8 @@ class JobScheduler(ABC, Stateful):
         for job in self.jobs():
             job.x = move_arrays(job.x, device, moved)
             job.payload = move_arrays(job.payload, device, moved)
-            if job.kept:
-                job.kept = move_worker_state(self.work, job.kept, device)
+            if job.worker_state:
+                job.worker_state = move_worker_state(self.work, job.worker_state, device)
         self.outages.replace_models(lambda x: move_arrays(x, device, moved))
 
     def _insert_job(self, job: Job) -> None:
@@ -602,7 +603,7 @@ def _restore_job(fields: Mapping[str, Any]) -> Job:
     fields["x"].flags.writeable = False
     job = Job(0, 0, 0, fields["x"])
     required = [name for name in REQUIRED_JOB_FIELDS if hasattr(job, name)]
-    check_keys("a job", fields, required, Job.__slots__)
+    check_keys("a job", fields, required, JOB_FIELDS)
     for key, value in fields.items():
         setattr(job, key, value)
     return job

@@ -116,8 +116,8 @@ class VirtualScheduler(JobScheduler):
                 continue
             if count_held_bytes(job.payload) > job.payload.nbytes:
                 job.payload = get_namespace(job.payload).asarray(job.payload, copy=True)
-                if job.kept:
-                    job.kept = copy_rows(job.kept)
+                if job.worker_state:
+                    job.worker_state = copy_rows(job.worker_state)
 
     def _start_job(self, job: Job, start_s: float) -> None:
         if self.balancer is not None:

@@ -19,7 +19,7 @@ from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.compressed import SENT, Compressed
 from offbeat.workers.work.configured import AVERAGE
 from offbeat.workers.work.contract import (
-    Kept,
+    WorkerState,
     get_server_input_shapes,
     get_update_size,
     make_worker_state,
@@ -47,7 +47,7 @@ class WorkerStateStore:
     """
 
     def __init__(
-        self, experiment: Experiment, task: Task, x: NDArray, shared_rows: Kept | None
+        self, experiment: Experiment, task: Task, x: NDArray, shared_rows: WorkerState | None
     ) -> None:
         n = experiment.fleet.workers
         self._task = task
@@ -101,10 +101,10 @@ class WorkerStateStore:
 
     def attach_state(self, job: Job) -> None:
         """Give ``job`` a copy of its worker's state if the worker's process may not have it."""
-        job.kept = None
+        job.worker_state = None
         if self.rows and job.worker in self._out_of_sync:
             row = slice(job.worker, job.worker + 1)
-            job.kept = {name: values[row].copy() for name, values in self.rows.items()}
+            job.worker_state = {name: values[row].copy() for name, values in self.rows.items()}
             self._out_of_sync.discard(job.worker)
 
     def mark_out_of_sync(self, worker: int) -> None:
@@ -122,7 +122,7 @@ class WorkerStateStore:
             assert isinstance(self._work, Compressed)
             h = self.rows[SENT][job.worker]
             job.payload, h = self._work.receive(h, job.payload, job.x, job.shard, job.draw)
-            job.kept = (job.kept or {}) | {SENT: h}
+            job.worker_state = (job.worker_state or {}) | {SENT: h}
 
     def commit(self, job: Job) -> None:
         """Store the state that an arrived job leaves behind, and count its bytes."""
@@ -131,10 +131,10 @@ class WorkerStateStore:
             self.uploaded += self.count_upload_bytes(job)
         if self.buffer_mean is not None:
             self.buffer_mean.report(job.worker)
-        if job.kept:
-            for name, row in job.kept.items():
+        if job.worker_state:
+            for name, row in job.worker_state.items():
                 self.rows[name][job.worker : job.worker + 1] = row
-        job.kept = None
+        job.worker_state = None
 
     def roll_back(self, job: Job) -> None:
         """Undo a dropped job: the inputs that it carried go with the worker's next one."""

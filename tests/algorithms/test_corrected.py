@@ -96,7 +96,7 @@ class StateRecorder:
 
         def seen(ledger, job):
             arrived(ledger, job)
-            self.kept = ledger.store.rows
+            self.worker_state = ledger.store.rows
             if not ledger.outstanding:
                 self.sums.append(np.abs(ledger.store.rows["h"].sum(axis=0)).max())
 
@@ -119,7 +119,9 @@ def test_control_variates_sum_to_zero_and_find_the_gradients_at_the_optimum(
     if type(method).__name__ == "Scaffnew":
         assert max(recorder.sums) < 1e-10
         at_optimum = np.tile(task.optimum, (8, 1)), np.arange(8), np.zeros(8, int)
-        np.testing.assert_allclose(recorder.kept["h"], task.gradient(*at_optimum)[1], atol=1e-6)
+        np.testing.assert_allclose(
+            recorder.worker_state["h"], task.gradient(*at_optimum)[1], atol=1e-6
+        )
 
 
 @pytest.mark.wide

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import numpy as np
 from processes import free_port
-from simulated import ends_agree, moves_are_kept, put_in
+from simulated import check_moves, ends_agree, put_in
 
 from offbeat.core.errors import ComputeError, OffbeatError
 from offbeat.runtime.api import api
@@ -161,7 +161,7 @@ def sound(ring, steps):
         seen = SimpleNamespace(nodes=nodes, experiment=made(ring.table), counts=Counter())
         for i in nodes:
             ends_agree(seen, i)
-            moves_are_kept(seen, i)
+            check_moves(seen, i)
         assert seen.counts["sums compared"] == len(nodes) <= seen.counts["ends compared"]
         return
     v = sum(node.node.v for node in nodes.values())

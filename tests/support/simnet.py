@@ -60,7 +60,7 @@ class Run:
         self.x, self.step, self.serial = X0.copy(), 0, 0
         self.draws = [0] * n
         self.sent = {}  # serial -> job
-        self.kept = {}  # worker -> memory
+        self.worker_state = {}  # worker -> memory
         self.unaware = set(range(n))
         self.applied = []  # (job, worker state, payload)
         self.cancelled = set()
@@ -78,9 +78,9 @@ class Run:
         self.submit(job, hub, now_s)
 
     def submit(self, job, hub, now_s):
-        job.kept = None
+        job.worker_state = None
         if job.worker in self.unaware:
-            job.kept = {self.name: self.kept.get(job.worker, np.zeros((1, D)))}
+            job.worker_state = {self.name: self.worker_state.get(job.worker, np.zeros((1, D)))}
             self.unaware.discard(job.worker)
         self.sent[job.serial] = job
         hub.submit(job, now_s)
@@ -90,14 +90,14 @@ class Run:
             if self.sent.pop(event.serial, None) is None:
                 return
             assert np.isfinite(event.loss)
-            memory = self.kept.get(event.worker, np.zeros((1, D)))
+            memory = self.worker_state.get(event.worker, np.zeros((1, D)))
             update = event.payload
             if self.name == SENT:  # every result belongs to a job that was sent
-                assert not event.kept
-                self.kept[event.worker] = memory + update
-                update = self.kept[event.worker][0]
+                assert not event.worker_state
+                self.worker_state[event.worker] = memory + update
+                update = self.worker_state[event.worker][0]
             else:
-                self.kept[event.worker] = event.kept["memory"].copy()
+                self.worker_state[event.worker] = event.worker_state["memory"].copy()
             self.applied.append((event, memory, event.payload.copy()))
             self.x = self.x - 0.125 * update
             self.step += 1
@@ -269,8 +269,8 @@ class World:
         if spoke.state != "working":
             process.memory = {}
         if process.busy is None and (job := spoke.take()) is not None:
-            if job.kept is not None:
-                process.memory[job.shard] = job.kept[self.name]
+            if job.worker_state is not None:
+                process.memory[job.shard] = job.worker_state[self.name]
             process.busy = job, process.memory[job.shard]
             self.at(self.g.expovariate(1 / self.compute_s), process.node, self.computed, process)
         for frames in spoke.outbox:

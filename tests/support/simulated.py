@@ -236,7 +236,7 @@ def copies_agree(simulation, i):
                 simulation.counts["copies compared"] += 1
 
 
-def sums_are_kept(simulation, i):
+def check_sums(simulation, i):
     """Check that tracked values equal inputs plus exchanges, and that weight rows sum to 1."""
     method, node = simulation.experiment.algorithm, simulation.nodes[i]
     if node.joining or not node.is_initialized:
@@ -282,7 +282,7 @@ def ends_agree(simulation, i):
                 simulation.counts["ends compared"] += 1
 
 
-def moves_are_kept(simulation, i):
+def check_moves(simulation, i):
     """Check that a node's tracked and received values equal its inputs plus its exchanges."""
     method, node = simulation.experiment.algorithm, simulation.nodes[i]
     if node.joining or not node.is_initialized or "v" not in method.channels:

@@ -297,7 +297,9 @@ def test_worker_state_does_not_keep_its_whole_batch_alive(monkeypatch):
     sizes, hear = [], JobScheduler._handle_backend_event
 
     def heard(self, event):
-        sizes.extend(row.base is None or row.base.size == row.size for row in event.kept.values())
+        sizes.extend(
+            row.base is None or row.base.size == row.size for row in event.worker_state.values()
+        )
         hear(self, event)
 
     monkeypatch.setattr(JobScheduler, "_handle_backend_event", heard)

@@ -264,11 +264,11 @@ def _densify(path: Path, features: csr_array, sparse: bool) -> NDArray | csr_arr
         check_memory(str(path), f"a model and a gradient of {columns:,} features", 2 * model_bytes)
         return csr_array(features)
     if size > MAX_DENSE_BYTES:
-        kept = "" if sparse else "; logistic keeps sparse data as they are"
+        hint = "" if sparse else "; logistic keeps sparse data as they are"
         raise ConfigError(
             f"{path}: {rows:,} x {columns:,} values are {size / 2**30:.1f} GiB as dense rows, and "
             f"twice that during partitioning; the limit is {MAX_DENSE_BYTES / 2**30:.0f} GiB"
-            f"{kept}"
+            f"{hint}"
         )
     dense: NDArray = features.toarray()
     return dense

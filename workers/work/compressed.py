@@ -87,16 +87,16 @@ class Compressed(Work):
         Raises:
             ConfigError: The feedback would not converge with this compressor.
         """
-        kept = make_worker_state(self.work, n, x)
+        state = make_worker_state(self.work, n, x)
         d = get_update_size(self, x.size)
         x = np.zeros(d, x.dtype)
         self.feedback.check(self.compressor, d)
         if isinstance(self.compressor, LayerwisePowerSGD) and self.compressor.warm_size:
-            kept = kept | {WARM: np.zeros((n, self.compressor.warm_size), x.dtype)}
+            state = state | {WARM: np.zeros((n, self.compressor.warm_size), x.dtype)}
         if not self.feedback.needed(self.compressor, d):
-            return kept
+            return state
         feedback_state = self.feedback.rows(n, x)
-        clashes = kept.keys() & feedback_state.keys()
+        clashes = state.keys() & feedback_state.keys()
         if clashes:
             raise ConfigError(
                 f"compressed: work and feedback both keep {', '.join(sorted(clashes))}. "
@@ -104,7 +104,7 @@ class Compressed(Work):
             )
         if self.feedback.tracks:
             feedback_state = feedback_state | {SENT: np.zeros((n, d), x.dtype)}
-        return kept | feedback_state
+        return state | feedback_state
 
     def facts(self, messages: int) -> dict[str, float]:
         """Return the feedback's metrics, given the most ``messages`` that any worker has sent."""

@@ -117,10 +117,10 @@ class LocalSteps(Work):
         return {} if self.fresh else self._blank(n, x)
 
     def _blank(self, n: int, x: NDArray) -> WorkerState:
-        kept = self.inner.blank(n, x)
-        if kept:
-            kept = kept | {"steps": np.zeros(n, np.int64)}
-        return kept | custom_inner.make_instance_rows(self.inner, n, len(x))
+        state = self.inner.blank(n, x)
+        if state:
+            state = state | {"steps": np.zeros(n, np.int64)}
+        return state | custom_inner.make_instance_rows(self.inner, n, len(x))
 
     @property
     def optimizer_state_names(self) -> tuple[str, ...]:

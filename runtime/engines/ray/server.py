@@ -38,7 +38,7 @@ from offbeat.runtime.engines.ray.loops import LoopRunner, adopt_initial_model, f
 from offbeat.runtime.engines.ray.start import copy_if_mutable, load
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch import device as devices
-from offbeat.workers.work.contract import Kept, OwnLoop, Work
+from offbeat.workers.work.contract import OwnLoop, Work, WorkerState
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Ray
@@ -59,13 +59,13 @@ class Reply(NamedTuple):
     losses: list[float | None]
     spent_s: list[float]
     payloads: Any  # [k, d] or k encoded frames; [d] or one frame for a single job
-    kept: Kept  # rows [k, ...]
+    worker_state: WorkerState  # rows [k, ...]
     failed: dict[int, str]  # position -> traceback
     buffers: list[dict[str, NDArray] | None] | None = None  # of users' training loops
 
 
 # Worker, shard, draw, steps, model index, worker state, server inputs.
-Row = tuple[int, int, int, int, int, Kept | None, ServerInputs | None]
+Row = tuple[int, int, int, int, int, WorkerState | None, ServerInputs | None]
 # The jobs and, if they are small, their models [m, d]. One argument costs half as much as two.
 Request = tuple[list[Row], NDArray | None]
 
@@ -94,8 +94,10 @@ class ServerActor(SupervisedActor):
         rows, small = asked
         models = large if small is None else small
         jobs = []
-        for index, (worker, shard, draw, steps, model, kept, note) in enumerate(rows):
-            job = Job(index, worker, index, models[model]).set_input(shard, draw, steps, kept)
+        for index, (worker, shard, draw, steps, model, worker_state, note) in enumerate(rows):
+            job = Job(index, worker, index, models[model]).set_input(
+                shard, draw, steps, worker_state
+            )
             job.note = note
             jobs.append(job)
         done, failed = self._attempt(jobs)
@@ -107,8 +109,8 @@ class ServerActor(SupervisedActor):
             [job.spent_s for job in done],
             payloads[0] if len(payloads) == 1 else payloads if coded else np.array(payloads),
             {
-                name: np.concatenate([job.kept[name] for job in done if job.kept])
-                for name in ((done[0].kept or {}) if done else ())
+                name: np.concatenate([job.worker_state[name] for job in done if job.worker_state])
+                for name in ((done[0].worker_state or {}) if done else ())
             },
             failed,
             [job.buffers for job in done] if isinstance(self._runner, LoopRunner) else None,
@@ -226,7 +228,7 @@ class RayBackend(ComputeBackend):
         models = list({id(job.x): job.x for job in jobs}.values())  # send each model once
         at = {id(x): index for index, x in enumerate(models)}
         rows: list[Row] = [
-            (job.worker, job.shard, job.draw, job.steps, at[id(job.x)], job.kept, job.note)
+            (job.worker, job.shard, job.draw, job.steps, at[id(job.x)], job.worker_state, job.note)
             for job in jobs
         ]
         if nbytes > INLINE_BYTES:
@@ -298,11 +300,11 @@ class RayBackend(ComputeBackend):
             payload = reply.payloads if single else reply.payloads[j]
             if not single and isinstance(payload, np.ndarray):
                 payload = payload.copy()
-            kept = {
+            worker_state = {
                 name: held if single else held[j : j + 1].copy()
-                for name, held in reply.kept.items()
+                for name, held in reply.worker_state.items()
             }
-            job = jobs[place].set_result(reply.losses[j], payload, kept, reply.spent_s[j])
+            job = jobs[place].set_result(reply.losses[j], payload, worker_state, reply.spent_s[j])
             if reply.buffers is not None:
                 assert self.loop_model is not None
                 self.loop_model.update(job.worker, reply.buffers[j])

@@ -35,20 +35,20 @@ class RoundCheckpoints:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._newest = folder / "checkpoint"
-        self._kept = self._newest / "rounds"
+        self._rounds_folder = self._newest / "rounds"
         self.rounds = [k for k in self._list_files() if self._is_readable(k)]
 
     @property
     def exists(self) -> bool:
         """Whether the peer has ever started with these checkpoints, which 0.2.0 did not have."""
-        return self._kept.is_dir()
+        return self._rounds_folder.is_dir()
 
     def locate(self, round_: int) -> Path:
         """Return the file of a round."""
-        return self._kept / f"{round_:012d}{SUFFIX}"
+        return self._rounds_folder / f"{round_:012d}{SUFFIX}"
 
     def _list_files(self) -> list[int]:
-        return sorted(int(path.stem) for path in self._kept.glob(f"*{SUFFIX}"))
+        return sorted(int(path.stem) for path in self._rounds_folder.glob(f"*{SUFFIX}"))
 
     def _is_readable(self, round_: int) -> bool:
         try:
@@ -60,7 +60,7 @@ class RoundCheckpoints:
     def keep(self, round_: int, path: Path) -> None:
         """Keep the checkpoint at ``path`` as that of a round."""
         with self._explaining_failure():
-            self._kept.mkdir(exist_ok=True)
+            self._rounds_folder.mkdir(exist_ok=True)
             _link_atomically(path, self.locate(round_))
         self.rounds = sorted({*self.rounds, round_})
 
@@ -79,7 +79,7 @@ class RoundCheckpoints:
         state = checkpoint.read_file(self.locate(round_)) if round_ else None
         with self._explaining_failure():
             (self._folder / EXACT).unlink(missing_ok=True)
-            self._kept.mkdir(parents=True, exist_ok=True)
+            self._rounds_folder.mkdir(parents=True, exist_ok=True)
             name = ""
             if state is None:
                 self.locate(0).touch()
@@ -97,7 +97,9 @@ class RoundCheckpoints:
         try:
             yield
         except OSError as error:
-            raise StorageError(f"{self._kept}: cannot be written ({error.strerror})") from None
+            raise StorageError(
+                f"{self._rounds_folder}: cannot be written ({error.strerror})"
+            ) from None
 
 
 def _link_atomically(source: Path, target: Path) -> None:

@@ -37,7 +37,7 @@ from offbeat.workers.work.steps import LocalSteps
 if TYPE_CHECKING:
     import torch
 
-KEPT_ROUNDS = 64  # cached
+CACHED_ROUNDS = 64
 MAX_PADDING = 4  # a padded neighbour table may have this many entries per message or node
 
 
@@ -256,8 +256,8 @@ class Network:
         self.fixed = is_static and not (self.loss or self.dropping)
         self._has_one_view = is_static and (self._asynchronous or not self.loss)
         self._streams = Streams(experiment.seed, "loss", topology.n)
-        self._whole = lru_cache(maxsize=min(topology.period or 1, KEPT_ROUNDS))(self._build_graph)
-        self._is_silent = lru_cache(maxsize=KEPT_ROUNDS)(self._skips_communication)
+        self._whole = lru_cache(maxsize=min(topology.period or 1, CACHED_ROUNDS))(self._build_graph)
+        self._is_silent = lru_cache(maxsize=CACHED_ROUNDS)(self._skips_communication)
 
     def add_note(self, note: str) -> None:
         """Add a warning to the run's notes, once."""

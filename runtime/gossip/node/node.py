@@ -59,7 +59,7 @@ from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.balanced import DONE, repeat_plan, write_plans
-from offbeat.workers.work.contract import Kept, copy_rows, make_worker_state, updated
+from offbeat.workers.work.contract import WorkerState, copy_rows, make_worker_state, updated
 from offbeat.workers.work.device_state import move_worker_state
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 MAX_OPENINGS = 2**32  # of one link by one incarnation of a node
 SAMPLES = "samples.{}"  # a node's counter of them, in a run with ``balance``
-KEPT_VIEWS = 64  # rounds whose graphs a node caches
+CACHED_VIEWS = 64  # rounds whose graphs a node caches
 HELLO = "open"  # the kind of a handshake message
 
 # The progress of a handshake's sender.
@@ -165,12 +165,12 @@ class GossipNode(ABC, Stateful):
         self.counts: Counter[str] = Counter()
         # Optimiser state and buffers, ``[1, ...]``. Under the virtual clock the loop holds them.
         self._owns_state = closes
-        self.worker_state: Kept = {}
+        self.worker_state: WorkerState = {}
         if closes:
             self.worker_state = make_worker_state(network.experiment.work, 1, network.start)
             network.release_start()
-        self._state_after: Kept | None = None  # applied once the current job counts
-        self._cached_view = lru_cache(KEPT_VIEWS)(
+        self._state_after: WorkerState | None = None  # applied once the current job counts
+        self._cached_view = lru_cache(CACHED_VIEWS)(
             lambda key: LocalView.of(network.graph_for_key(key), i)
         )
 

@@ -35,7 +35,7 @@ from offbeat.runtime.gossip.node.asynchronous import (
     AsynchronousNode,
 )
 from offbeat.runtime.gossip.node.method_trial import try_method
-from offbeat.runtime.gossip.node.node import KEPT_VIEWS
+from offbeat.runtime.gossip.node.node import CACHED_VIEWS
 from offbeat.runtime.gossip.node.synchronous import GOT
 from offbeat.runtime.gossip.vectorized.waves import (
     OTHER_END,
@@ -104,7 +104,7 @@ class VectorizedPairLoop(AsynchronousLoop):
             return "message loss is enabled"
         if network.dropping:
             return "nodes have outages"
-        if period is None or period > KEPT_VIEWS:
+        if period is None or period > CACHED_VIEWS:
             return "the graph does not repeat within a short period"
         if not is_builtin(self.experiment.task) or type(self.task) not in BATCH_INVARIANT_TASKS:
             return "the task's results may depend on the batch size"
@@ -203,10 +203,10 @@ class VectorizedPairLoop(AsynchronousLoop):
     def _compute_wave(
         self, points: tuple[NDArray, ...], nodes: NDArray, numbers: NDArray
     ) -> list[NDArray]:
-        state = {name: rows[nodes] for name, rows in self.kept.items()}
+        state = {name: rows[nodes] for name, rows in self.worker_state.items()}
         gradients = self._compute_gradients(points, nodes, numbers, state)
         for name, rows in state.items():
-            self.kept[name][nodes] = rows
+            self.worker_state[name][nodes] = rows
         return gradients
 
     def _process_events(self, until_s: float, until_jobs: float) -> bool:

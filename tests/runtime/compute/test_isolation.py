@@ -356,7 +356,7 @@ def test_a_runner_does_not_modify_the_model(task, work):
     jobs = [Job(i, i, i, x).set_input(i, 7 * i, work.steps) for i in range(3)]
     together = [job.payload.copy() for job in runner.compute(jobs)]
     for job in jobs:
-        job.kept = None
+        job.worker_state = None
     singly = [runner.compute([job])[0].payload for job in jobs]
     np.testing.assert_array_equal(x, before)
     np.testing.assert_array_equal(together, singly)

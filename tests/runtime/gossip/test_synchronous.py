@@ -273,9 +273,9 @@ def test_node_state_survives_absences_and_resuming(mode, tmp_path):
     )
     made = engine(kind, task, dsgd(lr=0.7), "ring", fleet, work=work, **options)
     made.run()
-    kept = made._kept if mode == "synchronous" else made.kept
-    assert kept["steps"].tolist() == (2 * made.records.done).tolist()
-    assert kept["steps"][2] < min(kept["steps"][w] for w in (0, 1, 3)) - 20
+    worker_state = made.worker_state
+    assert worker_state["steps"].tolist() == (2 * made.records.done).tolist()
+    assert worker_state["steps"][2] < min(worker_state["steps"][w] for w in (0, 1, 3)) - 20
 
 
 @pytest.mark.wide

@@ -343,7 +343,7 @@ def test_checkpoints_round_trip_and_only_the_last_are_kept(tmp_path):
     for number in range(5):
         state = {"n": number, "deep": [{"a": np.arange(number)}, float("inf"), None]}
         checkpoint.write(tmp_path, number, state)
-    assert len(list(tmp_path.iterdir())) == checkpoint.KEPT_CHECKPOINTS
+    assert len(list(tmp_path.iterdir())) == checkpoint.MAX_CHECKPOINTS
     state, skipped = checkpoint.read(tmp_path)
     assert not skipped
     assert state["n"] == 4

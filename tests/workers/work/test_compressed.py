@@ -155,7 +155,7 @@ def test_a_result_carries_only_the_frame_and_the_inner_state():
     (answer,) = runner.compute([Job(0, 1, 0, x).set_input(1, 0, 2, work.init_state(1, x))])
     assert isinstance(answer.payload, bytes)
     assert len(answer.payload) < 150 < 8000
-    assert set(answer.kept) == {"momentum", "steps"}
+    assert set(answer.worker_state) == {"momentum", "steps"}
     h = runner._states[1][SENT][0]
     np.testing.assert_array_equal(h, decode([answer.payload]).dense())
     assert np.count_nonzero(h) == 10

@@ -25,9 +25,9 @@ from offbeat.workers.run_progress import PROGRESS, RunProgress
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import (
-    Kept,
     OwnLoop,
     Work,
+    WorkerState,
     get_server_input_shapes,
     get_update_size,
     make_worker_state,
@@ -35,7 +35,7 @@ from offbeat.workers.work.contract import (
 
 MAX_TEXT = 2**17
 # Prefixes of array names, of equal length.
-KEPT = "kept."  # worker state
+STATE = "kept."  # worker state
 NOTE = "note."  # server inputs
 
 GATHERING, SAVED, RUNNING, DONE, LEFT = range(5)  # the stages of a peer
@@ -239,14 +239,14 @@ def make_work_kinds(
     task: Task, x: NDArray, work: Work, moments_stay: bool = False
 ) -> dict[str, Kind]:
     """Return the message kinds of a run with models like ``x [d]`` and the given work."""
-    kept = (
+    worker_state = (
         replace_with_stamps(work, make_worker_state(work, 1, x))
         if moments_stay
         else make_worker_state(work, 1, x)
     )
     common = kinds(
         select_model_part(work, task, x),
-        kept,
+        worker_state,
         get_server_input_shapes(work, x.size),
         get_update_size(work, x.size),
     )
@@ -255,7 +255,7 @@ def make_work_kinds(
 
 def kinds(
     x: NDArray,
-    state: Kept,
+    state: WorkerState,
     input_shapes: Mapping[str, tuple[int, ...]] | None = None,
     update_size: int = 0,
 ) -> dict[str, Kind]:
@@ -268,10 +268,10 @@ def kinds(
         update_size: The length of an update; 0 for that of ``x``.
     """
     rows = {
-        KEPT + name: ArraySpec(row.dtype.str, (1, *row.shape[1:])) for name, row in state.items()
+        STATE + name: ArraySpec(row.dtype.str, (1, *row.shape[1:])) for name, row in state.items()
     }
     optional = {name: replace(spec, optional=True) for name, spec in rows.items()}
-    rows.pop(KEPT + SENT, None)  # the server derives it from the payload
+    rows.pop(STATE + SENT, None)  # the server derives it from the payload
     model = ArraySpec(x.dtype.str, (x.size,))
     update = ArraySpec(x.dtype.str, (update_size or x.size,))
     for name, shape in (input_shapes or {}).items():

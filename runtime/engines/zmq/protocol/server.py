@@ -96,7 +96,7 @@ class ServerProtocol(PacedSender[Member]):
         self._manifest = messages.manifest(kinds)
         self._resend_s = resend_s or liveness.resend_s
         self._reader = wire.Reader(run, kinds)
-        self._is_stateful = any(name.startswith(messages.KEPT) for name in kinds["work"].arrays)
+        self._is_stateful = any(name.startswith(messages.STATE) for name in kinds["work"].arrays)
         self.membership = MembershipTable(slots, liveness)
         self.jobs = JobTable[Job]()
         self.members = self.membership.members
@@ -149,8 +149,8 @@ class ServerProtocol(PacedSender[Member]):
             self._send(member, "continue", messages.Continuation(number, job.step), now_s)
             return
         arrays: dict[str, NDArray] = {}
-        if job.kept:
-            arrays = {messages.KEPT + name: row for name, row in job.kept.items()}
+        if job.worker_state:
+            arrays = {messages.STATE + name: row for name, row in job.worker_state.items()}
         if job.note:
             arrays |= {messages.NOTE + name: value for name, value in job.note.items()}
         body = (number, job.shard, job.draw, job.steps, job.step)  # faster than a JobMessage
@@ -522,13 +522,13 @@ class ServerProtocol(PacedSender[Member]):
                 return
         job = self.jobs.accept(member, body.job)
         arrays = cast(dict[str, NDArray], message.arrays)  # all pieces have arrived
-        kept = {}
+        worker_state = {}
         for header in message.head.arrays:
             member.nbytes += header.nbytes
             if header.name == "payload":
                 nbytes = header.nbytes
             else:
-                kept[header.name.removeprefix(messages.KEPT)] = arrays[header.name]
+                worker_state[header.name.removeprefix(messages.STATE)] = arrays[header.name]
         payload = arrays["payload"]
         is_valid = (body.loss is None or math.isfinite(body.loss)) and is_finite(payload)
         member.results += 1
@@ -551,7 +551,7 @@ class ServerProtocol(PacedSender[Member]):
                 self._notify(member, NOT_FINITE.format(step=job.step), now_s)
                 return
         job.constants = None if job.steps else constants
-        job.set_result(body.loss if is_valid else np.nan, payload, kept, body.spent_s)
+        job.set_result(body.loss if is_valid else np.nan, payload, worker_state, body.spent_s)
         job.nbytes = nbytes
         self.events.append(job)
 

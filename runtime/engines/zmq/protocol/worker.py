@@ -331,7 +331,7 @@ class WorkerProtocol:
         if not arrays:
             return job.set_input(body.shard, body.draw, body.steps)
         job.note = select(messages.NOTE)
-        return job.set_input(body.shard, body.draw, body.steps, select(messages.KEPT))
+        return job.set_input(body.shard, body.draw, body.steps, select(messages.STATE))
 
     # -- Called by the worker --------------------------------------------------------------------
 
@@ -414,8 +414,8 @@ class WorkerProtocol:
             return
         self.forecasts.remember_result(job)
         arrays: dict[str, NDArray | bytes] = {"payload": job.payload}
-        for name, row in (job.kept or {}).items():
-            arrays[messages.KEPT + name] = row
+        for name, row in (job.worker_state or {}).items():
+            arrays[messages.STATE + name] = row
         if job.constants is not None:
             self._attach("constants", job.constants, now_s)
         if job.buffers:

@@ -9,12 +9,12 @@ import pytest
 from canonical import GRAPHS, METHODS, bears, canonical, on, rounds
 from simulated import (
     Simulation,
+    check_moves,
+    check_sums,
     copies_agree,
     ends_agree,
     experiment,
-    moves_are_kept,
     put_in,
-    sums_are_kept,
 )
 
 from offbeat.algorithms.gossip import ad_psgd, dsgt, motef
@@ -74,7 +74,7 @@ BEARS = [
 
 def check(simulation, i):
     copies_agree(simulation, i)
-    sums_are_kept(simulation, i)
+    check_sums(simulation, i)
 
 
 def faulty(seed, drop=0.05, **more):
@@ -111,7 +111,7 @@ def test_regression_seed_for_a_message_from_an_earlier_incarnation():
 
 
 def test_a_message_from_an_earlier_incarnation_is_discarded():
-    """The message arrived while the link was opening, and the next incarnation repeats the round."""
+    """It arrived while the link was opening, and the next incarnation repeats the round."""
     node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     node.down(1)
@@ -253,7 +253,7 @@ APACE = [
 
 def check_apace(simulation, i):
     ends_agree(simulation, i)
-    moves_are_kept(simulation, i)
+    check_moves(simulation, i)
 
 
 def apace(seed, drop=0.05, **more):

@@ -213,7 +213,7 @@ def test_moments_stay_on_the_device_and_are_reported(monkeypatch, name):
     runner = Runner(task, work)
     x = task.initial(0)
     (first,) = runner.compute([Job(0, 1, 0, x).set_input(1, 0, 3)])
-    before = {key: row.copy() for key, row in first.kept.items()}
+    before = {key: row.copy() for key, row in first.worker_state.items()}
     transferred = count_transfers(monkeypatch)
     (second,) = runner.compute([Job(1, 1, 0, x).set_input(1, 3, 3)])
     assert (transferred["to_device"] // task.dim, transferred["to_numpy"] // task.dim) == (1, 3)
@@ -221,10 +221,10 @@ def test_moments_stay_on_the_device_and_are_reported(monkeypatch, name):
     again = Runner(task, work)  # a second process, which is sent the first one's state
     (repeated,) = again.compute([Job(1, 1, 0, x).set_input(1, 3, 3, before)])
     np.testing.assert_array_equal(second.payload, repeated.payload)
-    for key, row in second.kept.items():
+    for key, row in second.worker_state.items():
         assert type(row) is np.ndarray
-        np.testing.assert_array_equal(row, repeated.kept[key])
-        np.testing.assert_array_equal(first.kept[key], before[key])
+        np.testing.assert_array_equal(row, repeated.worker_state[key])
+        np.testing.assert_array_equal(first.worker_state[key], before[key])
 
 
 def test_dropout_does_not_disturb_the_global_generator():
@@ -407,7 +407,7 @@ def test_method_specific_update_rules_are_the_same_on_a_device(name, method):
             sent = result.payload
             if isinstance(sent, bytes):
                 sent = decode([sent], width(work, task.dim)).dense()
-            found[-1] += [sent, *result.kept.values()]
+            found[-1] += [sent, *result.worker_state.values()]
     for one, other in zip(*found, strict=True):
         assert one.dtype == other.dtype != np.float64
         assert_same(name, one, other, rtol=1e-3, atol=1e-5)

@@ -122,7 +122,7 @@ def compute_results(name, task, topology=None, **settings):
         (job,) = runner.compute([Job(k, 1, k, task.initial(0)).set_input(1, 3 * k, 3)])
     result = offbeat.run(**settings | {"task": task.to(name)}, progress=False)
     final = {key: result.final[key] for key in task.evaluate(result.x)}
-    return {"x": result.x, "job loss": job.loss, **job.kept, **final}
+    return {"x": result.x, "job loss": job.loss, **job.worker_state, **final}
 
 
 def assert_same_on_device(name, make, **settings):

@@ -385,7 +385,7 @@ def test_a_compressed_update_travels_as_its_encoded_frame():
     site.settle()
     (answer,) = site.heard(Job)
     np.testing.assert_array_equal(answer.payload, [0, 0, 0, 3])
-    assert (answer.nbytes, list(answer.kept)) == (len(FRAME), ["momentum"])
+    assert (answer.nbytes, list(answer.worker_state)) == (len(FRAME), ["momentum"])
 
 
 @pytest.mark.parametrize(

@@ -34,12 +34,12 @@ from offbeat.runtime.experiment.engines import Liveness
 D = 7
 X = np.arange(D, dtype=np.float32)
 KINDS = say.kinds(X, {"first": np.zeros((1, D), np.float32), "steps": np.zeros(1, np.int64)})
-KEPT = {"kept.first": np.ones((1, D), np.float32), "kept.steps": np.array([3])}
+STATE = {"kept.first": np.ones((1, D), np.float32), "kept.steps": np.array([3])}
 WORK = say.JobMessage(1, 2, 3, 4, 5)
 
 
 def posts(kind="work", body=WORK, arrays=None, few=wire.INLINE_BYTES, **more):
-    arrays = {"x": X, **KEPT} if arrays is None else arrays
+    arrays = {"x": X, **STATE} if arrays is None else arrays
     options = {"run": "r", "node": "n", "incarnation": 1, "sequence": 9, **more}
     before, wire.INLINE_BYTES = wire.INLINE_BYTES, few
     try:
@@ -76,7 +76,7 @@ def test_messages_round_trip(few, count):
     message = reader().read([bytearray(frame) for frame in frames])
     assert message.body == WORK
     assert (message.head.run, message.head.node, message.head.sequence) == ("r", "n", 9)
-    for name, array in {"x": X, **KEPT}.items():
+    for name, array in {"x": X, **STATE}.items():
         np.testing.assert_array_equal(message.arrays[name], array)
         assert message.arrays[name].dtype == array.dtype
         message.arrays[name][:] = 0  # the array is writable
@@ -147,7 +147,7 @@ def test_misplaced_pieces_are_rejected(monkeypatch):
 def test_a_compressed_frame_travels_as_an_array(text):
     message = COMPRESSORS.parse(text).compress(X, np.random.default_rng(0))
     (frame,) = message.encode()
-    (frames,) = posts("result", say.ResultMessage(1, 0.5, 0.1), {"payload": frame, **KEPT})
+    (frames,) = posts("result", say.ResultMessage(1, 0.5, 0.1), {"payload": frame, **STATE})
     got = reader().read(frames).arrays["payload"]
     np.testing.assert_array_equal(got, message.dense())
 
@@ -278,7 +278,7 @@ def samples():
         "status": say.Status("{}"),
     }  # fmt: skip
     plain = [posts(kind, body, {}, to=1)[0] for kind, body in bodies.items()]
-    result = "result", say.ResultMessage(1, 0.5, 0.1), {"payload": X, **KEPT}
+    result = "result", say.ResultMessage(1, 0.5, 0.1), {"payload": X, **STATE}
     heavy = [posts(few=few, to=1)[0] for few in (0, wire.INLINE_BYTES)]
     heavy += [posts(*result, few=few)[0] for few in (0, wire.INLINE_BYTES)]
     return plain + heavy + [posts("piece", wire.Piece(0), {})[0]]
