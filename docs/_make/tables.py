@@ -3,6 +3,7 @@
 import ast
 import inspect
 from collections.abc import Iterable
+from enum import IntEnum
 from importlib import import_module
 from itertools import pairwise
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
@@ -57,6 +58,8 @@ def describe_type(hint: Any) -> str:
         return f"array of {describe_type(get_args(hint)[0])}"
     if get_origin(hint) is Literal:
         return " or ".join(f"`{value}`" for value in get_args(hint))
+    if isinstance(hint, type) and issubclass(hint, IntEnum):
+        return "int"
     if inner := get_args(hint):
         return " or ".join(map(describe_type, inner))
     known = {int: "int", str: "str", float: "float", bool: "bool", bytes: "bin", bytearray: "bin"}

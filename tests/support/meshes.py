@@ -11,8 +11,9 @@ import numpy as np
 from simulated import experiment
 
 from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol import peer as mesh
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
+from offbeat.runtime.engines.zmq.protocol.messages import Stage
+from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, get_incarnation
+from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Compute, Send
@@ -32,7 +33,7 @@ class Party:
         e = net.experiment
         born = make_node(e, i)
         parts = net.names, sorted(born.neighbours), net.kinds, LIVENESS
-        options = {"incarnation": incarnation, "nonce": int(net.rng.integers(1, mesh.PROCESS))}
+        options = {"incarnation": incarnation, "nonce": int(net.rng.integers(1, MAX_NONCE))}
         options |= {"saved": state is not None, "joins": born.tolerates_failures, "now_s": net.now}
         self.mesh = PeerProtocol(net.runs[i], net.texts[i], i, *parts, **options)
         self.node, self.serial, self.moved_s = None, itertools.count(), net.now
@@ -42,7 +43,7 @@ class Party:
         """Perform one iteration of the process's main loop."""
         net, m = self.net, self.mesh
         m.tick(net.now)
-        if self.node is None and (how := m.decide(net.now)) is not None:
+        if self.node is None and (how := m.choose_start_mode(net.now)) is not None:
             self._begin(how)
         if self.node is not None:
             while m.events or m.inbox:
@@ -55,9 +56,9 @@ class Party:
             if net.now - self.moved_s > AGAIN_S:
                 self.moved_s = net.now
                 self._do(self.node.again(), again=True)
-            m.round, m.blank = self.node.round, self.node.joining
-            if m.standing == messages.RUNNING and self.node.is_paused:
-                m.leave(messages.DONE, net.now)
+            m.round, m.lacks_model = self.node.round, self.node.joining
+            if m.stage == Stage.RUNNING and self.node.is_paused:
+                m.leave(Stage.DONE, net.now)
         posts, m.outbox = m.outbox, []
         for to, _, frames in posts:
             net.carry(self, to, [bytes(memoryview(f).cast("B")) for f in frames])
@@ -65,23 +66,23 @@ class Party:
         for address, frames in answers:
             for party in (*net.parties.values(), net.stray):
                 if party is not None and party.address == address:
-                    party.mesh.refused(self.i, frames)
+                    party.mesh.receive_refusal(self.i, frames)
 
     def _begin(self, how):
         m, net = self.mesh, self.net
         net.counts[how] += 1
-        if how == mesh.OVER:
+        if how == StartMode.OVER:
             return
         node = self.node = make_node(
-            net.experiment, self.i, incarnation=m.incarnation, joining=how == mesh.JOIN
+            net.experiment, self.i, incarnation=m.incarnation, joining=how == StartMode.JOIN
         )
         up = m.begin(how, net.now)
-        node.limit = 0 if how == mesh.RESTORE else net.limit
-        self._do(node.restore(self.state) if how == mesh.RESTORE else node.start())
-        if how != mesh.JOIN:
+        node.limit = 0 if how == StartMode.RESTORE else net.limit
+        self._do(node.restore(self.state) if how == StartMode.RESTORE else node.start())
+        if how != StartMode.JOIN:
             for j in up:
-                node.meet(j, mesh.incarnation(m.neighbours[j].theirs))
-        if how == mesh.RESTORE:
+                node.meet(j, get_incarnation(m.neighbours[j].session))
+        if how == StartMode.RESTORE:
             for j in m.neighbours:
                 self._do(node.down(j))
                 node.forget(j)
@@ -144,8 +145,7 @@ class Net:
     @property
     def settled(self):
         return len(self.parties) == self.n and all(
-            p.mesh.standing == messages.DONE and p.mesh.finished(self.now)
-            for p in self.parties.values()
+            p.mesh.stage == Stage.DONE and p.mesh.may_exit(self.now) for p in self.parties.values()
         )
 
     def start(self, i, state=None):

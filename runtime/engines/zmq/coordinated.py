@@ -23,9 +23,9 @@ from offbeat.runtime.engines.zmq.policies import StandalonePolicy
 from offbeat.runtime.engines.zmq.policy_host import PolicyHost
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.agreement import Agreement, choose_start
-from offbeat.runtime.engines.zmq.protocol.messages import EXACT_START, Holdings, Vote
-from offbeat.runtime.engines.zmq.protocol.peer import OVER, RESTORE, START
-from offbeat.runtime.engines.zmq.protocol.slot import process
+from offbeat.runtime.engines.zmq.protocol.messages import EXACT_START, Holdings, Stage, Vote
+from offbeat.runtime.engines.zmq.protocol.neighbour import get_process
+from offbeat.runtime.engines.zmq.protocol.peer import StartMode
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES, Received
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Network, Uplink
@@ -91,14 +91,14 @@ class CoordinatedPolicy(StandalonePolicy):
         for j, notice in notices:
             self._on_notice(j, notice)
         neighbours = protocol.neighbours.values()
-        self._is_ending |= any(other.standing == messages.DONE for other in neighbours)
+        self._is_ending |= any(other.stage == Stage.DONE for other in neighbours)
         agreement = self._agreement
         agreement.own = self._describe_holdings()
         agreement.update(
-            {other.number: process(other.theirs) for other in protocol.here(now_s)},
-            {other.number: process(other.mine) for other in neighbours},
+            {other.number: get_process(other.session) for other in protocol.list_reachable(now_s)},
+            {other.number: get_process(other.own_session) for other in neighbours},
         )
-        if protocol.standing == messages.DONE or (self._is_ending and self._has_last_round):
+        if protocol.stage == Stage.DONE or (self._is_ending and self._has_last_round):
             agreement.is_restarting = False
         elif self.failure is None:
             self._act_on_votes(now_s)
@@ -107,7 +107,7 @@ class CoordinatedPolicy(StandalonePolicy):
     def _on_notice(self, j: int, notice: Received) -> None:
         body = notice.body
         if isinstance(body, Vote):
-            self._agreement.receive(j, process(notice.head.incarnation), body)
+            self._agreement.receive(j, get_process(notice.head.incarnation), body)
         elif isinstance(body, messages.CheckpointRequest):
             self._upload(j, body)
         elif self._is_blank and (part := notice.arrays["part"]) is not None:
@@ -152,7 +152,7 @@ class CoordinatedPolicy(StandalonePolicy):
 
     def _wait_for_others(self, now_s: float) -> None:
         protocol = self.peer.protocol
-        here = protocol.here(now_s)
+        here = protocol.list_reachable(now_s)
         missing = [other.name for other in protocol.neighbours.values() if other not in here]
         awaited = ", ".join(missing) or "a peer that is not its neighbour"
         max_wait_s = self.peer.max_wait_s or MAX_WAIT_S
@@ -193,16 +193,16 @@ class CoordinatedPolicy(StandalonePolicy):
         peer.is_exact = True
         self._passed = 0
 
-    def decide(self, now_s: float) -> str | None:
+    def decide(self, now_s: float) -> StartMode | None:
         if self._is_ending and self._passed < 0:
             if not self._has_last_round:
-                return OVER
+                return StartMode.OVER
             self._adopt_start(int(self.limit))
         if self._passed < 0 or not (self._is_ending or self._agreement.is_unanimous):
             return None
         self._stop = int(min([*self._agreement.stops, self.limit]))
         self._stretch = 0 if self.peer.state is None else self.peer.state["step"], now_s
-        return START if self.peer.state is None else RESTORE
+        return StartMode.START if self.peer.state is None else StartMode.RESTORE
 
     @property
     def first_limit(self) -> float:

@@ -42,8 +42,9 @@ from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
 from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, DrivenPolicy, StandalonePolicy
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
-from offbeat.runtime.engines.zmq.protocol.peer import JOIN, OVER, RESTORE, PeerProtocol
-from offbeat.runtime.engines.zmq.protocol.slot import PROCESS, Neighbour, incarnation
+from offbeat.runtime.engines.zmq.protocol.messages import Stage
+from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, Neighbour, get_incarnation
+from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
 from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Kind, pack, split_message
 from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
 from offbeat.runtime.engines.zmq.transport import sockets
@@ -216,7 +217,7 @@ class PeerProcess:
             kinds,
             self.liveness,
             incarnation=self._claim.incarnation,
-            nonce=random.SystemRandom().randrange(1, PROCESS),
+            nonce=random.SystemRandom().randrange(1, MAX_NONCE),
             saved=self.state is not None,
             joins=node.tolerates_failures,
             now_s=time.monotonic(),
@@ -340,7 +341,7 @@ class PeerProcess:
             if self.protocol.error is not None:
                 raise self.protocol.error
             if (reason := self._find_stop_reason(now_s)) is not None:
-                if self.leaving or not self.protocol.alone(now_s):
+                if self.leaving or not self.protocol.is_isolated(now_s):
                     return self._leave(reason)
                 self._leave("alone")
                 raise ComputeError(
@@ -398,28 +399,28 @@ class PeerProcess:
     def _try_start(self, now_s: float) -> None:
         """Start the node if the driver and the neighbours are ready."""
         is_allowed = self.policy.now_s(self.state) is not None
-        how = self.policy.decide(now_s) if is_allowed else None
-        if how is None:
+        mode = self.policy.decide(now_s) if is_allowed else None
+        if mode is None:
             if self._reminder.due(now_s):
-                names = [neighbour.name for neighbour in self.protocol.here(now_s)]
+                names = [neighbour.name for neighbour in self.protocol.list_reachable(now_s)]
                 text = f"{self.address.name} waits for its neighbours; connected: {names or 'none'}"
                 if self.state is None and not self._needs_all:
                     text += ". Without a checkpoint, it needs at least half of them to start."
                 log_event("waiting", text, WARNING, here=names)
             return
-        if how == OVER:
+        if mode == StartMode.OVER:
             self._joined_too_late = True
             return
-        up = self.protocol.begin(how, now_s)
-        sessions = {j: self.protocol.neighbours[j].theirs for j in up}
-        self.node_loop = node_loop = self.call_with_heartbeats(partial(self._create_node, how))
+        up = self.protocol.begin(mode, now_s)
+        sessions = {j: self.protocol.neighbours[j].session for j in up}
+        self.node_loop = node_loop = self.call_with_heartbeats(partial(self._create_node, mode))
         # Checkpoints from different moments do not agree on the links, so all are reopened.
-        reopens_links = how == RESTORE and not self.is_exact
+        reopens_links = mode == StartMode.RESTORE and not self.is_exact
         limit = 0 if reopens_links else self.policy.first_limit
         node_loop.begin(self.policy.now_s(self.state) or 0.0, limit)
-        if how != JOIN:
+        if mode != StartMode.JOIN:
             for j in up:
-                node_loop.notify("meet", j, incarnation(sessions[j]))
+                node_loop.notify("meet", j, get_incarnation(sessions[j]))
         if reopens_links:
             for j in self.protocol.neighbours:
                 node_loop.notify("down", j)
@@ -428,24 +429,24 @@ class PeerProcess:
                 node_loop.notify("up", j)
             if self.policy.limit:  # otherwise a driver sets it
                 node_loop.notify("extend", self.policy.limit)
-        elif how == RESTORE:
+        elif mode == StartMode.RESTORE:
             for j in set(self.protocol.neighbours) - set(up):
                 node_loop.notify("down", j)
         self.state = None  # frees its arrays once the node has replaced them
         self.began_s = min(self.began_s, now_s)
         self._reminder = Reminder()
-        text = f"{self.address.name} begins ({how}) with {len(up)} of its neighbours"
-        log_event("begins", text, how=how, neighbours=[self._peers[j].name for j in up])
+        text = f"{self.address.name} begins ({mode}) with {len(up)} of its neighbours"
+        log_event("begins", text, how=mode.value, neighbours=[self._peers[j].name for j in up])
 
-    def _create_node(self, how: str) -> NodeLoop:
+    def _create_node(self, mode: StartMode) -> NodeLoop:
         """Return the node's loop, and prepare the folder for it."""
-        state = self.state if how == RESTORE else None
+        state = self.state if mode == StartMode.RESTORE else None
         node_loop = NodeLoop(
             self.experiment,
             [self.me],
             self._queue_outgoing,
             incarnation=self.protocol.incarnation,
-            joining=how == JOIN,
+            joining=mode == StartMode.JOIN,
             on_invalid=self._queue_invalid,
             compute_elsewhere=self._elsewhere,
             states=None if state is None else {self.me: state["node"]},
@@ -472,7 +473,7 @@ class PeerProcess:
             if isinstance(item, tuple):
                 sender, error = item
                 neighbour = self.protocol.neighbours[sender]
-                self.protocol.offence(neighbour.address, neighbour, error)
+                self.protocol.record_offence(neighbour.address, neighbour, error)
                 continue
             for envelope in item:
                 self.protocol.send(envelope, now_s)
@@ -488,7 +489,7 @@ class PeerProcess:
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
             if event == "down" and not self._needs_all:
-                has_left = self.protocol.neighbours[j].standing == messages.LEFT
+                has_left = self.protocol.neighbours[j].stage == Stage.LEFT
                 why = "which has left" if has_left else "having lost contact"
                 text = f"{self.address.name} closed its link to {name}"
                 add_fault_note(self.notes, f"{text} in round {self.protocol.round}, {why}")
@@ -517,8 +518,8 @@ class PeerProcess:
                     log_event("key_revoked", text, WARNING, member=name)
         if self.node_loop is not None:
             self._is_poll_due = True
-            self.protocol.blank = is_joining = self.node_loop.nodes[self.me].joining
-            alone = self.protocol.standing == messages.RUNNING and self.protocol.alone(now_s)
+            self.protocol.lacks_model = is_joining = self.node_loop.nodes[self.me].joining
+            alone = self.protocol.stage == Stage.RUNNING and self.protocol.is_isolated(now_s)
             goes_on_alone = alone and not self._needs_all
             if (goes_on_alone or is_joining) and self._reminder.due(now_s):
                 text = (
@@ -535,7 +536,7 @@ class PeerProcess:
         """Handle new connections and refused handshakes."""
         for j, event in self.sockets.probe(now_s):
             if event is None:  # TCP loses messages only when a connection is replaced
-                self.protocol.lost(j, now_s)
+                self.protocol.retransmit(j, now_s)
                 continue
             name = self._peers[j].name
             self.protocol.counts["handshakes_refused"] += 1
@@ -579,12 +580,12 @@ class PeerProcess:
         def state(neighbour: Neighbour) -> str:
             if neighbour.up:
                 return "up"
-            is_gathering = self.node_loop is None and self.protocol.hears(neighbour, now_s)
-            return STAGE_NAMES[neighbour.standing] if is_gathering else "down"
+            is_gathering = self.node_loop is None and self.protocol.has_heard(neighbour, now_s)
+            return STAGE_NAMES[neighbour.stage] if is_gathering else "down"
 
         return {
             "node": self.address.name,
-            "state": STAGE_NAMES[self.protocol.standing],
+            "state": STAGE_NAMES[self.protocol.stage],
             "round": self.protocol.round,
             "incarnation": self.protocol.incarnation,
             "run": self.protocol.run,
@@ -624,7 +625,7 @@ class PeerProcess:
             self.policy.end(self.node_loop, reason)
         now_s = time.monotonic()
         log_event("ended", f"{self.address.name} is done ({reason})", reason=reason)
-        self.protocol.leave(messages.DONE if reason == "steps" else messages.LEFT, now_s)
+        self.protocol.leave(Stage.DONE if reason == "steps" else Stage.LEFT, now_s)
         end_s = now_s + FAREWELL_S
         while time.monotonic() < end_s and (self.protocol.outbox or self.parts):
             self.send()

@@ -127,7 +127,7 @@ class PeerSockets(Listener):
             for _ in range(MAX_REPLIES):
                 if (frames := sockets.receive(dealer)) is None:
                     break
-                self.protocol.refused(j, frames)
+                self.protocol.receive_refusal(j, frames)
         for (j, for_heartbeats), event, value in self.limiter.read_events():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ZeroMQ does not retry after this
                 self._retry_at_s.setdefault(j, now_s + AUTH_RETRY_S)

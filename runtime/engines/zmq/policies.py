@@ -19,6 +19,8 @@ from offbeat.runtime.compute.watchdog import Watchdog
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.policy_host import PolicyHost
 from offbeat.runtime.engines.zmq.protocol import messages
+from offbeat.runtime.engines.zmq.protocol.messages import Stage
+from offbeat.runtime.engines.zmq.protocol.peer import StartMode
 from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.reports import encode_report
 from offbeat.runtime.experiment.checks import all_reduces, find_peer_errors, raise_first
@@ -79,9 +81,9 @@ class DrivenPolicy:
             return None
         return (time.monotonic() - self._zero_s) / self.experiment.pace
 
-    def decide(self, now_s: float) -> str | None:
-        """Return how the node should begin, as ``PeerProtocol.decide`` does."""
-        return self.peer.protocol.decide(now_s)
+    def decide(self, now_s: float) -> StartMode | None:
+        """Return how the node should begin, as ``PeerProtocol.choose_start_mode`` does."""
+        return self.peer.protocol.choose_start_mode(now_s)
 
     @property
     def first_limit(self) -> float:
@@ -383,13 +385,13 @@ class StandalonePolicy(DrivenPolicy):
         if stop.seconds is not None and node_loop.now_s() >= stop.seconds:
             return "seconds"
         done = self._last_report.rests and peer.protocol.round >= self.limit
-        if peer.protocol.standing == messages.RUNNING and done and self._may_finish():
-            peer.protocol.leave(messages.DONE, now_s)
+        if peer.protocol.stage == Stage.RUNNING and done and self._may_finish():
+            peer.protocol.leave(Stage.DONE, now_s)
             self._evaluate_last_round(node_loop)
         is_measuring = self._initial_loss is not None and not self._initial_loss.done()
         is_evaluating = self._evaluating is not None or self._newest or is_measuring
         busy = peer.has_unsent_messages or is_evaluating
-        if peer.protocol.standing == messages.DONE and peer.protocol.finished(now_s) and not busy:
+        if peer.protocol.stage == Stage.DONE and peer.protocol.may_exit(now_s) and not busy:
             return "steps"
         return None
 

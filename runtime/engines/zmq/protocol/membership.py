@@ -10,7 +10,8 @@ from typing import Generic, TypeVar
 
 from offbeat.core.errors import OldIncarnation, StaleJob, UnknownJob, WrongNode
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
-from offbeat.runtime.engines.zmq.protocol.slot import Member, Neighbour
+from offbeat.runtime.engines.zmq.protocol.neighbour import Neighbour
+from offbeat.runtime.engines.zmq.protocol.slot import Member
 from offbeat.runtime.experiment.engines import Liveness
 
 T = TypeVar("T")

@@ -5,6 +5,7 @@ Bodies are encoded as arrays, so the order of their fields is part of the wire f
 
 from collections.abc import Mapping
 from dataclasses import replace
+from enum import IntEnum
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
@@ -38,7 +39,6 @@ MAX_TEXT = 2**17
 STATE = "kept."  # worker state
 NOTE = "note."  # server inputs
 
-GATHERING, SAVED, RUNNING, DONE, LEFT = range(5)  # the stages of a peer
 EXACT_START = -1  # in place of a round: every peer starts from its newest checkpoint
 MAX_ROUNDS = 64  # that a vote lists
 MIN_ENTRIES = 4  # the size of a handshake's header, which may exceed a tiny model
@@ -301,23 +301,33 @@ def manifest(kinds: Mapping[str, Kind]) -> str:
 # -- Between peers ---------------------------------------------------------------------------------
 
 
+class Stage(IntEnum):
+    """The stage of a gossip peer, which only moves forward. ``peer.py`` describes each."""
+
+    WAITING = 0
+    WAITING_TO_RESTORE = 1
+    RUNNING = 2
+    DONE = 3
+    LEFT = 4
+
+
 class PeerHeartbeat(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A heartbeat between peers."""
 
     number: Counter
     """Counts the sender's heartbeats."""
-    known: Counter
+    known_session: Counter
     """The receiver's highest session that the sender knows; 0 for none."""
-    before: Counter
+    previous_session: Counter
     """The last known session of the receiver's previous process."""
-    hears: bool
+    hears_receiver: bool
     """Whether the sender has recently heard from the receiver."""
-    standing: Annotated[int, Meta(ge=GATHERING, le=LEFT)]
-    """The sender's stage."""
-    counts: bool
-    """Whether the sender has relied on the receiver since it began."""
+    stage: Stage
+    """The sender's stage, from 0 for WAITING to 4 for LEFT."""
+    relies_on_receiver: bool
+    """Whether the sender started with the receiver, and still includes it."""
     round: Counter
-    blank: bool = False
+    lacks_model: bool = False
     """Whether the sender is joining and has no model yet."""
 
 

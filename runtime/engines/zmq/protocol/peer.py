@@ -1,34 +1,45 @@
 """One gossip peer's side of the protocol, as a state machine without sockets.
 
+Stages. A peer moves forward through these, and reports its stage in every heartbeat:
+
+* ``WAITING``, or ``WAITING_TO_RESTORE`` if it has a checkpoint: it looks for its neighbours.
+* ``RUNNING``: its node trains.
+* ``DONE``: its node has finished its steps. It stays until its neighbours are done, and a while
+  longer for one that has failed, so that a restarted process can get the result.
+* ``LEFT``: it was stopped, and responds to nothing.
+
+Start modes. A waiting peer starts its node in one of four ways:
+
+* ``START``: from the initial model, with its neighbours. It waits for all of them for ten minutes,
+  and then for at least half.
+* ``RESTORE``: from its checkpoint, with its neighbours.
+* ``JOIN``: from its neighbours' models, because they are running without it. A neighbour that
+  started with this peer *relies* on it, and so is not running without it. One that has no model
+  yet does not count as running.
+* ``OVER``: not at all, because its neighbours are done and the method lets no node join.
+
+Links. Every ``heartbeat_s``, a peer tells each neighbour whether it hears it. A neighbour is
+*reachable* if both hear each other. It is *up* if it is reachable and both nodes have started,
+and goes *down* if it is silent, has left or has reset the link. The node gets an event for each.
+
 Sessions. Each peer numbers its end of every link by its incarnation, a nonce of its process, and
 how often the link was reset. A message carries the sender's session and the one it knows of the
 receiver. Only if both are current does it belong to the link's reliable channel. A higher
 session replaces older ones.
 
-Heartbeats. Every ``heartbeat_s``, a peer tells each neighbour which of its sessions it knows and
-whether it hears it. A neighbour is up if both hear each other, and down if it is silent, has
-left or has reset the link.
-
 Names. Two processes may claim one name. The node is the process at its configured address: an
-unknown process is answered at that address, and counts once it responds. A process elsewhere is
-told over its own connection that the name is taken, and exits. A running process that learns of
-a newer one exits. One that has not begun, and learns of another with its incarnation or a higher
-one, takes the next incarnation.
-
-Starting. A peer waits for its neighbours and starts with them. If some are already running and
-have not relied on it from their start, it joins by taking their models; a neighbour that has no
-model yet does not count as running. Without a checkpoint, a run starts with at least half of the
-neighbours.
-
-Ending. A peer that is done stays until its neighbours are done. It stays a while longer for one
-that has failed, so that a restarted process can learn that the run is over and get the result.
+unknown process is answered at that address, and is accepted once it responds. A process elsewhere
+is told over its own connection that the name is taken, and exits. A running process that learns
+of a newer one exits. A waiting one that learns of another with its incarnation or a higher one
+takes the next incarnation.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from enum import StrEnum
 from typing import Any, NamedTuple
 
-import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core import errors
@@ -37,16 +48,16 @@ from offbeat.core.logs import LogEvent
 from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, Full, ReliableChannel
 from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, discount_stall
-from offbeat.runtime.engines.zmq.protocol.messages import DONE, GATHERING, LEFT, RUNNING, SAVED
+from offbeat.runtime.engines.zmq.protocol.messages import Stage
 from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
-from offbeat.runtime.engines.zmq.protocol.slot import (
-    PROCESS,
-    RESETS,
+from offbeat.runtime.engines.zmq.protocol.neighbour import (
+    NO_SESSION,
     Neighbour,
-    PacedSender,
-    incarnation,
-    process,
+    get_incarnation,
+    get_process,
+    make_first_session,
 )
+from offbeat.runtime.engines.zmq.protocol.slot import PacedSender
 from offbeat.runtime.engines.zmq.protocol.wire import (
     MAX_NAME,
     Assembly,
@@ -67,11 +78,14 @@ WAIT_S = 600.0  # for neighbours that were never heard, before a run starts with
 DIFFER_S = 3.0  # for a neighbour with the same settings, after one with other settings appeared
 LATE_S = 20.0  # that a finished peer stays for a neighbour that is being restarted
 
-# The ways in which a node can begin.
-START = "start"
-RESTORE = "restore"
-JOIN = "join"
-OVER = "over"
+
+class StartMode(StrEnum):
+    """How a waiting peer starts its node; see the module's docstring."""
+
+    START = "start"
+    RESTORE = "restore"
+    JOIN = "join"
+    OVER = "over"
 
 
 class Request(NamedTuple):
@@ -95,7 +109,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         kinds: The valid messages.
         liveness: The timeouts.
         incarnation: How many times it was started before.
-        nonce: A random number below ``PROCESS`` that identifies this process.
+        nonce: A random number below ``MAX_NONCE`` that identifies this process.
         saved: Whether it has a checkpoint to resume from.
         joins: Whether the method allows a node to join running ones.
         now_s: The current time.
@@ -110,6 +124,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         inbox: Received messages to pass to the node.
         notices: (neighbour, message) of the kinds ``messages.NOTICE_KINDS``.
         requests: Received requests from non-peers.
+        counts: How often each kind of error and event occurred, for the status.
         room: Returns how many messages the connection to a neighbour can take.
     """
 
@@ -140,16 +155,15 @@ class PeerProtocol(PacedSender[Neighbour]):
         self._nonce = nonce
         self._resend_s = resend_s or liveness.resend_s
         self._reader = wire.Reader(run, kinds)
-        self.standing = SAVED if saved else GATHERING
-        self.round = self._beats = 0
-        self.blank = False  # whether it is joining and has no model yet
+        self.stage = Stage.WAITING_TO_RESTORE if saved else Stage.WAITING
+        self.round = 0
+        self._heartbeats_sent = 0
+        self.lacks_model = False  # whether it is joining and has no model yet
         self.bytes_in = self.bytes_out = 0  # of whole messages
-        self.neighbours = {
-            j: Neighbour(j, names[j], 0, Assembly(kinds)) for j in sorted(neighbours)
-        }
+        self.neighbours = {j: Neighbour(j, names[j], Assembly(kinds)) for j in sorted(neighbours)}
         self._by_name = {neighbour.name: neighbour for neighbour in self.neighbours.values()}
-        self._began_s = self._checked_s = now_s
-        self._left_s = now_s  # when it finished
+        self._created_s = self._checked_s = now_s
+        self._finished_s = now_s
         self._differs: tuple[float, str] | None = None  # when and how another run's settings did
         self._repeated_s: dict[int, float] = {}  # when messages were last repeated, by neighbour
         self.outbox: list[tuple[int, bool, list[Buffer]]] = []
@@ -166,29 +180,29 @@ class PeerProtocol(PacedSender[Neighbour]):
         self._set_incarnation(incarnation)
 
     @property
-    def begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether the node has started."""
-        return self.standing >= RUNNING
+        return self.stage >= Stage.RUNNING
 
     def _set_incarnation(self, incarnation: int) -> None:
         if incarnation >= MAX_INCARNATIONS:
             raise ConfigError(f"{self.name} was started {incarnation} times; give it a new name")
         self.incarnation = incarnation
         for neighbour in self.neighbours.values():
-            neighbour.mine = (incarnation * PROCESS + self._nonce) * RESETS
+            neighbour.own_session = make_first_session(incarnation, self._nonce)
             self._reset_channel(neighbour)
 
     def _reset_channel(self, neighbour: Neighbour) -> None:
         """Replace the channel to ``neighbour``, and drop its undelivered messages."""
         neighbour.link = ReliableChannel(resend_s=self._resend_s, ack_s=self.liveness.tick_s)
         neighbour.assembly = Assembly(self._kinds)
-        neighbour.knows = False
-        neighbour.beat_s = -np.inf
+        neighbour.hears_me = False
+        neighbour.next_heartbeat_s = -math.inf
         self.inbox = [envelope for envelope in self.inbox if envelope.frm != neighbour.number]
 
     # -- Called for the node ---------------------------------------------------------------------
 
-    def here(self, now_s: float) -> list[Neighbour]:
+    def list_reachable(self, now_s: float) -> list[Neighbour]:
         """Return the neighbours with which contact works in both directions."""
         return [
             neighbour
@@ -196,59 +210,63 @@ class PeerProtocol(PacedSender[Neighbour]):
             if self._is_reachable(neighbour, now_s)
         ]
 
-    def decide(self, now_s: float) -> str | None:
-        """Return how the node should begin: START, RESTORE, JOIN or OVER; None to keep waiting."""
-        reachable = self.here(now_s)
-        running = [
-            neighbour
-            for neighbour in reachable
-            if neighbour.standing in (RUNNING, DONE) and not neighbour.blank
-        ]
-        is_relied_on = any(neighbour.counts for neighbour in running)
-        if running and not is_relied_on:
-            if not self._may_join and all(neighbour.standing == DONE for neighbour in running):
-                return OVER
-            if not self._may_join:
-                raise ConfigError(
-                    f"{running[0].name} is in the middle of the run, and this method does not let "
-                    "a node rejoin. Stop all peers and start them again."
-                )
-            return JOIN
-        missing = [
-            neighbour for neighbour in self.neighbours.values() if neighbour not in reachable
-        ]
-        if missing and (now_s - self._began_s < WAIT_S or not reachable):
-            return None
-        if self.standing == SAVED:
-            return RESTORE
-        is_minority = len(missing) > len(reachable)  # the missing ones may have checkpoints
-        if (
-            is_minority or any(neighbour.standing == SAVED for neighbour in reachable)
-        ) and not is_relied_on:
-            return None
-        return START
+    def choose_start_mode(self, now_s: float) -> StartMode | None:
+        """Return how the node should start, or None to keep waiting."""
+        reachable = self.list_reachable(now_s)
+        running = [other for other in reachable if other.is_active and not other.lacks_model]
+        is_expected = any(other.relies_on_me for other in running)
+        if running and not is_expected:
+            return self._choose_late_start(running)
 
-    def begin(self, how: str, now_s: float) -> list[int]:
-        """Mark the node as running, and return the neighbours that are up.
+        missing = len(self.neighbours) - len(reachable)
+        if missing and (not reachable or now_s - self._created_s < WAIT_S):
+            return None
+        if self.stage == Stage.WAITING_TO_RESTORE:
+            return StartMode.RESTORE
+        if is_expected:
+            return StartMode.START
+        # Where others restore a run, or most neighbours are missing and might, it joins them later.
+        others_restore = any(other.stage == Stage.WAITING_TO_RESTORE for other in reachable)
+        if others_restore or missing > len(reachable):
+            return None
+        return StartMode.START
 
-        A node that starts has all links open, so it gets a "down" event for each of the others.
+    def _choose_late_start(self, running: Sequence[Neighbour]) -> StartMode:
+        """Return how to start when these neighbours are running without this peer."""
+        if self._may_join:
+            return StartMode.JOIN
+        if all(neighbour.stage == Stage.DONE for neighbour in running):
+            return StartMode.OVER
+        raise ConfigError(
+            f"{running[0].name} is in the middle of the run, and this method does not let "
+            "a node rejoin. Stop all peers and start them again."
+        )
+
+    def begin(self, mode: StartMode, now_s: float) -> list[int]:
+        """Enter the stage RUNNING, and return the neighbours that are up.
+
+        A node in the mode START has all links open, so it gets a "down" event for each other one.
         """
-        previous_stage = self.standing
-        self.standing = RUNNING
-        self.blank = how == JOIN
+        is_joining = mode == StartMode.JOIN
         for neighbour in self.neighbours.values():
-            begins = neighbour.standing == previous_stage or (
-                neighbour.standing in (RUNNING, DONE) and neighbour.counts
-            )
-            begins = begins or not self._may_join
-            neighbour.up = how != JOIN and begins and self._is_reachable(neighbour, now_s)
-            neighbour.since = neighbour.theirs if neighbour.up else 0
-            neighbour.beat_s = -np.inf
-            if how == START and not neighbour.up:
+            neighbour.up = not is_joining and self._starts_together(neighbour, now_s)
+            neighbour.starting_session = neighbour.session if neighbour.up else NO_SESSION
+            neighbour.next_heartbeat_s = -math.inf
+            if mode == StartMode.START and not neighbour.up:
                 self.events.append(("down", neighbour.number))
-        if how == JOIN:
+        self.stage = Stage.RUNNING
+        self.lacks_model = is_joining
+        if is_joining:
             self.inbox.clear()
         return [neighbour.number for neighbour in self.neighbours.values() if neighbour.up]
+
+    def _starts_together(self, neighbour: Neighbour, now_s: float) -> bool:
+        """Return whether ``neighbour`` starts with this waiting peer, or has just done so."""
+        if not self._is_reachable(neighbour, now_s):
+            return False
+        if not self._may_join:  # such a method starts all nodes or none
+            return True
+        return neighbour.stage == self.stage or (neighbour.is_active and neighbour.relies_on_me)
 
     def send(self, envelope: Envelope, now_s: float) -> None:
         """Send a node's message, unless its receiver is down."""
@@ -281,24 +299,24 @@ class PeerProtocol(PacedSender[Neighbour]):
     def post_notice(
         self, number: int, kind: str, body: wire.Body, arrays: Mapping[str, NDArray] | None = None
     ) -> None:
-        """Send a neighbour a message that is not retransmitted, even before the node has begun."""
+        """Send a neighbour a message that is not retransmitted, even while this peer is waiting."""
         self._post(self.neighbours[number], split_message(kind, body, arrays)[0], 0)
 
-    def leave(self, stage: int, now_s: float) -> None:
+    def leave(self, stage: Stage, now_s: float) -> None:
         """Tell all neighbours that this peer is now in the stage DONE or LEFT."""
-        self.standing = stage
-        self._left_s = now_s
+        self.stage = stage
+        self._finished_s = now_s
         for neighbour in self.neighbours.values():
             self._send_heartbeat(neighbour, now_s)
 
-    def finished(self, now_s: float) -> bool:
+    def may_exit(self, now_s: float) -> bool:
         """Return whether this finished peer may exit, because no neighbour needs it."""
-        grace_is_over = now_s >= self._left_s + LATE_S
+        grace_is_over = now_s >= self._finished_s + LATE_S
         for neighbour in self.neighbours.values():
-            is_heard = self.hears(neighbour, now_s)
-            if neighbour.standing not in (DONE, LEFT) and (is_heard or not grace_is_over):
+            is_heard = self.has_heard(neighbour, now_s)
+            if neighbour.stage not in (Stage.DONE, Stage.LEFT) and (is_heard or not grace_is_over):
                 return False
-            if neighbour.link.pending and is_heard and neighbour.standing != LEFT:
+            if neighbour.link.pending and is_heard and neighbour.stage != Stage.LEFT:
                 return False
         return True
 
@@ -314,12 +332,12 @@ class PeerProtocol(PacedSender[Neighbour]):
         try:
             self._dispatch(address, node, self._reader.read(frames), now_s)
         except PeerError as error:
-            neighbour = self._by_name.get(node or "") or self.at(address)
-            self.offence(address, neighbour, error)
+            neighbour = self._by_name.get(node or "") or self._find_by_address(address)
+            self.record_offence(address, neighbour, error)
             return 1 if isinstance(error, HARMLESS) else GRAVE
         return 0
 
-    def offence(self, address: bytes, neighbour: Neighbour | None, error: PeerError) -> None:
+    def record_offence(self, address: bytes, neighbour: Neighbour | None, error: PeerError) -> None:
         """Count an invalid message. Disconnect strangers and repeat offenders."""
         self.counts[error.name] += 1
         if isinstance(error, HARMLESS):
@@ -337,7 +355,7 @@ class PeerProtocol(PacedSender[Neighbour]):
             self.cuts.append((address, error.name))
             self._mark_down(neighbour)
 
-    def at(self, address: bytes) -> Neighbour | None:
+    def _find_by_address(self, address: bytes) -> Neighbour | None:
         """Return the neighbour whose messages come from ``address``."""
         return next(
             (neighbour for neighbour in self.neighbours.values() if neighbour.address == address),
@@ -345,6 +363,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         )
 
     def _dispatch(self, address: bytes, node: str | None, message: Received, now_s: float) -> None:
+        """Check a message's sender, run and session, and pass it to the handler of its kind."""
         head = message.head
         if node == "":
             self.cuts.append((address, f"the key of {head.node} is no longer authorised"))
@@ -361,35 +380,37 @@ class PeerProtocol(PacedSender[Neighbour]):
             self._on_config(neighbour, head, message.body, now_s)
             return
         if head.run != self.run:
-            if now_s >= neighbour.config_s:
-                neighbour.config_s = now_s + self.liveness.heartbeat_s
-                self._post(
-                    neighbour, split_message("config", messages.Config(self._settings))[0], 0
-                )
+            self._send_config(neighbour, now_s)
             raise errors.WrongRun(f"{neighbour.name} runs another experiment, {head.run}")
-        if head.incarnation != neighbour.theirs and not self._adopt_session(
-            neighbour, address, head, now_s
-        ):
+        is_new_session = head.incarnation != neighbour.session
+        if is_new_session and not self._adopt_session(neighbour, address, head, now_s):
             return
         neighbour.address = address
         if head.kind == "beat":
             self._on_heartbeat(neighbour, message.body, head, now_s)
-            return
-        if head.kind in messages.NOTICE_KINDS and not self._may_join:
+        elif head.kind in messages.NOTICE_KINDS and not self._may_join:
             self.notices.append((neighbour.number, message))
-            return
-        if head.kind not in ("said", "piece") or not head.sequence:
+        elif head.kind in ("said", "piece") and head.sequence:
+            self._on_node_message(neighbour, message, now_s)
+        else:
             raise errors.BadHeader(f"a peer may not send this {head.kind} message")
-        if head.to != neighbour.mine:
+
+    def _on_node_message(self, neighbour: Neighbour, message: Received, now_s: float) -> None:
+        """Pass a message of the neighbour's node, or a piece of one, through the channel."""
+        head = message.head
+        if head.to != neighbour.own_session:
             raise OldIncarnation(f"{neighbour.name} addresses session {head.to}")
-        if neighbour.standing == LEFT:
+        if neighbour.stage == Stage.LEFT:
             raise OldIncarnation(f"{neighbour.name} has left")
+        # The message implies what the neighbour's next heartbeat would report.
         neighbour.heard_s = now_s
         neighbour.excused = False
-        neighbour.knows, neighbour.standing = True, max(neighbour.standing, RUNNING)
-        # It only sends to peers that it relies on.
-        neighbour.counts = neighbour.counts or not self.begun
+        neighbour.hears_me = True
+        neighbour.stage = max(neighbour.stage, Stage.RUNNING)
+        if not self.has_started:  # it sends to a waiting peer only if it started with it
+            neighbour.relies_on_me = True
         self._update_link(neighbour, now_s)
+
         neighbour.link.acknowledge(head.acknowledged, now_s)
         for delivered in neighbour.link.receive(head.sequence, message, now_s):
             try:
@@ -397,7 +418,7 @@ class PeerProtocol(PacedSender[Neighbour]):
                 if whole is not None:
                     self._deliver(neighbour, whole)
             except PeerError as error:
-                self.offence(address, neighbour, error)
+                self.record_offence(neighbour.address, neighbour, error)
         self._flush(neighbour, now_s)
 
     def _deliver(self, neighbour: Neighbour, message: Received) -> None:
@@ -412,7 +433,7 @@ class PeerProtocol(PacedSender[Neighbour]):
             array = message.arrays.get(str(index))
             coded = array is not None and codecs[str(index)] == "coded"
             items.append(array.tobytes() if coded and array is not None else array)
-        sender_incarnation = incarnation(head.incarnation)
+        sender_incarnation = get_incarnation(head.incarnation)
         self.inbox.append(
             Envelope(
                 self.me,
@@ -434,37 +455,40 @@ class PeerProtocol(PacedSender[Neighbour]):
         a heartbeat that is sent there.
         """
         session = head.incarnation
-        is_other_process = process(head.incarnation) != process(neighbour.theirs)
-        if is_other_process and head.to != neighbour.mine:
-            self._send_heartbeat(neighbour, now_s, session)
-            if process(session) != process(neighbour.rival):
-                neighbour.rival = session
-                neighbour.rival_s = now_s
-            elif neighbour.heard_s > neighbour.rival_s + self.liveness.down_after_s:
-                # The known one is alive.
-                why = f"another process is connected as {neighbour.name}"
-                self.notes.append(
-                    LogEvent("refused", f"{why}; a second one is refused", {"why": why})
-                )
-                (encoded,) = split_message("refusal", messages.Refusal(session, why, -1.0))
-                self.replies.append((address, self._pack(neighbour, encoded, session)))
+        is_other_process = get_process(session) != get_process(neighbour.session)
+        if is_other_process and head.to != neighbour.own_session:
+            self._challenge_process(neighbour, address, session, now_s)
             return False
-        if session < neighbour.theirs:
-            neighbour.beat_s = -np.inf  # tell it the current session at once
+        if session < neighbour.session:
+            neighbour.next_heartbeat_s = -math.inf  # tell it the current session at once
             raise OldIncarnation(f"{neighbour.name} uses the old session {session}")
         if is_other_process:
-            neighbour.before = neighbour.theirs
-            neighbour.since = 0
-            neighbour.beats = 0
-        neighbour.theirs = session
-        neighbour.standing = GATHERING
+            neighbour.previous_session = neighbour.session
+            neighbour.starting_session = NO_SESSION
+            neighbour.last_heartbeat = 0
+        neighbour.session = session
+        neighbour.stage = Stage.WAITING
         if neighbour.up:
             self._mark_down(neighbour)
         else:
             self._reset_channel(neighbour)
         return True
 
-    def refused(self, number: int, frames: Sequence[Buffer]) -> None:
+    def _challenge_process(
+        self, neighbour: Neighbour, address: bytes, session: int, now_s: float
+    ) -> None:
+        """Ask an unknown process to prove that it is ``neighbour``; refuse it if that one lives."""
+        self._send_heartbeat(neighbour, now_s, session)
+        if get_process(session) != get_process(neighbour.rival_session):
+            neighbour.rival_session = session
+            neighbour.rival_since_s = now_s
+        elif neighbour.heard_s > neighbour.rival_since_s + self.liveness.down_after_s:
+            why = f"another process is connected as {neighbour.name}"
+            self.notes.append(LogEvent("refused", f"{why}; a second one is refused", {"why": why}))
+            (encoded,) = split_message("refusal", messages.Refusal(session, why, -1.0))
+            self.replies.append((address, self._pack(neighbour, encoded, session)))
+
+    def receive_refusal(self, number: int, frames: Sequence[Buffer]) -> None:
         """Handle a reply on the outgoing connection to ``number``: this peer's name is taken."""
         try:
             refusal = self._reader.read(frames).body
@@ -472,8 +496,8 @@ class PeerProtocol(PacedSender[Neighbour]):
             self.counts[error.name] += 1
             return
         neighbour = self.neighbours[number]
-        if isinstance(refusal, messages.Refusal) and refusal.nonce == neighbour.mine:
-            error_class = errors.Fenced if self.begun else errors.Refused
+        if isinstance(refusal, messages.Refusal) and refusal.nonce == neighbour.own_session:
+            error_class = errors.Fenced if self.has_started else errors.Refused
             self.error = error_class(
                 f"{neighbour.name} reports that {refusal.why}, and cannot reach this one. Stop one "
                 "of them, or give it the name and address of another node."
@@ -482,31 +506,32 @@ class PeerProtocol(PacedSender[Neighbour]):
     def _on_heartbeat(
         self, neighbour: Neighbour, beat: messages.PeerHeartbeat, head: Header, now_s: float
     ) -> None:
-        if beat.number <= neighbour.beats:
+        if beat.number <= neighbour.last_heartbeat:
             raise OldIncarnation(f"{neighbour.name} has sent a newer heartbeat")
-        neighbour.beats = beat.number
-        for rival in (beat.known, beat.before):
-            if rival and process(rival) != process(neighbour.mine):
-                self._on_rival(neighbour, incarnation(rival))
-        if head.to == neighbour.mine and head.acknowledged:
+        neighbour.last_heartbeat = beat.number
+        for rival in (beat.known_session, beat.previous_session):
+            if rival and get_process(rival) != get_process(neighbour.own_session):
+                self._on_rival(neighbour, get_incarnation(rival))
+        if head.to == neighbour.own_session and head.acknowledged:
             neighbour.link.acknowledge(head.acknowledged, now_s)
-        neighbour.standing = beat.standing
-        neighbour.counts = beat.counts
+        neighbour.stage = beat.stage
+        neighbour.relies_on_me = beat.relies_on_receiver
         neighbour.round = beat.round
-        neighbour.blank = beat.blank
-        neighbour.heard_s = now_s if beat.standing != LEFT else -np.inf
+        neighbour.lacks_model = beat.lacks_model
+        neighbour.heard_s = now_s if beat.stage != Stage.LEFT else -math.inf
         neighbour.excused = False
-        neighbour.knows = beat.hears and beat.known == neighbour.mine
-        if neighbour.up and not neighbour.knows and beat.known == neighbour.mine:
-            self._mark_down(neighbour)  # it no longer hears this peer
+        knows_session = beat.known_session == neighbour.own_session
+        neighbour.hears_me = knows_session and beat.hears_receiver
+        if neighbour.up and knows_session and not beat.hears_receiver:
+            self._mark_down(neighbour)
         self._update_link(neighbour, now_s)
 
-    def _on_rival(self, neighbour: Neighbour, theirs: int) -> None:
+    def _on_rival(self, neighbour: Neighbour, incarnation: int) -> None:
         """Handle the news that ``neighbour`` knows another process with this peer's name."""
-        if not self.begun:
-            if theirs >= self.incarnation:
-                self._set_incarnation(theirs + 1)
-        elif theirs > self.incarnation:
+        if not self.has_started:
+            if incarnation >= self.incarnation:
+                self._set_incarnation(incarnation + 1)
+        elif incarnation > self.incarnation:
             self.error = errors.Fenced(
                 f"{neighbour.name} knows a newer process as {self.name}, so this one exits"
             )
@@ -543,14 +568,14 @@ class PeerProtocol(PacedSender[Neighbour]):
         for neighbour in self.neighbours.values():
             self._update_link(neighbour, now_s)
             self._flush(neighbour, now_s)
-            if now_s >= neighbour.beat_s:
+            if now_s >= neighbour.next_heartbeat_s:
                 self._send_heartbeat(neighbour, now_s)
-        if self._differs is not None and not self.begun and self.alone(now_s):
+        if self._differs is not None and not self.has_started and self.is_isolated(now_s):
             since_s, difference = self._differs
             if now_s - since_s > DIFFER_S:
                 self.error = ConfigError(difference)
 
-    def lost(self, number: int, now_s: float) -> None:
+    def retransmit(self, number: int, now_s: float) -> None:
         """Retransmit what was in flight to neighbour ``number``, whose connection was replaced."""
         neighbour = self.neighbours[number]
         neighbour.link.lost(now_s)
@@ -559,77 +584,75 @@ class PeerProtocol(PacedSender[Neighbour]):
     def due_s(self) -> float:
         """Return when ``tick`` next has something to do."""
         latest_s = self._checked_s + self.liveness.heartbeat_s
-        return min(
-            [
-                latest_s,
-                *(
-                    min(neighbour.beat_s, neighbour.link.due_s())
-                    for neighbour in self.neighbours.values()
-                ),
-            ]
-        )
+        for neighbour in self.neighbours.values():
+            latest_s = min(latest_s, neighbour.next_heartbeat_s, neighbour.link.due_s())
+        return latest_s
 
-    def hears(self, neighbour: Neighbour, now_s: float) -> bool:
+    def has_heard(self, neighbour: Neighbour, now_s: float) -> bool:
         """Return whether a message from ``neighbour`` arrived recently."""
         return now_s - neighbour.heard_s <= self.liveness.down_after_s
 
-    def alone(self, now_s: float) -> bool:
+    def is_isolated(self, now_s: float) -> bool:
         """Return whether it has neighbours, and all of them are silent without having finished."""
         accounted_for = [
-            self.hears(neighbour, now_s) or neighbour.standing >= DONE
+            self.has_heard(neighbour, now_s) or neighbour.stage >= Stage.DONE
             for neighbour in self.neighbours.values()
         ]
         return bool(accounted_for) and not any(accounted_for)
 
     def _is_reachable(self, neighbour: Neighbour, now_s: float) -> bool:
-        return neighbour.knows and self.hears(neighbour, now_s)
+        return neighbour.hears_me and self.has_heard(neighbour, now_s)
 
     def _update_link(self, neighbour: Neighbour, now_s: float) -> None:
         """Mark ``neighbour`` as up or down if that has changed."""
-        if not self.begun:
+        if not self.has_started:
             return
-        if neighbour.up and not self.hears(neighbour, now_s):
-            if neighbour.standing != DONE:
+        if neighbour.up and not self.has_heard(neighbour, now_s):
+            if neighbour.stage != Stage.DONE:
                 self._mark_down(neighbour)
-        elif (
-            not neighbour.up
-            and self._is_reachable(neighbour, now_s)
-            and neighbour.standing in (RUNNING, DONE)
-        ):
+        elif not neighbour.up and neighbour.is_active and self._is_reachable(neighbour, now_s):
             neighbour.up = True
             self.events.append(("up", neighbour.number))
 
     def _mark_down(self, neighbour: Neighbour) -> None:
-        if neighbour.up and self.begun and self.standing < DONE:  # a finished node takes no events
+        """Reset the link to ``neighbour`` with a new session, and report it to a running node."""
+        if neighbour.up and self.stage == Stage.RUNNING:
             self.events.append(("down", neighbour.number))
             self.counts["down"] += 1
         neighbour.up = False
         if self._may_join:  # otherwise its node keeps the link open, and waits
-            neighbour.since = 0
-        neighbour.mine += 1
+            neighbour.starting_session = NO_SESSION
+        neighbour.own_session += 1
         self._reset_channel(neighbour)
 
     def _send_heartbeat(self, neighbour: Neighbour, now_s: float, to: int | None = None) -> None:
         """Send a heartbeat to ``neighbour``, or to the unknown session ``to`` at its address."""
         if to is None:
-            is_waiting = not (self.begun and neighbour.knows)
-            neighbour.beat_s = now_s + (
+            is_waiting = not (self.has_started and neighbour.hears_me)
+            neighbour.next_heartbeat_s = now_s + (
                 self.liveness.tick_s if is_waiting else self.liveness.heartbeat_s
             )
-            neighbour.link.owes(np.inf)  # the heartbeat carries the acknowledgement
-        self._beats += 1
+            neighbour.link.owes(math.inf)  # the heartbeat carries the acknowledgement
+        self._heartbeats_sent += 1
         body = messages.PeerHeartbeat(
-            number=self._beats,
-            known=neighbour.theirs,
-            before=neighbour.before,
-            hears=self.hears(neighbour, now_s),
-            standing=self.standing,
-            counts=bool(neighbour.since) and process(neighbour.since) == process(neighbour.theirs),
+            number=self._heartbeats_sent,
+            known_session=neighbour.session,
+            previous_session=neighbour.previous_session,
+            hears_receiver=self.has_heard(neighbour, now_s),
+            stage=self.stage,
+            relies_on_receiver=neighbour.is_relied_on,
             round=self.round,
-            blank=self.blank,
+            lacks_model=self.lacks_model,
         )
         (encoded,) = split_message("beat", body)
         self._post(neighbour, encoded, 0, to)
+
+    def _send_config(self, neighbour: Neighbour, now_s: float) -> None:
+        """Send this peer's settings, which differ from the neighbour's, once per heartbeat."""
+        if now_s >= neighbour.next_config_s:
+            neighbour.next_config_s = now_s + self.liveness.heartbeat_s
+            encoded = split_message("config", messages.Config(self._settings))[0]
+            self._post(neighbour, encoded, 0)
 
     def _flush(self, neighbour: Neighbour, now_s: float) -> None:
         for sequence, encoded in neighbour.link.pop_due(now_s, self.room(neighbour.number)):
@@ -642,12 +665,18 @@ class PeerProtocol(PacedSender[Neighbour]):
     def _post(
         self, neighbour: Neighbour, encoded: wire.Frames, sequence: int, to: int | None = None
     ) -> None:
-        frames = self._pack(neighbour, encoded, neighbour.theirs if to is None else to, sequence)
+        frames = self._pack(neighbour, encoded, neighbour.session if to is None else to, sequence)
         self.outbox.append((neighbour.number, encoded.kind in ("beat", "vote"), frames))
 
     def _pack(
         self, neighbour: Neighbour, encoded: wire.Frames, to: int, sequence: int = 0
     ) -> list[Buffer]:
         return pack(
-            encoded, self.run, self.name, neighbour.mine, to, sequence, neighbour.link.acknowledged
+            encoded,
+            self.run,
+            self.name,
+            neighbour.own_session,
+            to,
+            sequence,
+            neighbour.link.acknowledged,
         )

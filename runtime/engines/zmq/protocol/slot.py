@@ -1,4 +1,4 @@
-"""The state of one connection: a server's record of a member, and a peer's of a neighbour."""
+"""A server's record of a worker's connection, and the pacing of messages over its streams."""
 
 import math
 from abc import ABC, abstractmethod
@@ -6,16 +6,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-import numpy as np
-
 from offbeat.runtime.engines.zmq.protocol.channel import AHEAD, WINDOW, ReliableChannel
 from offbeat.runtime.engines.zmq.protocol.downloads import ModelSender
-from offbeat.runtime.engines.zmq.protocol.messages import GATHERING
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES, Assembly, Frames, Received
-
-# A peer's session number is (incarnation * PROCESS + process nonce) * RESETS + resets of the link.
-PROCESS = 2**20
-RESETS = 2**16
 
 Remote = TypeVar("Remote")
 
@@ -127,47 +120,3 @@ class PacedSender(ABC, Generic[Remote]):
     @abstractmethod
     def _flush(self, remote: Remote, now_s: float, /) -> None:
         """Move to the outbox what the streams to ``remote`` have room for."""
-
-
-class Neighbour:
-    """A neighbouring peer, as this peer knows it."""
-
-    def __init__(self, number: int, name: str, session: int, assembly: Assembly) -> None:
-        self.number = number
-        self.name = name
-        self.assembly = assembly
-        self.link: ReliableChannel[Frames, Received] = ReliableChannel(resend_s=1.0)
-        self.address = b""  # of its messages
-        self.offences = 0  # invalid messages
-
-        # Sessions
-        self.mine = session
-        self.theirs = 0
-        self.before = 0  # the last session of its previous process
-        self.since = 0  # its session that this peer has relied on since it began
-        self.rival = 0  # the last session of another process that used its name
-        self.rival_s = 0.0  # when that process first appeared
-
-        # From its heartbeats
-        self.heard_s = -np.inf
-        self.excused = False  # whether a stall of this peer has been discounted since then
-        self.beats = 0  # the number of the last one
-        self.knows = False  # whether it knows this end's session and hears this peer
-        self.standing = GATHERING
-        self.round = 0
-        self.counts = False  # whether it has relied on this peer since it began
-        self.blank = False  # whether it has no model yet
-
-        self.up = False
-        self.beat_s = -np.inf  # when the next heartbeat to it is due
-        self.config_s = -np.inf  # when it may next be sent this peer's settings
-
-
-def process(session: int) -> int:
-    """Return the identifier that all sessions of one process share."""
-    return session // RESETS
-
-
-def incarnation(session: int) -> int:
-    """Return the incarnation that a session belongs to."""
-    return process(session) // PROCESS

@@ -16,7 +16,7 @@ from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
 from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.messages import DONE
+from offbeat.runtime.engines.zmq.protocol.messages import Stage
 from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
 
 STEPS = 8
@@ -27,8 +27,8 @@ class Late(StandalonePolicy):
 
     def _evaluate(self, k, time_s, x):
         until_s = time.monotonic() + LIMIT_S
-        while self.peer.protocol.standing < DONE or (
-            k == STEPS and not self.peer.protocol.finished(time.monotonic())
+        while self.peer.protocol.stage < Stage.DONE or (
+            k == STEPS and not self.peer.protocol.may_exit(time.monotonic())
         ):
             assert time.monotonic() < until_s, "it did not happen in time"
             time.sleep(0.01)

@@ -14,11 +14,9 @@ from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import MAX_QUEUED
 from offbeat.runtime.engines.zmq.protocol.membership import MAX_OFFENCES
 from offbeat.runtime.engines.zmq.protocol.messages import (
-    DONE,
-    LEFT,
-    RUNNING,
     GossipMessage,
     PeerHeartbeat,
+    Stage,
 )
 from offbeat.runtime.engines.zmq.protocol.peer import LATE_S
 from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
@@ -177,7 +175,7 @@ def test_a_peer_that_arrives_after_the_end_learns_that_the_run_is_over():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=10).run(until_s=8.0)
     live.kill(3)
     live.run(until_s=60.0)
-    assert all(live.parties[i].mesh.standing == DONE for i in (2, 4))
+    assert all(live.parties[i].mesh.stage == Stage.DONE for i in (2, 4))
     live.start(3)
     live.parties[3].mesh._may_join = False
     live.run(until_s=64.0)
@@ -189,12 +187,12 @@ def test_a_finished_peer_stops_waiting_for_a_dead_one():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=10).run(until_s=8.0)
     live.kill(3)
     meshes = [party.mesh for party in live.parties.values()]
-    while not all(m.standing == DONE for m in meshes):
+    while not all(m.stage == Stage.DONE for m in meshes):
         live.run(until_s=live.now + 1.0)
     neighbour, other = live.parties[2].mesh, live.parties[7].mesh
-    assert other.finished(live.now + 1.0)
-    assert not neighbour.finished(neighbour._left_s + LATE_S - 1.0)
-    assert neighbour.finished(neighbour._left_s + LATE_S)
+    assert other.may_exit(live.now + 1.0)
+    assert not neighbour.may_exit(neighbour._finished_s + LATE_S - 1.0)
+    assert neighbour.may_exit(neighbour._finished_s + LATE_S)
 
 
 def test_a_newer_process_with_the_same_name_ends_the_older():
@@ -239,7 +237,7 @@ def test_a_second_process_cannot_take_the_name_of_a_briefly_silent_peer(kill):
     live.start(3)
     live.run()
     assert live.settled
-    assert (second.begun, live.counts["join"]) == (False, kill)
+    assert (second.has_started, live.counts["join"]) == (False, kill)
     assert {party.node.round for party in live.parties.values()} == {60}
 
 
@@ -302,7 +300,7 @@ def test_invalid_messages_are_counted_and_change_nothing(bad):
     n = m.neighbours.get(frm, m.neighbours[0])
     before = n.link.acknowledged, len(m.inbox), n.up
     parcel = split_message(kind, body, arrays)[0]
-    ends = {"node": f"n{frm}", "incarnation": n.theirs, "to": n.mine}
+    ends = {"node": f"n{frm}", "incarnation": n.session, "to": n.own_session}
     frames = pack(parcel, run="run", sequence=n.link.acknowledged + 1, **ends)
     m.receive(b"x", None, frames, live.now)
     assert m.counts[name] == 1
@@ -321,7 +319,7 @@ def heard():
 
     def says(body, sequence=0, **changes):
         kind = "said" if isinstance(body, GossipMessage) else "beat"
-        head = {"run": "run", "node": "n0", "incarnation": n.theirs, "to": n.mine} | changes
+        head = {"run": "run", "node": "n0", "incarnation": n.session, "to": n.own_session} | changes
         m.receive(
             b"x", "n0", pack(split_message(kind, body)[0], sequence=sequence, **head), live.now
         )
@@ -335,8 +333,8 @@ MESSAGE = GossipMessage("mail", 7, 0, 0)
 def test_a_message_must_match_the_session_of_both_ends(heard):
     m, n, says = heard
     first = n.link.acknowledged + 1
-    says(MESSAGE, first, incarnation=n.theirs - 1)
-    says(MESSAGE, first, to=n.mine - 1)
+    says(MESSAGE, first, incarnation=n.session - 1)
+    says(MESSAGE, first, to=n.own_session - 1)
     assert m.counts["old_incarnation"] == 2
     assert (m.inbox, n.link.acknowledged) == ([], first - 1)
     says(MESSAGE, first)
@@ -347,20 +345,20 @@ def test_buffered_messages_are_discarded_with_their_link(heard):
     m, n, says = heard
     says(MESSAGE, n.link.acknowledged + 1)
     assert len(m.inbox) == 1
-    before = n.mine
+    before = n.own_session
     # It does not hear this peer.
-    says(PeerHeartbeat(n.beats + 1, before, 0, False, RUNNING, True, 3))
+    says(PeerHeartbeat(n.last_heartbeat + 1, before, 0, False, Stage.RUNNING, True, 3))
     assert not n.up
     assert m.events == [("down", 0)]
     assert m.inbox == []
-    assert (n.mine, n.link.acknowledged) == (before + 1, 0)
+    assert (n.own_session, n.link.acknowledged) == (before + 1, 0)
 
 
 def test_messages_from_a_peer_that_left_are_ignored(heard):
     m, n, says = heard
-    says(PeerHeartbeat(n.beats + 1, n.mine, 0, True, LEFT, True, 3))
+    says(PeerHeartbeat(n.last_heartbeat + 1, n.own_session, 0, True, Stage.LEFT, True, 3))
     assert not n.up
-    says(MESSAGE, 1, to=n.mine)
+    says(MESSAGE, 1, to=n.own_session)
     assert (m.counts["old_incarnation"], m.inbox) == (1, [])
 
 
@@ -382,17 +380,21 @@ def test_a_peer_is_identified_by_its_key():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     n = m.neighbours[0]
-    before = n.heard_s, n.beats
+    before = n.heard_s, n.last_heartbeat
     live.now += 0.1
-    body = PeerHeartbeat(n.beats + 1, n.mine, 0, True, DONE, False, 7)
+    body = PeerHeartbeat(n.last_heartbeat + 1, n.own_session, 0, True, Stage.DONE, False, 7)
     frames = pack(
-        split_message("beat", body)[0], run="run", node="n0", incarnation=n.theirs, to=n.mine
+        split_message("beat", body)[0],
+        run="run",
+        node="n0",
+        incarnation=n.session,
+        to=n.own_session,
     )
     m.receive(b"x", "n2", frames, live.now)
     assert m.counts["wrong_node"] == 1
-    assert (n.heard_s, n.beats) == before
+    assert (n.heard_s, n.last_heartbeat) == before
     m.receive(b"x", "n0", frames, live.now)
-    assert (n.heard_s, n.beats, n.standing) == (live.now, before[1] + 1, DONE)
+    assert (n.heard_s, n.last_heartbeat, n.stage) == (live.now, before[1] + 1, Stage.DONE)
 
 
 def test_a_repeat_offender_is_disconnected():
@@ -408,7 +410,7 @@ def test_a_repeat_offender_is_disconnected():
 def test_a_dead_neighbour_is_not_reported_as_connected():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
-    assert {n.number for n in m.here(live.now)} == {0, 2}
+    assert {n.number for n in m.list_reachable(live.now)} == {0, 2}
     m.neighbours[0].heard_s = live.now - 2 * LIVENESS.down_after_s
-    assert m.neighbours[0].knows
-    assert [n.number for n in m.here(live.now)] == [2]
+    assert m.neighbours[0].hears_me
+    assert [n.number for n in m.list_reachable(live.now)] == [2]
