@@ -2,8 +2,8 @@
 
 If all messages take the same time and none is lost, they arrive in the order in which they were
 sent, and the sequence of events does not depend on the models. This loop simulates the exchange
-protocol on plain numbers and records a plan; ``waves.py`` then does the arithmetic of many nodes
-at once. The results are bitwise identical to those of the reference loop.
+protocol on plain numbers and records a plan (``turns.py``); ``waves.py`` then does the arithmetic
+of many nodes at once. The results are bitwise identical to those of the reference loop.
 """
 
 import math
@@ -37,17 +37,17 @@ from offbeat.runtime.gossip.node.asynchronous import (
 from offbeat.runtime.gossip.node.method_trial import try_method
 from offbeat.runtime.gossip.node.node import CACHED_VIEWS
 from offbeat.runtime.gossip.node.synchronous import GOT
-from offbeat.runtime.gossip.vectorized.waves import (
+from offbeat.runtime.gossip.vectorized.turns import (
     OTHER_END,
     PREVIOUS,
-    ExchangeWaves,
     LinkEnd,
-    PushWaves,
+    Steps,
     first_answer_turn,
     next_move_turn,
     next_receive_turn,
     next_step_turn,
 )
+from offbeat.runtime.gossip.vectorized.waves import ExchangeWaves, PushWaves
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks import LeastSquares, Quadratic
 from offbeat.workers.tasks.empirical import EmpiricalRisk
@@ -243,12 +243,14 @@ class VectorizedPairLoop(AsynchronousLoop):
         done = self.gradients_done
         number = job["number"]
         self.records.rows.append((now_s, i, number, job["read"], done, job["start_s"], now_s))
-        turn = waves.node_turns[i] = next_step_turn(waves.node_turns[i])
-        steps = waves.plan[turn]
+        node_turns = waves.plan.node_turns
+        turn = node_turns[i] = next_step_turn(node_turns[i])
+        steps = waves.plan.steps[turn]
         self.now_s = now_s
         node.round += 1
-        self._plan_offers(waves, node, turn, len(steps) // 2)
-        steps += (i, number)
+        self._plan_offers(waves, node, turn, steps)
+        steps.nodes.append(i)
+        steps.job_numbers.append(number)
 
         node.jobs = number + 2
         job["number"] = number + 1
@@ -262,19 +264,22 @@ class VectorizedPairLoop(AsynchronousLoop):
         self.order += 1
 
     def _plan_offers(
-        self, waves: ExchangeWaves, node: AsynchronousNode, turn: int, position: int
+        self, waves: ExchangeWaves, node: AsynchronousNode, turn: int, steps: Steps
     ) -> None:
-        """Plan what ``node`` sends after its step, which is at ``position`` in ``turn``."""
+        """Plan what ``node`` sends after its step, before it is added to ``steps``."""
         _, weights = self._weights[node.i][node.round % self._period]
         if self.method.partners == "one" and weights:
             weights = {waves.ends[node.i, node.partner()]: 0.5}
         arrival_s = self.now_s + self.fleet.latency_s
+        position = len(steps.nodes)
+        row_turns = waves.plan.row_turns
         for end, weight in weights.items():
             if end.phase is IDLE:
                 end.phase = OFFERED
                 end.weight = weight
-                waves.row_turns[end.row] = turn
-                waves.offers[turn] += (position, end.row)
+                row_turns[end.row] = turn
+                steps.senders.append(position)
+                steps.rows.append(end.row)
                 self._in_transit.append(
                     (arrival_s, self.order, OFFER, end.other, weight, node.round)
                 )
@@ -283,8 +288,9 @@ class VectorizedPairLoop(AsynchronousLoop):
     def _plan_messages(self, waves: ExchangeWaves, until_s: float) -> None:
         """Plan the messages that arrive before the next job ends, stopping at ``until_s``."""
         in_transit = self._in_transit
-        node_turns = waves.node_turns
-        row_turns = waves.row_turns
+        plan = waves.plan
+        node_turns = plan.node_turns
+        row_turns = plan.row_turns
         next_job = self.heap[0] if self.heap else (math.inf,)
         latency_s = self.fleet.latency_s
         now_s = -math.inf
@@ -298,11 +304,12 @@ class VectorizedPairLoop(AsynchronousLoop):
                 end.phase = ANSWERED
                 end.weight = weight
                 turn = node_turns[i] = row_turns[row] = first_answer_turn(node_turns[i])
-                waves.plan[turn].append(row)
+                plan.answers[turn].append(row)
                 reply = ANSWER
             else:  # the node moves after its own last operation and after the other end has sent
                 turn = node_turns[i] = next_move_turn(node_turns[i], row_turns[row ^ OTHER_END])
-                waves.plan[turn] += (row, end.weight)
+                plan.moves[turn].append(row)
+                plan.move_weights[turn].append(end.weight)
                 end.phase = IDLE
                 end.row = row ^ PREVIOUS
                 end.number += 1
@@ -323,26 +330,30 @@ class VectorizedPushLoop(VectorizedPairLoop):
     _waves_class = PushWaves
 
     def _plan_offers(
-        self, waves: ExchangeWaves, node: AsynchronousNode, turn: int, position: int
+        self, waves: ExchangeWaves, node: AsynchronousNode, turn: int, steps: Steps
     ) -> None:
         own_share, shares = self._weights[node.i][node.round % self._period]
         arrival_s = self.now_s + self.fleet.latency_s
-        offers = waves.offers[turn]
+        position = len(steps.nodes)
+        row_turns = waves.plan.row_turns
         for end, share in shares.items():
             if end.phase is IDLE:
                 end.phase = OFFERED
-                waves.row_turns[end.row] = turn
-                offers += (position, end.row, share)
+                row_turns[end.row] = turn
+                steps.senders.append(position)
+                steps.rows.append(end.row)
+                steps.shares.append(share)
                 self._in_transit.append((arrival_s, self.order, SHARES, end.other, 0.0, node.round))
                 self.order += 1
             else:
                 own_share += share
-        waves.own_shares[turn].append(own_share)
+        steps.own_shares.append(own_share)
 
     def _plan_messages(self, waves: ExchangeWaves, until_s: float) -> None:
         in_transit = self._in_transit
-        node_turns = waves.node_turns
-        row_turns = waves.row_turns
+        plan = waves.plan
+        node_turns = plan.node_turns
+        row_turns = plan.row_turns
         next_job = self.heap[0] if self.heap else (math.inf,)
         latency_s = self.fleet.latency_s
         now_s = -math.inf
@@ -359,7 +370,7 @@ class VectorizedPushLoop(VectorizedPairLoop):
                 continue
             # Updating the row's turn keeps its sender from overwriting it before it is read.
             turn = node_turns[i] = row_turns[row] = next_receive_turn(node_turns[i])
-            waves.plan[turn].append(row)
+            plan.receipts[turn].append(row)
             node = self.nodes[i]
             node.seen[end.j] = end.other.number
             self._record_age(i, end.j, round_, missed=True)

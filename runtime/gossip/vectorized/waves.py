@@ -1,21 +1,11 @@
-"""The arithmetic of many asynchronous nodes, with independent operations batched into one call.
+"""The arithmetic of the vectorised exchanges, computed for many asynchronous nodes at once.
 
-``planned.py`` gives each operation the earliest *turn* after those that it depends on. Turns
-repeat in *waves* of four:
-
-    0     step     gradient, ``tell``, the values sent in offers, ``ask``
-    1     answer   the values sent in answers
-    2, 3  move     a node receives w (theirs - mine), at most once per turn
-
-Each node performs the operations of a live node in the same order, so its numbers are bitwise
-identical.
-
-Sent values are stored in *rows*, four per link and two per end. An end alternates between its
-two rows, so one holds the current exchange and the other the previous one.
+``planned.py`` fills a ``Plan`` with the nodes' operations, and this module computes it turn by
+turn. ``turns.py`` explains turns, and the rows in which sent values are stored. C stands for the
+number of channels, and k for the number of nodes or messages in a turn.
 """
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,62 +21,25 @@ from offbeat.runtime.gossip.node.asynchronous import (
     LinkCopies,
     PairChannels,
 )
-from offbeat.runtime.gossip.node.effects import WEIGHT_BYTES, Compute
+from offbeat.runtime.gossip.node.effects import WEIGHT_BYTES
 from offbeat.runtime.gossip.node.items import ChannelValues
+from offbeat.runtime.gossip.vectorized.node_table import NodeTable
+from offbeat.runtime.gossip.vectorized.turns import (
+    OTHER_END,
+    PREVIOUS,
+    ROWS_PER_END,
+    ROWS_PER_LINK,
+    LinkEnd,
+    Plan,
+    Steps,
+)
 
 # (points [k, d], nodes [k], job numbers [k]) -> gradients [k, d] at each of the points
 Oracle = Callable[[tuple[NDArray, ...], NDArray, NDArray], list[NDArray]]
 
-TURNS_PER_WAVE = 4
-STEP_TURN = 0
-ANSWER_TURN = 1
-FIRST_MOVE_TURN = 2
-
-ROWS_PER_LINK = 4
-PREVIOUS = 1  # ``row ^ PREVIOUS`` is the same end's other row
-OTHER_END = 2  # ``row ^ OTHER_END`` is the other end's row for the same exchange
-
-
-def next_step_turn(turn: int) -> int:
-    """Return the first step turn after ``turn``."""
-    return turn + TURNS_PER_WAVE - turn % TURNS_PER_WAVE
-
-
-def first_answer_turn(turn: int) -> int:
-    """Return the first answer turn at or after ``turn``. A node may answer many offers in one."""
-    return turn + (ANSWER_TURN - turn) % TURNS_PER_WAVE
-
-
-def next_move_turn(turn: int, other_turn: int) -> int:
-    """Return the first move turn after both ``turn`` and ``other_turn``."""
-    earliest = (turn if turn > other_turn else other_turn) + 1
-    position = earliest % TURNS_PER_WAVE
-    return earliest if position >= FIRST_MOVE_TURN else earliest - position + FIRST_MOVE_TURN
-
-
-def next_receive_turn(turn: int) -> int:
-    """Return the first turn after ``turn`` that is not a step turn, for pushed shares."""
-    return turn + 2 if (turn + 1) % TURNS_PER_WAVE == STEP_TURN else turn + 1
-
-
-class LinkEnd:
-    """Node i's end of its link to j: an ``Exchange`` whose values are in row ``row``."""
-
-    __slots__ = ("i", "j", "number", "other", "phase", "row", "weight")
-    other: "LinkEnd"
-
-    def __init__(self, node: AsynchronousNode, j: int, first_row: int) -> None:
-        exchange = node.exchanges[j]
-        self.i = node.i
-        self.j = j
-        self.row = first_row + exchange.number % 2
-        self.number = exchange.number
-        self.phase = exchange.phase
-        self.weight = exchange.weight
-
 
 class ExchangeWaves:
-    """Holds the vectors of all nodes as arrays, and executes a plan of operations on them.
+    """Takes over the vectors of all nodes, and computes planned pairwise exchanges on them.
 
     Args:
         nodes: Nodes for which ``is_ready`` holds. Their vectors are stale until ``write_back``.
@@ -94,16 +47,8 @@ class ExchangeWaves:
         oracle: Computes gradients.
 
     Attributes:
-        table: ``[2 C + F + P, n, d]``: the published and the received values of C channels, the
-            method's F fields, and the P points of the current jobs.
-        sent: ``[C, rows, d]``: the values sent over each link.
         ends: The end at i of each link (i, j).
-        plan: Turn -> a flat list: (node, job number) pairs for steps, rows for answers, and
-            (row, weight) pairs for moves.
-        offers: Step turn -> a flat list of (position among that turn's steps, row) pairs.
-        own_shares: Step turn -> the share that each stepping node keeps, for push-sum.
-        node_turns: The turn of each node's last planned operation.
-        row_turns: The turn in which each row is written.
+        plan: The operations that the next ``compute`` performs.
     """
 
     def __init__(
@@ -112,37 +57,30 @@ class ExchangeWaves:
         self.nodes = nodes
         self.method = nodes[0].method
         self._oracle = oracle
-        self._names = list(self.method.channels)
-        self._fields = list(nodes[0].node.fields())
-        channels = len(self._names)
-
-        vectors = [self._export(node.node, node.job.points) for node in nodes if node.job]
-        # A vector of length 1, such as a push-sum weight, is repeated to fill its row.
-        self.table = np.stack([np.broadcast_arrays(*own) for own in vectors], axis=1)
-        widths = [len(vector) for vector in vectors[0]]
-        self._widths = 2 * widths[:channels] + widths[2 * channels :]
-        dtype = self.table.dtype
+        self._table = NodeTable(nodes)
+        self._names = self._table.channels
+        dtype = self._table.received.dtype
         gains = [channel.gain for channel in self.method.channels.values()]
         self._gains = np.array(gains, dtype)[:, None, None]
-        # The node that the method sees. Its vectors are rows [k, d] of the stepping nodes.
-        self._stacked = PairChannels(self.table[0], self._names, lambda name, value: None)
 
         self.ends: dict[tuple[int, int], LinkEnd] = {}
         for index, (i, j) in enumerate(links):
             first = LinkEnd(nodes[i], j, ROWS_PER_LINK * index)
-            second = LinkEnd(nodes[j], i, ROWS_PER_LINK * index + OTHER_END)
+            second = LinkEnd(nodes[j], i, ROWS_PER_LINK * index + ROWS_PER_END)
             first.other = second
             second.other = first
             self.ends[i, j] = first
             self.ends[j, i] = second
-        self._directed_links = list(self.ends)  # by row // 2
-        self._row_owners = np.array([i for i, _ in self.ends]).repeat(2)
-        self.sent = np.zeros((channels, ROWS_PER_LINK * len(links), self.table.shape[2]), dtype)
+        self._directed_links = list(self.ends)  # in the order of their rows
+        self._row_owners = np.array([i for i, _ in self.ends]).repeat(ROWS_PER_END)
+
+        channels, _, d = self._table.received.shape
+        self._sent = np.zeros((channels, len(self._row_owners), d), dtype)
         for end in self.ends.values():
             for row, values in self._export_link(end).items():
                 for name, vector in values.items():
-                    self.sent[self._names.index(name), row] = vector
-        self._clear_plan()
+                    self._sent[self._names.index(name), row] = vector
+        self.plan = Plan(len(nodes), len(self._row_owners))
 
     # -- Moving state between the nodes and the arrays -------------------------------------------
 
@@ -162,20 +100,6 @@ class ExchangeWaves:
             isinstance(value, np.ndarray) and (value.shape, value.dtype) == (x.shape, x.dtype)
             for value in (*published.values(), *node.node.fields().values())
         )
-
-    def _export(self, node: PairChannels, points: tuple[NDArray, ...]) -> list[NDArray]:
-        """Return a node's vectors in the order of ``table``."""
-        fields = [vars(node)[name] for name in self._fields]
-        return [*node.export_channels(self._names), *fields, *points]
-
-    def _import(self, node: PairChannels, vectors: Iterable[NDArray]) -> tuple[NDArray, ...]:
-        """Give ``node`` vectors in the order of ``table``, and return the points among them."""
-        rows = list(vectors)
-        fields_start = 2 * len(self._names)
-        points_start = fields_start + len(self._fields)
-        node.import_channels(self._names, rows[:fields_start])
-        vars(node).update(zip(self._fields, rows[fields_start:points_start], strict=True))
-        return tuple(rows[points_start:])
 
     def _export_link(self, end: LinkEnd) -> dict[int, ChannelValues]:
         """Return the contents of the rows that the live node of ``end`` knows."""
@@ -199,10 +123,7 @@ class ExchangeWaves:
 
     def write_back(self) -> None:
         """Return all vectors to the live nodes."""
-        for node in self.nodes:
-            vectors = zip(self.table[:, node.i].copy(), self._widths, strict=True)
-            points = self._import(node.node, [vector[:width] for vector, width in vectors])
-            node.job = Compute(node.jobs - 1, points)
+        self._table.write_back()
         for (i, j), end in self.ends.items():
             exchange = self.nodes[i].exchanges[j]
             exchange.number = end.number
@@ -213,85 +134,89 @@ class ExchangeWaves:
 
     def models(self) -> NDArray:
         """Return a copy of the nodes' models, ``[n, d]``."""
-        self._import(self._stacked, self.table)
-        return self.method.models(self._stacked).copy()
+        return self.method.models(self._table.view_all()).copy()
 
     def read_row(self, row: int) -> ChannelValues:
-        """Return a copy of the values in a row of ``sent``, by channel."""
-        values = zip(self._names, self.sent[:, row].copy(), self._widths, strict=False)
+        """Return a copy of the values that were sent in a row, by channel."""
+        values = zip(
+            self._names, self._sent[:, row].copy(), self._table.channel_widths, strict=True
+        )
         return {name: vector[:width] for name, vector, width in values}
 
-    # -- Executing the plan ----------------------------------------------------------------------
-
-    def _clear_plan(self) -> None:
-        self.plan: defaultdict[int, list[float]] = defaultdict(list)
-        self.offers: defaultdict[int, list[float]] = defaultdict(list)
-        self.own_shares: defaultdict[int, list[float]] = defaultdict(list)
-        self.node_turns = [-1] * len(self.nodes)
-        self.row_turns = [-1] * self.sent.shape[1]
+    # -- Computing the plan ----------------------------------------------------------------------
 
     def compute(self) -> None:
-        """Execute and clear the plan.
+        """Compute the plan, and start an empty one.
 
         Raises:
             Diverged: A model or a gradient is not finite.
         """
-        for turn, operations in sorted(self.plan.items()):
-            if turn % TURNS_PER_WAVE == STEP_TURN:
-                self._step(turn, np.array(operations[::2]), np.array(operations[1::2]))
+        plan = self.plan
+        for turn in plan.list_turns():
+            if turn in plan.steps:
+                self._step(plan.steps[turn])
+            elif turn in plan.answers:
+                self._answer(np.array(plan.answers[turn]))
+            elif turn in plan.moves:
+                self._move(np.array(plan.moves[turn]), plan.move_weights[turn])
             else:
-                self._communicate(turn, operations)
-        self._clear_plan()
+                self._receive_shares(np.array(plan.receipts[turn]))
+        self.plan = Plan(len(self.nodes), len(self._row_owners))
 
-    def _step(self, turn: int, nodes: NDArray, numbers: NDArray) -> None:
-        stacked = self._stacked
-        points = self._import(stacked, self.table.take(nodes, 1))
-        gradients = self._oracle(points, nodes, numbers)
+    def _step(self, steps: Steps) -> None:
+        """Finish the jobs of k nodes, send their messages, and start their next jobs."""
+        nodes = np.array(steps.nodes)
+        stacked = self._table.stacked
+        points = self._table.load(nodes)
+        gradients = self._oracle(points, nodes, np.array(steps.job_numbers))
         self.method.tell(stacked, tuple(gradients) if len(gradients) > 1 else gradients[0])
-        self._send_offers(turn, stacked)
+        self._send_after_step(steps, stacked)
         asked = self.method.ask(stacked)
-        points = asked if isinstance(asked, tuple) else (asked,)
-        self.table[:, nodes] = self._export(stacked, points)
+        self._table.store(nodes, asked if isinstance(asked, tuple) else (asked,))
 
-    def _send_offers(self, turn: int, stacked: PairChannels) -> None:
-        if offers := self.offers[turn]:
-            channels = np.array(stacked.export_channels(self._names))
-            self._send(
-                channels.take(np.array(offers[::2]), 1), np.array(offers[1::2]), WEIGHT_BYTES
-            )
+    def _send_after_step(self, steps: Steps, stacked: PairChannels) -> None:
+        if steps.rows:
+            channel_values = np.array(stacked.export_channels(self._names))
+            offered = channel_values.take(np.array(steps.senders), 1)
+            self._send(offered, np.array(steps.rows), WEIGHT_BYTES)
 
-    def _communicate(self, turn: int, operations: list[float]) -> None:
-        if turn % TURNS_PER_WAVE == ANSWER_TURN:
-            rows = np.array(operations)
-            channels = self.table[: 2 * len(self._names)]
-            self._send(channels.take(self._row_owners[rows], 1), rows, 0)
-        else:
-            rows = np.array(operations[::2])
-            moved = self.sent.take(rows ^ OTHER_END, 1)
-            moved -= self.sent.take(rows, 1)
-            moved *= np.array(operations[1::2], moved.dtype)[:, None]
-            self._receive(self._row_owners[rows], moved)
+    def _answer(self, rows: NDArray) -> None:
+        self._send(self._table.channel_values.take(self._row_owners[rows], 1), rows, 0)
 
-    def _receive(self, nodes: NDArray, moved: NDArray) -> None:
-        """Add ``moved [C, k, d]`` to what k different nodes have received."""
-        received = self.table[len(moved) : 2 * len(moved)]
-        moved += received.take(nodes, 1)
-        received[:, nodes] = moved
+    def _move(self, rows: NDArray, weights: list[float]) -> None:
+        """Move the owners of ``rows`` by w (theirs - mine)."""
+        change = self._sent.take(rows ^ OTHER_END, 1)
+        change -= self._sent.take(rows, 1)
+        change *= np.array(weights, change.dtype)[:, None]
+        self._add_received(self._row_owners[rows], change)
 
-    def _send(self, channels: NDArray, rows: NDArray, extra_bytes: int) -> None:
-        """Write the messages of ``channels [2 C, k, d]`` to ``rows [k]``, and count them."""
+    def _receive_shares(self, rows: NDArray) -> None:
+        """Give the receivers what the running totals of push-sum in ``rows`` have grown by."""
+        change = self._sent.take(rows, 1) - self._sent.take(rows ^ PREVIOUS, 1)
+        self._add_received(self._row_owners[rows ^ OTHER_END], change)
+
+    def _add_received(self, nodes: NDArray, change: NDArray) -> None:
+        """Add ``change [C, k, d]`` to what k different nodes have received. It is overwritten."""
+        received = self._table.received
+        change += received.take(nodes, 1)
+        received[:, nodes] = change
+
+    def _send(self, channel_values: NDArray, rows: NDArray, extra_bytes: int) -> None:
+        """Write to ``rows [k]`` what the receivers decode, given the senders' ``[2 C, k, d]``."""
         count = len(self._names)
-        values = self._gains * channels[count:]
-        values += channels[:count]
+        published = channel_values[:count]
+        received = channel_values[count:]
+        values = self._gains * received
+        values += published
         if self.nodes[0].exact:
             nbytes = values.nbytes + HEADER * count * len(rows)
-        else:
-            previous = self.sent.take(rows ^ PREVIOUS, 1)
+        else:  # the message is the compressed difference to the link's previous one
+            previous = self._sent.take(rows ^ PREVIOUS, 1)
             values -= previous
             message = self._compress(values, rows)
             values = np.add(previous, message.dense(), out=previous)
             nbytes = message.nbytes
-        self.sent[:, rows] = values
+        self._sent[:, rows] = values
         self._count_messages(len(rows), nbytes + extra_bytes * len(rows))
 
     def _count_messages(self, messages: int, nbytes: int) -> None:
@@ -303,7 +228,7 @@ class ExchangeWaves:
         """Compress ``x [C, k, d]`` with the random streams that the live senders would use."""
         streams = []
         for row in rows.tolist():
-            i, j = self._directed_links[row // 2]
+            i, j = self._directed_links[row // ROWS_PER_END]
             streams.append((i * len(self.nodes) + j, self.nodes[i].count))
             self.nodes[i].count += len(x)
         compressor = self.method.compressor
@@ -327,17 +252,14 @@ class ExchangeWaves:
 
 
 class PushWaves(ExchangeWaves):
-    """The same for push-sum. An end's rows hold its running totals.
-
-    ``offers`` lists (position, row, share) triples. Shares are received in all turns but step
-    turns, for which ``plan`` lists the senders' rows.
-    """
+    """The same for push-sum. An end's rows hold the running totals of the shares that it sent."""
 
     @staticmethod
     def is_ready(node: AsynchronousNode) -> bool:
         return node.is_initialized
 
     def _export_link(self, end: LinkEnd) -> dict[int, ChannelValues]:
+        """Return the total that the sender has sent, and the one that its receiver has."""
         return {
             end.row: self.nodes[end.i].node.export_link(end.j).sent,
             end.row ^ PREVIOUS: self.nodes[end.j].node.export_link(end.i).received,
@@ -356,22 +278,17 @@ class PushWaves(ExchangeWaves):
         sender.node.import_link(end.j, LinkCopies(sent=read_totals(last_sent), received={}))
         receiver.node.import_link(end.i, LinkCopies(sent={}, received=read_totals(last_received)))
 
-    def _send_offers(self, turn: int, stacked: PairChannels) -> None:
+    def _send_after_step(self, steps: Steps, stacked: PairChannels) -> None:
         published = stacked.published()
         values = np.array([published[name] for name in self._names])
-        kept = np.array(self.own_shares[turn], values.dtype)[:, None] * values
-        for name, own in zip(self._names, kept, strict=True):
-            stacked.add_received(name, own)
-        if offers := self.offers[turn]:
-            rows = np.array(offers[1::3])
-            totals = values.take(np.array(offers[::3]), 1)
-            totals *= np.array(offers[2::3], values.dtype)[:, None]
-            totals += self.sent.take(rows ^ PREVIOUS, 1)
-            self.sent[:, rows] = totals
-            nbytes = HEADER * len(values) + values.itemsize * sum(self._widths[: len(values)])
+        own_parts = np.array(steps.own_shares, values.dtype)[:, None] * values
+        for name, own_part in zip(self._names, own_parts, strict=True):
+            stacked.add_received(name, own_part)
+        if steps.rows:
+            rows = np.array(steps.rows)
+            totals = values.take(np.array(steps.senders), 1)
+            totals *= np.array(steps.shares, values.dtype)[:, None]
+            totals += self._sent.take(rows ^ PREVIOUS, 1)
+            self._sent[:, rows] = totals
+            nbytes = HEADER * len(values) + values.itemsize * sum(self._table.channel_widths)
             self._count_messages(len(rows), len(rows) * nbytes)
-
-    def _communicate(self, turn: int, operations: list[float]) -> None:
-        rows = np.array(operations)
-        moved = self.sent.take(rows, 1) - self.sent.take(rows ^ PREVIOUS, 1)
-        self._receive(self._row_owners[rows ^ OTHER_END], moved)
