@@ -40,6 +40,15 @@ NAMES = {
     "workers.tasks.contract:guarded": "workers.tasks.isolation:guarded",
     "workers.tasks.contract:ours": "workers.tasks.isolation:is_builtin",
     "workers.work.personal:apart": "workers.work.personal:find_personal_layer",
+    "workers.work.sketched:Along": "workers.work.subspace:SubspaceTask",
+    "workers.work.sketched:Forgetful": "workers.work.subspace:StatelessWrapper",
+    "workers.work.sketched:PathSteps": "workers.work.path_steps:PathSteps",
+    "workers.work.sketched:SubnetworkSteps": "workers.work.subnetworks:SubnetworkSteps",
+    "workers.work.sketched:forgetful": "workers.work.subspace:parse_stateless_work",
+    "workers.work.sketched:ist_steps": "workers.work.subnetworks:ist_steps",
+    "workers.work.sketched:moved": "workers.work.subspace:train_in_subspace",
+    "workers.work.sketched:path_steps": "workers.work.path_steps:path_steps",
+    "workers.work.sketched:scattered": "workers.work.subspace:scatter",
     "workers.work.torch_steps:JobResult": "runtime.compat.optimizer_state:JobResult",
     "workers.work.contract:Momentum": "workers.work.optimizers.builtin:MomentumSGD",
 }
@@ -55,6 +64,7 @@ ARGUMENTS = {
     "deploy.doctor:Found.wrong": {"said": "text", "mend": "fix"},
     "deploy.doctor:listening": {"found": "notes", "ear": "address"},
     "deploy.everywhere:compare": {"found": "notes", "told": "heard"},
+    "workers.work.subspace:train_in_subspace": {"along": "subspace"},
 }
 
 # Class -> a position that meant different things in two releases, and its earlier and its present

@@ -14,7 +14,9 @@ import offbeat.workers.work.extragradient
 import offbeat.workers.work.fedbr
 import offbeat.workers.work.optimizers.coordinate_clip
 import offbeat.workers.work.optimizers.microadam
-import offbeat.workers.work.sketched  # noqa: F401
+import offbeat.workers.work.path_steps
+import offbeat.workers.work.sketched
+import offbeat.workers.work.subnetworks  # noqa: F401
 from offbeat.algorithms.base import completed, find_default_work
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip

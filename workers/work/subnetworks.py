@@ -1,4 +1,4 @@
-"""The worker side of independent subnetwork training on neural networks."""
+"""The worker side of independent subnetwork training, by coordinates or by neurons."""
 
 import logging
 from collections.abc import Iterator
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.server.ist import dealt
 from offbeat.algorithms.server.neurons import Axis, HiddenLayer, NeuronLayout
 from offbeat.core.registry import Positive, PositiveInt
 from offbeat.core.tensors import to_numpy
@@ -17,14 +18,73 @@ from offbeat.workers.layout import find_module, find_tensor_shapes, is_network, 
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.work.contract import WORK, WorkerState, get_update_size
-from offbeat.workers.work.sketched import Along, SubnetworkSteps, moved, scattered
+from offbeat.workers.work.corrected import Corrected
+from offbeat.workers.work.optimizers.builtin import SGD
+from offbeat.workers.work.steps import LocalSteps
+from offbeat.workers.work.subspace import SubspaceTask, scatter, train_in_subspace
 
 if TYPE_CHECKING:
     from torch import nn
 
-__all__ = ["subnetwork_steps"]
+__all__ = ["SubnetworkSteps", "ist_steps", "subnetwork_steps"]
 
 log = logging.getLogger("offbeat")
+
+
+class SubnetworkSteps(Corrected):
+    """Local SGD on a worker's own coordinates P, with all others zero: y <- y - lr P g(y)."""
+
+    def __init__(self, lr: float, steps: int, parts: int) -> None:
+        self.steps = steps
+        self.parts = parts
+        self.lr = lr
+
+    @property
+    def inner(self) -> LocalSteps:
+        """The steps on the worker's own coordinates."""
+        return LocalSteps(SGD(self.lr, 0.0), self.steps)
+
+    def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
+        """Return the worker's own coordinates of ``x``, padded to ``update_size``."""
+        part = np.zeros(get_update_size(self, x.size), x.dtype)
+        indices = dealt(int(note.get("key", 0)), int(note.get("slot", 0)), self.parts, x.size)
+        part[: len(indices)] = x[indices]
+        return part
+
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        """Declare the partition's seed, "key", and the index of the worker's part, "slot"."""
+        return {"key": (), "slot": ()}
+
+    def update_size(self, d: int) -> int:
+        """Return the size of the largest part."""
+        return -(-d // self.parts)
+
+    def update(
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
+    ) -> tuple[NDArray, NDArray]:
+        x = to_numpy(x)
+        d = task.dim
+        inner = self.inner
+        losses = np.zeros(len(x))
+        updates = np.zeros_like(x)
+        for j, row in enumerate(x):
+            key = int(kept["key"][j])
+            slot = int(kept["slot"][j])
+            job = slice(j, j + 1)
+            indices = dealt(key, slot, self.parts, d)
+            place = partial(scatter, indices, d)
+            subspace = SubspaceTask(task, place(row[: len(indices)]), place, itemgetter(indices))
+            losses[job], update = train_in_subspace(
+                inner, subspace, worker[job], draw[job], steps[job]
+            )
+            updates[j, : len(indices)] = update[0]
+        return losses, updates
 
 
 class NeuronSteps(SubnetworkSteps):
@@ -87,16 +147,18 @@ class NeuronSteps(SubnetworkSteps):
             key = int(kept["key"][j])
             slot = int(kept["slot"][j])
             entries, scale, _ = self.neuron_layout.find_subnetwork(key, slot, self.parts)
-            start = scattered(entries, task.dim, (scale * row[: len(entries)]).astype(x.dtype))
+            start = scatter(entries, task.dim, (scale * row[: len(entries)]).astype(x.dtype))
             place = partial(_scatter_scaled, entries, scale.astype(x.dtype), task.dim)
-            along = Along(task, start, place, itemgetter(entries))
-            losses[job], update = moved(self.inner, along, worker[job], draw[job], steps[job])
+            subspace = SubspaceTask(task, start, place, itemgetter(entries))
+            losses[job], update = train_in_subspace(
+                self.inner, subspace, worker[job], draw[job], steps[job]
+            )
             updates[j, : len(entries)] = update[0]
         return losses, updates
 
 
 def _scatter_scaled(entries: NDArray, scale: NDArray, d: int, values: NDArray) -> NDArray:
-    return scattered(entries, d, scale * values)
+    return scatter(entries, d, scale * values)
 
 
 def find_hidden_layers(task: Task) -> list[HiddenLayer]:
@@ -173,3 +235,17 @@ def subnetwork_steps(
         parts: The number of subnetworks.
     """
     return NeuronSteps(lr, steps, parts)
+
+
+@WORK.register("ist")
+def ist_steps(
+    lr: Positive = 0.1, *, steps: PositiveInt = 10, parts: PositiveInt = 4
+) -> SubnetworkSteps:
+    """The worker side of the method ``ist``, which splits any model by coordinates.
+
+    Args:
+        lr: Learning rate of the local steps.
+        steps: Number of local steps per job.
+        parts: Number of parts into which the model is split.
+    """
+    return SubnetworkSteps(lr, steps, parts)

@@ -41,7 +41,7 @@ def test_a_low_rank_update_is_a_projected_step_shared_by_synchronous_workers():
     work = low_rank(3, "local-steps(sgd(lr=0.1), steps=1)")
     total = np.zeros((9, 9))
     for draw in range(400):
-        basis = work.along(task, x, 0, draw)[1](np.zeros((1, 3))).basis
+        basis = work.restrict_task(task, x, 0, draw)[1](np.zeros((1, 3))).basis
         h = np.array([basis.place(basis.take(row)) for row in np.eye(9)])
         total += h / 400
     np.testing.assert_allclose(h @ h, h, atol=1e-12)
@@ -126,7 +126,7 @@ def test_permk_covers_each_coordinate_once_and_bernoulli_may_draw_none():
     np.testing.assert_allclose(updates.mean(axis=0), whole, rtol=1e-12)
     few = mast(0.2, sketch="bernoulli")
     small = Quadratic(np.ones((4, 3)))
-    sizes = [len(few.drawn(3, 0, draw)[0]) for draw in range(2000)]
+    sizes = [len(few.draw_coordinates(3, 0, draw)[0]) for draw in range(2000)]
     assert np.mean(sizes) == pytest.approx(0.6, rel=0.1)
     assert np.mean(np.equal(sizes, 0)) == pytest.approx(0.8**3, rel=0.1)
     x = small.initial(0)
