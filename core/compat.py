@@ -12,6 +12,7 @@ NAMES = {
     "algorithms.server.method:Round": "runtime.compat.algorithms:Round",
     "algorithms.server.muloco:ErrorFeedback": "runtime.compat.algorithms:ErrorFeedback",
     "algorithms.server.ringleader:Table": "algorithms.server.ringleader:GradientTable",
+    "core.renamed_members:Rename": "core.renamed_members:RenamedMethod",
     "runtime.engines.zmq.hosts:Node": "runtime.engines.zmq.hosts:HostNode",
     "deploy.doctor:box_of": "deploy.doctor:get_mailbox_subfolder",
     "deploy.doctor:ears": "deploy.doctor:list_listening_addresses",

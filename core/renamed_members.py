@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, TypeVar
 
+from offbeat.core.deprecation import old_names
+
 Class = TypeVar("Class", bound=type)
 
 log = logging.getLogger("offbeat")
@@ -47,7 +49,7 @@ class RenamedMethod:
             return under_old
         # An alias is out of date if the method was replaced after its class was created.
         is_alias = getattr(under_old, "__name__", None) == self.new
-        return under_new if is_alias and self._has_parameters(under_new) else under_old
+        return under_new if is_alias and self.matches(under_new) else under_old
 
     def link(self, cls: type) -> None:
         """Give ``cls`` both names, if it or one of its mixins defines only one."""
@@ -73,14 +75,15 @@ class RenamedMethod:
         setattr(adapter, self.new, property(get_member))
 
     def _is_hook(self, target: object, member: object) -> bool:
-        return callable(member) and (member == self.find(target) or self._has_parameters(member))
+        return callable(member) and (member == self.find(target) or self.matches(member))
 
     def _define(self, cls: type, method: object) -> None:
         setattr(cls, self.old, method)
         setattr(cls, self.new, method)
 
-    def _has_parameters(self, member: object) -> bool:
-        function = getattr(member, "__func__", member)
+    def matches(self, value: object) -> bool:
+        """Return whether ``value`` is a function or method with this method's parameters."""
+        function = getattr(value, "__func__", value)
         if not inspect.isfunction(function):
             return False
         names = (name.lstrip("_") for name in inspect.signature(function).parameters)
@@ -88,7 +91,7 @@ class RenamedMethod:
 
     def _check_override(self, cls: type, member: object) -> bool:
         """Return whether a member with the new name is this method, and warn of another method."""
-        if self._has_parameters(member):
+        if self.matches(member):
             return True
         if inspect.isfunction(member) or inspect.ismethod(member):
             _warn_unrelated(cls.__name__, self)
@@ -144,10 +147,15 @@ class _AttributeAlias:
         delattr(instance, self.name)
 
 
-def renamed_members(*members: RenamedMethod | RenamedAttribute) -> Callable[[Class], Class]:
+def renamed_members(
+    *members: RenamedMethod | RenamedAttribute, wraps: str | None = None
+) -> Callable[[Class], Class]:
     """Return a class decorator that links the names of ``members`` in a class and its subclasses.
 
-    The decorated class defines them under their new names.
+    Args:
+        members: The decorated class defines these under their new names.
+        wraps: For an adapter class, the attribute that holds the user's object. The user's code
+            then reaches that object's unrelated members through the adapter, too.
     """
 
     def decorate(base: Class) -> Class:
@@ -164,21 +172,9 @@ def renamed_members(*members: RenamedMethod | RenamedAttribute) -> Callable[[Cla
         base.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, method-assign]
         for member in members:
             member.link(base)
+            if wraps is not None and isinstance(member, RenamedMethod):
+                member.forward_unrelated(base, wraps)
         return base
-
-    return decorate
-
-
-def adapts(attribute: str, *methods: RenamedMethod) -> Callable[[Class], Class]:
-    """Return a decorator for an adapter class that holds a user's object in ``attribute``.
-
-    The user's code then reaches that object's unrelated members through the adapter, too.
-    """
-
-    def decorate(adapter: Class) -> Class:
-        for method in methods:
-            method.forward_unrelated(adapter, attribute)
-        return adapter
 
     return decorate
 
@@ -192,3 +188,6 @@ def _warn_unrelated(class_name: str, method: RenamedMethod) -> None:
         method.new,
         ", ".join(method.parameters),
     )
+
+
+__getattr__ = old_names(__name__)

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.core.renamed_members import adapts
+from offbeat.core.renamed_members import renamed_members
 from offbeat.core.tensors import concatenate
 from offbeat.core.trial import BATCHES
 from offbeat.workers.tasks.contract import (
@@ -78,7 +78,7 @@ def copied(part: Value) -> Value:
     return deepcopy(part)
 
 
-@adapts("task", PROX, CORRECT_PREDICTIONS, PREFETCH)
+@renamed_members(PROX, CORRECT_PREDICTIONS, PREFETCH, wraps="task")
 class Guarded(Task):
     """Wraps a custom task so that it shares no arrays with the run, and runs in one thread.
 

@@ -19,7 +19,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PositiveInt, Registry, Spec
-from offbeat.core.renamed_members import RenamedMethod, adapts, renamed_members
+from offbeat.core.renamed_members import RenamedMethod, renamed_members
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import ELSEWHERE
@@ -138,7 +138,7 @@ class Work(ABC):
         """
 
 
-@adapts("_original", INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE)
+@renamed_members(INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE, wraps="_original")
 class AdaptedWork(Work):
     """Presents a duck-typed update rule as a ``Work``. Other attributes are forwarded to it."""
 
