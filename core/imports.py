@@ -81,12 +81,9 @@ def load_from_file(path: Path, name: str) -> Any:
     module_name = f"{USER_MODULE_PREFIX}{path.stem}_{zlib.crc32(bytes(path.resolve())):x}"
     spec = spec_from_file_location(module_name, path)
     assert spec is not None
-    assert spec.loader is not None
     sys.modules[module_name] = module = module_from_spec(spec)
-    vars(module)["__builtins__"] = folder.builtins
     try:
-        with folder.running():
-            spec.loader.exec_module(module)
+        folder.run_file(Path(spec.origin or path), module)
     except Exception as error:  # user code may raise anything
         raise ConfigError(f"{path} fails: {type(error).__name__}: {error}") from error
     if not callable(definition := getattr(module, name, None)):

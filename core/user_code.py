@@ -1,15 +1,18 @@
-"""Imports of a user's Python files, kept apart by the folder that the files are in.
+"""Imports of a user's Python files, so that each folder gets its own helper modules.
 
 Two experiments may each have a ``layers.py``, but Python has one ``sys.modules``. So one folder at
 a time is *current*: it is on ``sys.path``, and the modules imported from it are in ``sys.modules``
-under their usual names. Switching folders sets these aside. Code loaded from a folder has its own
-``__import__``, which switches back first, so an import statement inside a function finds the right
-file whenever it runs.
+under their usual names. Making another folder current sets these aside.
+
+A folder's code imports inside a *scope*, which makes the folder current. For as long as it is open,
+it also hides modules of the same names that the calling script has imported from elsewhere. An
+import statement in a function may run long after its file was loaded, so the loader compiles
+``import layers`` as ``with __folder__.importing("layers"): import layers``.
 
 The standard library and installed packages take precedence over a folder's files.
 """
 
-import builtins
+import ast
 import importlib
 import os
 import site
@@ -21,10 +24,11 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any, ClassVar
 
 RESERVED = sys.stdlib_module_names | {"offbeat", "__main__"}
+FOLDER_GLOBAL = "__folder__"  # the global variable with a user's module's ``CodeFolder``
 
 
 class CodeFolder:
@@ -33,23 +37,21 @@ class CodeFolder:
     Attributes:
         path: The folder, resolved.
         modules: The modules imported from it, by full name.
-        builtins: The ``__builtins__`` of all code that is loaded from it.
     """
 
     known: ClassVar[dict[str, "CodeFolder"]] = {}
     current: ClassVar["CodeFolder | None"] = None
-    importing: ClassVar[list["CodeFolder"]] = []  # open scopes, innermost last
+    open_scopes: ClassVar[list["CodeFolder"]] = []  # their folders, innermost last
     _lock = threading.RLock()
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.modules: dict[str, ModuleType] = {}
-        self.builtins = vars(builtins) | {"__import__": self._import}
         self._roots = [path]  # and the subfolders that its code has put on sys.path
-        self._added: list[str] = []  # the roots that are on sys.path only for this folder
-        self._path_before: set[str] | None = None  # sys.path at the start of the outermost scope
-        self._private: set[str] = set()  # names that mean another file to the rest of the process
-        self._stamps: dict[str, tuple[int, int] | None] = {}
+        self._added_roots: list[str] = []  # the roots that are on sys.path only for this folder
+        self._path_before_scope: set[str] | None = None  # None while no scope is open
+        self._shadowed: set[str] = set()  # modules whose names find another file outside a scope
+        self._stamps: dict[str, tuple[int, int] | None] = {}  # by the modules' files
 
     def __reduce__(self) -> tuple[Any, ...]:
         return get_folder, (self.path,), self._roots
@@ -62,13 +64,26 @@ class CodeFolder:
         """Scope for running one of the folder's files; edited helper modules are imported again."""
         with self._lock:
             importlib.invalidate_caches()
-            self.builtins |= vars(builtins) | {"__import__": self._import}
-            if any(_stamp(file) != stamp for file, stamp in self._stamps.items()):
-                self._withdraw(self.modules)
+            if any(_read_stamp(file) != stamp for file, stamp in self._stamps.items()):
+                self._set_aside(self.modules)
                 self.modules = {}
                 self._stamps = {}
         with self._scope(None):
             yield
+
+    @contextmanager
+    def importing(self, *names: str) -> Iterator[None]:
+        """Scope for one import statement of the folder's code, with these top-level names."""
+        if any(map(self._needs_scope, names)):
+            with self._lock, self._scope(names):
+                yield
+        else:
+            yield
+
+    def run_file(self, path: Path, module: ModuleType) -> None:
+        """Run one of the folder's files as the code of ``module``."""
+        with self.running():
+            _FolderLoader(module.__name__, str(path), self).exec_module(module)
 
     def import_module(self, name: str) -> ModuleType:
         """Import a module as the folder's own code would."""
@@ -81,69 +96,59 @@ class CodeFolder:
             previous = CodeFolder.current
             CodeFolder.current = self
             if previous is not None and previous is not self:
-                previous._withdraw(previous.modules)
-                sys.path[:] = [entry for entry in sys.path if entry not in previous._added]
-                previous._added = []
+                previous._set_aside(previous.modules)
+                sys.path[:] = [entry for entry in sys.path if entry not in previous._added_roots]
+                previous._added_roots = []
             missing = [root for root in self._roots if root not in sys.path]
             sys.path.extend(missing)
-            self._added += missing
-            taken = {
-                name
-                for name, module in self.modules.items()
-                if sys.modules.get(name, module) is not module
-            }
-            hidden = taken | self._private
-            sys.modules.update({n: m for n, m in self.modules.items() if _top(n) not in hidden})
+            self._added_roots += missing
+            unavailable = set(self._shadowed)
+            for name, module in self.modules.items():
+                if sys.modules.get(name, module) is not module:
+                    unavailable.add(name)
+            self._restore(set(map(_get_top_name, self.modules)) - unavailable)
 
     def find_spec(self, name: str) -> ModuleSpec | None:
         """Find a top-level module or package here, unless an installed one has its name."""
-        if name in RESERVED or PathFinder.find_spec(name, self._search_path()) is None:
+        self._record_new_roots()
+        if _is_library(name) or PathFinder.find_spec(name, self._roots) is None:
             return None
-        others = PathFinder.find_spec(name, _installed_folders())
-        spec = PathFinder.find_spec(name, [*self._search_path(), *sys.path])
+        spec = PathFinder.find_spec(name, [*self._roots, *sys.path])
         assert spec is not None
-        if others is not None and (others.origin is not None or spec.origin is None):
-            return None
+        if spec.origin is None and PathFinder.find_spec(name, _list_installed_folders()):
+            return None  # both are namespace packages
         if spec.origin is None:
             # A namespace package would otherwise search sys.path again on every import.
             spec = ModuleSpec(name, None, is_package=True)
-            portions = (os.path.join(root, name) for root in [*self._search_path(), *sys.path])
+            portions = (os.path.join(root, name) for root in [*self._roots, *sys.path])
             spec.submodule_search_locations = [*dict.fromkeys(filter(os.path.isdir, portions))]
-        return spec if self._holds(spec) else None
+        return spec if self._contains(spec) else None
 
-    def _search_path(self) -> list[str]:
-        """Return the folder and its subfolders on ``sys.path``, in the order of a script's."""
-        if self._path_before is not None:
-            for entry in set(sys.path) - self._path_before - set(self._roots):
-                if Path(entry).resolve().is_relative_to(self.path):
-                    first = self.path in sys.path[sys.path.index(entry) :]
-                    self._roots.insert(0 if first else len(self._roots), entry)
-                    self._added.append(entry)
-        return self._roots
+    def _record_new_roots(self) -> None:
+        """Note the subfolders that the folder's code has put on ``sys.path``, in their order."""
+        if self._path_before_scope is None:
+            return
+        for entry in set(sys.path) - self._path_before_scope - set(self._roots):
+            if Path(entry).resolve().is_relative_to(self.path):
+                comes_first = self.path in sys.path[sys.path.index(entry) :]
+                self._roots.insert(0 if comes_first else len(self._roots), entry)
+                self._added_roots.append(entry)
 
-    def _holds(self, spec: ModuleSpec | None) -> bool:
+    def _contains(self, spec: ModuleSpec | None) -> bool:
         """Return whether a top-level module or package lies directly in one of the roots."""
         if spec is None:
             return False
-        places = list(spec.submodule_search_locations or [spec.origin or ""])
-        roots = {os.path.realpath(root) for root in self._search_path()}
-        return any(os.path.realpath(os.path.dirname(one)) in roots for one in places[:1] if one)
+        self._record_new_roots()
+        location = next(iter(spec.submodule_search_locations or [spec.origin or ""]))
+        if not location:  # a built-in module
+            return False
+        return os.path.realpath(os.path.dirname(location)) in map(os.path.realpath, self._roots)
 
-    def _import(
-        self,
-        name: str,
-        globals: dict[str, Any] | None = None,  # the names are those of builtins.__import__
-        locals: Any = None,
-        fromlist: Sequence[str] = (),
-        level: int = 0,
-    ) -> ModuleType:
-        top = _top((globals or {}).get("__package__") or "") if level else _top(name)
-        if not any(top in one.modules for one in [*self.known.values()]) and not self.find_spec(
-            top
-        ):
-            return builtins.__import__(name, globals, locals, fromlist, level)
-        with self._lock, self._scope({top}):
-            return builtins.__import__(name, globals, locals, fromlist, level)
+    def _needs_scope(self, name: str) -> bool:
+        """Return whether a top-level name is that of a module of this folder or of another one."""
+        if any(name in folder.modules for folder in list(self.known.values())):
+            return True
+        return self.find_spec(name) is not None
 
     @contextmanager
     def _scope(self, names: Iterable[str] | None) -> Iterator[None]:
@@ -152,38 +157,40 @@ class CodeFolder:
             if _FolderFinder not in sys.meta_path:
                 sys.meta_path.insert(0, _FolderFinder)
             self.make_current()
-            outermost = self._path_before is None
+            outermost = self._path_before_scope is None
             if outermost:
-                self._path_before = set(sys.path)
+                self._path_before_scope = set(sys.path)
             names = self._list_names() if names is None else set(names)
-            displaced = self._displace(names)
-            sys.modules.update({n: m for n, m in self.modules.items() if _top(n) in names})
+            foreign = self._hide_foreign(names)
+            self._restore(names)
             before = set(sys.modules)
-            self.importing.append(self)
+            self.open_scopes.append(self)
         try:
             yield
         finally:
             with self._lock:
-                del self.importing[-1 - self.importing[::-1].index(self)]
-                self._adopt(set(sys.modules) - before)
+                # Not simply the last entry, because another thread may have opened a scope since.
+                del self.open_scopes[-1 - self.open_scopes[::-1].index(self)]
+                self._record_imports(set(sys.modules) - before)
                 if outermost:
-                    self._search_path()  # notes what the code has added
-                    self._path_before = None
-                    self._withdraw([n for n in self.modules if _top(n) in self._private])
-                _remove_families({_top(name) for name in displaced})
-                sys.modules.update(displaced)
-                if self.importing:
-                    self.importing[-1].make_current()
+                    self._record_new_roots()
+                    self._path_before_scope = None
+                    self._set_aside(self._shadowed & self.modules.keys())
+                _pop_modules({_get_top_name(name) for name in foreign})
+                sys.modules.update(foreign)
+                if self.open_scopes:
+                    self.open_scopes[-1].make_current()
 
     def _list_names(self) -> set[str]:
-        names = {_top(name) for name in self.modules}
+        """Return the top-level names that the folder's files and subfolders could have."""
+        names = {_get_top_name(name) for name in self.modules}
         for root in self._roots:
             with suppress(OSError):  # Python, too, skips entries of sys.path that it cannot list
-                names.update(map(_top, os.listdir(root)))
+                names.update(map(_get_top_name, os.listdir(root)))
         return names
 
-    def _displace(self, names: set[str]) -> dict[str, ModuleType]:
-        """Remove modules that were imported from elsewhere under this folder's ``names``."""
+    def _hide_foreign(self, names: set[str]) -> dict[str, ModuleType]:
+        """Remove and return the modules of other origin that have this folder's ``names``."""
         foreign = set()
         for name in names & sys.modules.keys():
             module = sys.modules[name]
@@ -194,40 +201,74 @@ class CodeFolder:
                 loaded = getattr(module, "__spec__", None)
                 # A plain folder does not hide a regular module, as in Python's own search.
                 hides = spec.origin is not None or getattr(loaded, "origin", "") is None
-                if hides and not self._holds(loaded):
+                if hides and not self._contains(loaded):
                     foreign.add(name)
-        return _remove_families(foreign)
+        return _pop_modules(foreign)
 
-    def _adopt(self, new: set[str]) -> None:
+    def _record_imports(self, new: set[str]) -> None:
         """Record which of the newly imported modules are this folder's."""
         for name in sorted(new):
             module = sys.modules[name]
             if "." in name:
-                if _top(name) not in self.modules:
-                    continue
-            elif not self._holds(getattr(module, "__spec__", None)) or not self.find_spec(name):
+                is_own = _get_top_name(name) in self.modules
+            else:
+                spec = getattr(module, "__spec__", None)
+                is_own = self._contains(spec) and self.find_spec(name) is not None
+                if is_own and not self._contains(PathFinder.find_spec(name)):
+                    self._shadowed.add(name)
+            if not is_own:
                 continue
-            elif not self._holds(PathFinder.find_spec(name)):
-                self._private.add(name)
             self.modules[name] = module
             if isinstance(file := vars(module).get("__file__"), str):
-                self._stamps.setdefault(file, _stamp(file))
+                self._stamps.setdefault(file, _read_stamp(file))
 
-    def _withdraw(self, names: Iterable[str]) -> None:
+    def _restore(self, names: set[str]) -> None:
+        """Put this folder's top-level modules ``names`` into ``sys.modules``, with submodules."""
+        for name, module in self.modules.items():
+            if _get_top_name(name) in names:
+                sys.modules[name] = module
+
+    def _set_aside(self, names: Iterable[str]) -> None:
         """Remove this folder's modules of these names from ``sys.modules``, with submodules."""
         mine = {n for n in names if "." not in n and sys.modules.get(n) is self.modules[n]}
-        self.modules |= _remove_families(mine)
+        self.modules |= _pop_modules(mine)
+
+
+class _ScopedImports(ast.NodeTransformer):
+    """Wraps each import statement that may mean a folder's file in that folder's scope."""
+
+    def __init__(self, module: str) -> None:
+        self._package = _get_top_name(module)
+
+    def visit_Import(self, node: ast.Import) -> ast.stmt:
+        return self._wrap(node, [alias.name for alias in node.names])
+
+    def visit_ImportFrom(self, node: ast.ImportFrom) -> ast.stmt:
+        return self._wrap(node, [self._package if node.level else node.module or ""])
+
+    def _wrap(self, statement: ast.stmt, modules: list[str]) -> ast.stmt:
+        names = [name for name in map(_get_top_name, modules) if not _is_library(name)]
+        if not names:
+            return statement
+        method = ast.Attribute(ast.Name(FOLDER_GLOBAL, ast.Load()), "importing", ast.Load())
+        scope = ast.Call(method, [ast.Constant(name) for name in names], [])
+        return ast.copy_location(ast.With([ast.withitem(scope)], [statement]), statement)
 
 
 class _FolderLoader(SourceFileLoader):
-    """Loads a source file with the builtins of the folder that imports it."""
+    """Loads a source file so that its import statements run in the scope of ``folder``."""
 
     def __init__(self, name: str, path: str, folder: CodeFolder) -> None:
         super().__init__(name, path)
         self.folder = folder
 
+    def get_code(self, fullname: str) -> CodeType:
+        """Compile the source. The bytecode cache is bypassed, since plain imports share it."""
+        tree = _ScopedImports(fullname).visit(ast.parse(self.get_data(self.path), self.path))
+        return compile(ast.fix_missing_locations(tree), self.path, "exec", dont_inherit=True)
+
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__builtins__"] = self.folder.builtins
+        vars(module)[FOLDER_GLOBAL] = self.folder
         super().exec_module(module)
 
 
@@ -238,8 +279,8 @@ class _FolderFinder:
     def find_spec(
         name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        for folder in CodeFolder.importing[-1:]:
-            spec = folder.find_spec(_top(name))
+        for folder in CodeFolder.open_scopes[-1:]:
+            spec = folder.find_spec(_get_top_name(name))
             if spec is not None and path is not None:
                 spec = PathFinder.find_spec(name, path)
             if spec is not None and type(spec.loader) is SourceFileLoader:
@@ -256,17 +297,25 @@ def get_folder(path: str | Path) -> CodeFolder:
     return CodeFolder.known[resolved]
 
 
-def _top(name: str) -> str:
+def _get_top_name(name: str) -> str:
     return name.partition(".")[0]
 
 
-def _remove_families(tops: set[str]) -> dict[str, ModuleType]:
+def _is_library(name: str) -> bool:
+    """Return whether a top-level name belongs to Python or to a regular installed package."""
+    if name in RESERVED:
+        return True
+    spec = PathFinder.find_spec(name, _list_installed_folders())
+    return spec is not None and spec.origin is not None
+
+
+def _pop_modules(tops: set[str]) -> dict[str, ModuleType]:
     """Remove top-level modules and their submodules from ``sys.modules``, and return them."""
-    names = [name for name in [*sys.modules] if _top(name) in tops] if tops else []
+    names = [name for name in [*sys.modules] if _get_top_name(name) in tops] if tops else []
     return {name: sys.modules.pop(name) for name in names}
 
 
-def _stamp(file: str) -> tuple[int, int] | None:
+def _read_stamp(file: str) -> tuple[int, int] | None:
     """Return a file's modification time and size; None if it no longer exists."""
     try:
         state = os.stat(file)
@@ -276,7 +325,7 @@ def _stamp(file: str) -> tuple[int, int] | None:
 
 
 @cache
-def _installed_folders() -> list[str]:
+def _list_installed_folders() -> list[str]:
     paths = sysconfig.get_paths()
     user = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
     return [paths["purelib"], paths["platlib"], *site.getsitepackages(), *user]

@@ -14,7 +14,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from offbeat.core.imports import USER_MODULE_PREFIX
-from offbeat.core.user_code import CodeFolder
+from offbeat.core.user_code import FOLDER_GLOBAL, CodeFolder
 
 
 def has_helper_modules() -> bool:
@@ -54,9 +54,9 @@ def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
                 return import_module, (part.__name__,)
             reduced = super().reducer_override(part)
             if isinstance(part, FunctionType) and reduced is not NotImplemented:
-                for folder in CodeFolder.known.values():
-                    if part.__globals__.get("__builtins__") is folder.builtins:
-                        return _load_function, (folder, *reduced[:2]), *reduced[2:]
+                folder = part.__globals__.get(FOLDER_GLOBAL)
+                if folder is not None:
+                    return _load_function, (folder, *reduced[:2]), *reduced[2:]
             return reduced
 
     file = io.BytesIO()
@@ -97,9 +97,7 @@ def _load_function(
     folder: CodeFolder, create: Callable[..., FunctionType], arguments: tuple[Any, ...]
 ) -> FunctionType:
     """Recreate a function that was pickled by value, so that it imports from its own folder."""
-    plain = create(*arguments)
-    folder.make_current()  # for importlib.import_module, which does not go through the builtins
-    plain.__globals__["__builtins__"] = folder.builtins
-    return FunctionType(
-        plain.__code__, plain.__globals__, plain.__name__, plain.__defaults__, plain.__closure__
-    )
+    function = create(*arguments)
+    folder.make_current()  # for importlib.import_module, which opens no scope
+    function.__globals__[FOLDER_GLOBAL] = folder
+    return function

@@ -82,7 +82,7 @@ def test_each_folder_gets_its_own_modules(tmp_path, layout):
     first, second = load_both(tmp_path, LAYOUTS[layout])
     assert [first(), second(), first(), second()] == [1, 2, 1, 2]
     assert load_from_file(tmp_path / "v1" / "main.py", "get")() == 1
-    assert not CodeFolder.importing
+    assert not CodeFolder.open_scopes
 
 
 @pytest.mark.wide
@@ -140,6 +140,25 @@ def test_a_missing_helper_is_not_taken_from_another_folder(tmp_path):
 def test_an_edited_helper_is_imported_again(tmp_path):
     for value in (1, 22):
         assert load_from_file(write_folder(tmp_path, LAYOUTS["module"], value), "get")() == value
+
+
+def test_a_file_keeps_its_docstring_future_imports_and_builtins(tmp_path):
+    main = """'Text.'
+from __future__ import annotations
+import builtins, layers as renamed
+from layers import *
+def get(x: Missing = 0):
+    return __doc__, renamed.VALUE + VALUE, __import__ is builtins.__import__
+"""
+    get = load_from_file(write_folder(tmp_path, {"main.py": main, "layers.py": HELPER}, 2), "get")
+    assert get() == ("Text.", 4, True)
+
+
+def test_a_failed_import_is_reported_at_its_line(tmp_path):
+    get = load_from_file(write_folder(tmp_path, {"main.py": LAZY}, 0), "get")
+    with pytest.raises(ModuleNotFoundError, match="layers") as caught:
+        get()
+    assert str(caught.traceback[-1].statement).strip() == "import layers"
 
 
 def test_installed_packages_take_precedence(tmp_path):

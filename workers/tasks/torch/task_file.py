@@ -2,17 +2,18 @@
 
 import inspect
 import logging
-import runpy
+import sys
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from modulefinder import ModuleFinder
 from pathlib import Path
+from types import ModuleType
 from typing import Annotated, Any, Literal
 
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import check_code
 from offbeat.core.registry import Fraction, NonNegativeInt, PositiveInt, Reads, Seed
-from offbeat.core.user_code import get_folder
+from offbeat.core.user_code import CodeFolder, get_folder
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 from offbeat.workers.tasks.torch import device as devices
@@ -25,6 +26,7 @@ __all__ = ["imported", "torch_file"]
 
 log = logging.getLogger("offbeat")
 OWN_FILE = "torch"  # the task that runs a file of the user's
+SCRIPT_MODULE = "<run_path>"  # its ``__name__``
 # Arguments of TorchTask that the file's function may return in a dict.
 RETURNED_OPTIONS = {
     "test",
@@ -56,6 +58,24 @@ class _ImportScanner(ModuleFinder):
         if parent is not None:
             setattr(parent, partname, package)
         return package
+
+
+def _run_script(folder: CodeFolder, path: Path) -> dict[str, Any]:
+    """Run a task file and return its globals. It leaves no module behind, like ``runpy``."""
+    module = ModuleType(SCRIPT_MODULE)
+    module.__file__ = str(path)
+    outer = sys.modules.get(SCRIPT_MODULE)  # of a task file that loads this one
+    program = sys.argv[0]
+    sys.modules[SCRIPT_MODULE] = module
+    sys.argv[0] = str(path)
+    try:
+        folder.run_file(path, module)
+    finally:
+        sys.argv[0] = program
+        sys.modules.pop(SCRIPT_MODULE, None)
+        if outer is not None:
+            sys.modules[SCRIPT_MODULE] = outer
+    return vars(module)
 
 
 def imported(path: Path) -> list[Path]:
@@ -117,9 +137,9 @@ def torch_file(
     path = Path(file).expanduser()
     check_code(path)
     folder = get_folder(path.resolve().parent)
-    with folder.running(), generators(devices.found("cpu")) as seeding:
+    with generators(devices.found("cpu")) as seeding:
         seeding(seed)
-        names = runpy.run_path(str(path), {"__builtins__": folder.builtins})
+        names = _run_script(folder, path)
     if not callable(names.get(make)):
         known = [name for name, value in names.items() if callable(value) and name[0] != "_"]
         raise ConfigError(
