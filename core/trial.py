@@ -1,14 +1,26 @@
-"""Tools for the short trials that compare a custom class on stacked rows and on single rows."""
+"""The short trial that decides whether a custom class may compute several rows in one call.
+
+The contracts take rows ``[k, d]`` that must not influence each other. Code such as
+``g / np.linalg.norm(g)`` breaks that silently. So before a run, a copy of the custom object
+computes the same made-up rows in different forms, and only forms that give the numbers of the
+plainest one are used.
+
+``Trial`` runs and compares the forms for every kind of class. A kind only supplies the function
+that computes one ``Case``: ``workers/work/batching.py`` for tasks, work and compressors,
+``workers/work/optimizers/custom.py`` for inner optimisers, and
+``runtime/gossip/node/method_trial.py`` for gossip methods.
+"""
 
 import random
 import sys
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import copy, deepcopy
-from typing import Generic, TypeVar
+from enum import Enum, auto
+from typing import Generic, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +36,117 @@ MAX_COLUMNS = 2**14
 SCALES = ((1.0, 0.5, 2.0), (1e-12, 2e-12, 3e-12), (1e6, 3e6, 2e6), (1e-9, 1.0, 1e6))
 # A step beyond any warm-up, and a multiple of the usual periods. Counters are moved close to it.
 LATE_STEP = 504_000
+TOLERANCE = 1e-9  # relative to the size of a row
+
+
+class Form(Enum):
+    """How the rows of a trial are passed to the custom code."""
+
+    SINGLE_ROWS = auto()  # one call per row, on [1, d]
+    VECTORS = auto()  # one call per row, on [d]
+    COLUMN_BLOCKS = auto()  # one call per row and block of columns
+    STACKED = auto()  # one call, on [k, d]
+
+
+class Case(NamedTuple):
+    """One computation of a trial: rows of the magnitudes ``scales``, passed in ``form``."""
+
+    form: Form
+    scales: Sequence[float]
+    columns: int
+
+    def split_rows(self) -> list[slice]:
+        """Return the rows of each call."""
+        if self.form is Form.STACKED:
+            return [slice(None)]
+        return [slice(row, row + 1) for row in range(len(self.scales))]
+
+    def draw(self, rng: np.random.Generator) -> NDArray:
+        """Return random rows ``[k, columns]`` of this case's magnitudes."""
+        return draw_rows(rng, self.scales, self.columns)
+
+
+class Outcome(NamedTuple):
+    """What a computation has returned, as arrays of rows, or the error that it has raised."""
+
+    outputs: list[NDArray]
+    error: Exception | None = None
+
+    @property
+    def failed(self) -> bool:
+        """Whether it has raised an error."""
+        return self.error is not None
+
+    def agrees_with(self, other: "Outcome", tolerance: float = TOLERANCE) -> bool:
+        """Return whether both have succeeded, with the same numbers."""
+        if self.failed or other.failed:
+            return False
+        return rows_agree(self.outputs, other.outputs, tolerance)
+
+
+def attempt(compute: Callable[[], list[NDArray]], *parts: object) -> Outcome:
+    """Run ``compute`` in an ``isolated_trial`` of ``parts``, and return its outcome."""
+    with isolated_trial(*parts):
+        try:
+            outputs = map(np.atleast_1d, compute())
+            return Outcome([rows if rows.ndim > 1 else rows[:, None] for rows in outputs])
+        except Exception as error:  # a finding; if the run meets it too, the run reports it
+            return Outcome([], error)
+
+
+class Trial:
+    """Compares the forms in which a custom object could be called.
+
+    Args:
+        compute: Returns the outputs ``[k, ...]`` of a fresh copy of the object for a case.
+        d: The size of the model.
+        parts: Objects whose class attributes the trial must leave as they were.
+        reference: The plainest form.
+        magnitudes: The scales of the rows in each pass.
+        shorten: Whether rows may have fewer columns than a large model, if the object accepts that.
+    """
+
+    def __init__(
+        self,
+        compute: Callable[[Case], list[NDArray]],
+        d: int,
+        parts: Sequence[object] = (),
+        *,
+        reference: Form = Form.SINGLE_ROWS,
+        magnitudes: Sequence[Sequence[float]] = SCALES,
+        shorten: bool = False,
+    ) -> None:
+        self._compute = compute
+        self._parts = parts
+        self._reference = reference
+        self._magnitudes = magnitudes
+        self._columns = min(d, MAX_COLUMNS) if shorten else d
+        if self._columns < d and self.run(reference, magnitudes[0]).failed:
+            self._columns = d  # it has arrays of the model's size
+
+    def run(self, form: Form, scales: Sequence[float]) -> Outcome:
+        """Compute one case."""
+        case = Case(form, scales, self._columns)
+        return attempt(lambda: self._compute(case), *self._parts)
+
+    def compare(
+        self, form: Form, tolerance: float = TOLERANCE, float32_tolerance: float = TOLERANCE
+    ) -> bool | None:
+        """Return whether ``form`` gives the reference's numbers; None if the latter always fails.
+
+        Magnitudes at which the reference fails are skipped.
+        """
+        verdict = None
+        for scales in self._magnitudes:
+            expected = self.run(self._reference, scales)
+            if expected.failed:
+                continue
+            is_float32 = any(rows.itemsize < 8 for rows in expected.outputs)
+            allowed = float32_tolerance if is_float32 else tolerance
+            if not expected.agrees_with(self.run(form, scales), allowed):
+                return False
+            verdict = True
+        return verdict
 
 
 @contextmanager

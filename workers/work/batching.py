@@ -1,8 +1,7 @@
 """Whether custom tasks, work, feedback and compressors may compute several rows in one call.
 
-Their contracts take rows ``[k, d]`` that must not influence each other. Code such as
-``g / np.linalg.norm(g)`` breaks that silently, so a short trial before the run compares a batch
-with its single rows. Where they differ, the runtime passes one row at a time.
+This applies the trial of ``core/trial.py`` to them. Where a batch differs from its single rows, the
+runtime passes one row at a time.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,9 +21,11 @@ from offbeat.core.trial import (
     MAX_COLUMNS,
     ROWS,
     SCALES,
+    Case,
+    Form,
+    Trial,
+    attempt,
     draw_rows,
-    isolated_trial,
-    rows_agree,
 )
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Task
@@ -45,11 +46,11 @@ __all__: list[str] = []
 # How far the trial's models are from the initial one, relative to its size: near it, and far enough
 # for gradients to be clipped.
 DISTANCES = (0.1, 100.0)
-TOLERANCES = {4: 1e-3, 8: 1e-8}  # by the bytes of a number
+TOLERANCE = 1e-8
+FLOAT32_TOLERANCE = 1e-3
 
 Part = TypeVar("Part")
 Rows = Sequence[slice]
-Compute = Callable[[Rows], list[NDArray]]  # the outputs of a fresh copy, called on these batches
 
 
 def may_batch(part: object) -> bool:
@@ -73,7 +74,8 @@ def update_jobs(
     """Return ``work.update`` of k jobs, computed one at a time if the trial asks for that."""
     if BATCHES.get(work) is not False:
         return updated(work, task, x, worker, draw, steps, kept)
-    return _update_batches(work, task, _split(len(x)), x, worker, draw, steps, kept)
+    rows = [slice(job, job + 1) for job in range(len(x))]
+    return _update_batches(work, task, rows, x, worker, draw, steps, kept)
 
 
 def choose_batching(task: Task, work: Work, seed: int) -> list[str]:
@@ -124,12 +126,13 @@ def compare_task(task: Task, seed: int) -> bool | None:
         BATCHES.forget(wrapped.task)
     worker = np.arange(ROWS) % task.workers
 
-    def compute(distance: float, batches: Rows) -> list[NDArray]:
-        x = _spread_models(wrapped, seed, ROWS, distance)
-        results = [wrapped.gradient(x[row], worker[row], np.arange(ROWS)[row]) for row in batches]
+    def compute(case: Case) -> list[NDArray]:
+        x = _spread_models(wrapped, seed, case.scales)
+        draw = np.arange(ROWS)
+        results = [wrapped.gradient(x[row], worker[row], draw[row]) for row in case.split_rows()]
         return [to_numpy(concatenate(parts)) for parts in zip(*results, strict=True)]
 
-    return _compare([partial(compute, distance) for distance in DISTANCES], ROWS)
+    return _compare_batches(Trial(compute, task.dim, magnitudes=_list_distances(ROWS)))
 
 
 def compare_work(work: Work, task: Task, seed: int) -> bool | None:
@@ -137,28 +140,32 @@ def compare_work(work: Work, task: Task, seed: int) -> bool | None:
     task = _make_trial_task(task)
     k = min(ROWS, task.workers)
 
-    def compute(distance: float, batches: Rows) -> list[NDArray]:
+    def compute(case: Case) -> list[NDArray]:
         trial = copy_instance(work, [task])
-        x = _spread_models(task, seed, k, distance)
-        kept = make_worker_state(trial, k, x[0])
+        x = _spread_models(task, seed, case.scales)
+        state = make_worker_state(trial, k, x[0])
         outputs = []
         for job in range(2):
-            outputs += _run_jobs(trial, task, batches, x, job, kept)
+            outputs += _run_jobs(trial, task, case.split_rows(), x, job, state)
         return outputs
 
-    return _compare([partial(compute, distance) for distance in DISTANCES], k)
+    return _compare_batches(Trial(compute, task.dim, magnitudes=_list_distances(k)))
 
 
 def compare_compressor(compressor: Compressor, d: int) -> bool | None:
     """Return whether rows are compressed together as they are alone; None if rows alone fail."""
 
-    def compute(scales: Sequence[float], batches: Rows) -> list[NDArray]:
+    def compute(case: Case) -> list[NDArray]:
         trial = copy_instance(compressor)
-        x = draw_rows(np.random.default_rng(0), scales, min(d, MAX_COLUMNS))
+        x = case.draw(np.random.default_rng(0))
         rng = np.random.default_rng(1)
-        return [np.concatenate([trial.compress(x[row], rng).dense() for row in batches])]
+        return [np.concatenate([trial.compress(x[row], rng).dense() for row in case.split_rows()])]
 
-    return _compare([partial(compute, scales) for scales in SCALES], ROWS)
+    return _compare_batches(Trial(compute, min(d, MAX_COLUMNS)))
+
+
+def _compare_batches(trial: Trial) -> bool | None:
+    return trial.compare(Form.STACKED, TOLERANCE, FLOAT32_TOLERANCE)
 
 
 def _make_trial_task(task: Task) -> Task:
@@ -199,48 +206,21 @@ def _needs_trial(part: object) -> bool:
     return None in declared
 
 
-def _compare(passes: Sequence[Compute], k: int) -> bool | None:
-    """Return whether a batch of k rows equals its single rows in every pass; None if all fail."""
-    verdict = None
-    for compute in passes:
-        single = _attempt(partial(compute, _split(k)))
-        if single is None:
-            continue
-        batch = _attempt(partial(compute, [slice(None)]))
-        tolerance = TOLERANCES[4 if any(one.itemsize < 8 for one in single) else 8]
-        if batch is None or not rows_agree(_as_rows(single), _as_rows(batch), tolerance):
-            return False
-        verdict = True
-    return verdict
+def _list_distances(k: int) -> list[list[float]]:
+    """Return, for each pass, how far each of k models is from the initial one."""
+    return [[distance * scale for scale in SCALES[0][:k]] for distance in DISTANCES]
 
 
-def _attempt(compute: Callable[[], list[NDArray]]) -> list[NDArray] | None:
-    """Return the result of ``compute``, or None if it raises."""
-    with isolated_trial():
-        try:
-            return compute()
-        except Exception:  # the trial only observes; the run reports any error that it also hits
-            return None
-
-
-def _as_rows(outputs: list[NDArray]) -> list[NDArray]:
-    return [one if one.ndim > 1 else one[:, None] for one in map(np.atleast_1d, outputs)]
-
-
-def _split(k: int) -> list[slice]:
-    return [slice(job, job + 1) for job in range(k)]
-
-
-def _spread_models(task: Task, seed: int, k: int, distance: float) -> NDArray:
-    """Return k different models around the initial one."""
+def _spread_models(task: Task, seed: int, distances: Sequence[float]) -> NDArray:
+    """Return models at these relative distances from the initial one."""
     start = task.initial(seed)
     size = float(np.abs(start).mean()) or 1.0
-    offsets = draw_rows(np.random.default_rng(0), SCALES[0][:k], len(start))
-    return (start + distance * size * offsets).astype(start.dtype)
+    offsets = draw_rows(np.random.default_rng(0), distances, len(start))
+    return (start + size * offsets).astype(start.dtype)
 
 
 def _run_jobs(
-    work: Work, task: Task, batches: Rows, x: NDArray, job: int, kept: WorkerState
+    work: Work, task: Task, batches: Rows, x: NDArray, job: int, worker_state: WorkerState
 ) -> list[NDArray]:
     """Run each worker's job number ``job`` in the given batches, and return losses and updates."""
     k = len(x)
@@ -250,7 +230,7 @@ def _run_jobs(
     }
     steps = np.full(k, min(2, work.steps))
     results = _update_batches(
-        work, task, batches, x, np.arange(k), job * steps, steps, kept | inputs
+        work, task, batches, x, np.arange(k), job * steps, steps, worker_state | inputs
     )
     return [to_numpy(one) for one in results]
 
@@ -263,15 +243,15 @@ def _update_batches(
     worker: NDArray,
     draw: NDArray,
     steps: NDArray,
-    kept: WorkerState,
+    worker_state: WorkerState,
 ) -> tuple[NDArray, NDArray]:
     """Call the work once per slice in ``batches``, and concatenate the results."""
     results = []
     for row in batches:
-        state = copy_rows(kept, row)
+        state = copy_rows(worker_state, row)
         results.append(updated(work, task, x[row], worker[row], draw[row], steps[row], state))
-        for name in kept.keys() & state.keys():
-            kept[name][row] = state[name]
+        for name in worker_state.keys() & state.keys():
+            worker_state[name][row] = state[name]
     losses, updates = zip(*results, strict=True)
     return concatenate(losses), concatenate(updates)
 
@@ -283,7 +263,7 @@ def _find_leaking_state(work: Work, task: Task, seed: int) -> str:
     task = _make_trial_task(task)
 
     def run_job(trial: Work, row: slice) -> list[NDArray]:
-        x = _spread_models(task, seed, 2, DISTANCES[0])
+        x = _spread_models(task, seed, _list_distances(2)[0])
         return _run_jobs(trial, task, [row], x, 0, make_worker_state(trial, 2, x[0]))
 
     return _find_leak(work, [task], run_job)
@@ -295,10 +275,10 @@ def _find_leak(
     """Return the attributes through which row 0 changes the result of row 1; "" if none do."""
     fresh = copy_instance(part, shared)
     used = copy_instance(part, shared)
-    isolated = _attempt(partial(compute, fresh, slice(1, 2)))
-    _attempt(partial(compute, used, slice(0, 1)))
-    after = _attempt(partial(compute, used, slice(1, 2)))
-    if isolated is None or after is None or rows_agree(_as_rows(isolated), _as_rows(after), 0.0):
+    isolated = attempt(partial(compute, fresh, slice(1, 2)))
+    attempt(partial(compute, used, slice(0, 1)))
+    after = attempt(partial(compute, used, slice(1, 2)))
+    if isolated.failed or after.failed or isolated.agrees_with(after, 0.0):
         return ""
     pairs = zip(_find_parts(used), _find_parts(part), strict=False)
     return ", ".join(

@@ -1,12 +1,11 @@
-"""The trial that decides whether a custom gossip method may be given all nodes at once.
+"""Applies the trial of ``core/trial.py`` to a custom gossip method: may it get all nodes at once?
 
 The method runs a few rounds on made-up gradients and messages, once on stacked rows ``[k, d]`` and
 once node by node on ``[d]``. No task is computed, and the method itself is left as it was.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Literal
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,25 +13,23 @@ from numpy.typing import NDArray
 from offbeat.algorithms.gossip import Gossip, Points
 from offbeat.core.instances import copy_instance, find_changes
 from offbeat.core.trial import (
-    MAX_COLUMNS,
     ROWS,
     SCALES,
+    Case,
+    Form,
+    Outcome,
+    Trial,
     advance_counters,
+    attempt,
     copy_container,
-    draw_rows,
     find_class_containers,
-    isolated_trial,
     read_counters,
-    rows_agree,
 )
 from offbeat.runtime.compute.isolation import IsolatedGossip
 
 EARLY_ROUNDS = 5
 LATE_ROUNDS = 4  # after the method's counters were advanced
-TOLERANCE = 1e-9
 SHAPE_ERRORS = (ValueError, IndexError)
-
-Form = Literal["stacked", "vectors", "single rows"]
 
 
 @dataclass(frozen=True)
@@ -92,40 +89,27 @@ class TrialNode:
     pushed = average
 
 
-@dataclass
-class Outcome:
-    """One pass in one form: every point, published value and model as rows, or the error."""
+class _Rounds:
+    """Some rounds of a copy of a method, on the rows of one case."""
 
-    outputs: list[NDArray] = field(default_factory=list)
-    error: Exception | None = None
-    has_side_state: bool = False
-    mixes_own_round: bool = False
-
-
-class _Pass:
-    """Some rounds of one form of a method, on rows of the given magnitudes."""
-
-    def __init__(
-        self, method: Gossip, shared: Sequence[object], form: Form, scales: Sequence[float], d: int
-    ) -> None:
+    def __init__(self, method: Gossip, shared: Sequence[object], case: Case) -> None:
         self._template = copy_instance(method, shared)
         self._method = IsolatedGossip(self._template, shared, copies=True)
-        self._scales = scales
-        self._d = d
+        self._case = case
         self._rng = np.random.default_rng(0)
         self._outputs: list[NDArray] = []
-        self._rows: list[int | slice] = [slice(None)]
-        if form == "vectors":
-            self._rows = list(range(len(scales)))
-        elif form == "single rows":
-            self._rows = [slice(row, row + 1) for row in range(len(scales))]
-        x = np.abs(draw_rows(self._rng, scales, d))  # positive, for methods on a simplex
-        pull = self._rng.uniform(-0.2, -0.1, (len(scales), 1))
+        k = len(case.scales)
+        self._rows: Sequence[int | slice] = (
+            range(k) if case.form is Form.VECTORS else case.split_rows()
+        )
+        x = np.abs(case.draw(self._rng))  # positive, for methods on a simplex
+        pull = self._rng.uniform(-0.2, -0.1, (k, 1))
         self._nodes = [TrialNode(x[row], pull[row]) for row in self._rows]
         self._shapes = [node.x.shape for node in self._nodes]
+        self.findings = MethodVerdict()  # what these rounds alone show
 
-    def run(self) -> Outcome:
-        """Return what the method computes."""
+    def run(self) -> list[NDArray]:
+        """Return every point, published value and model that the method computes, as rows."""
         method = self._method
         nodes = self._nodes
         wanted = [method.init(node) for node in nodes]
@@ -150,13 +134,16 @@ class _Pass:
             for channel in nodes[0]._values:
                 values = [np.atleast_2d(node._values[channel]) for node in nodes]
                 self._outputs.append(np.concatenate(values))
-        return Outcome(self._outputs, None, self._has_side_state(), nodes[0]._mixes_own_round)
+        self.findings = MethodVerdict(
+            has_side_state=self._has_side_state(), mixes_own_round=nodes[0]._mixes_own_round
+        )
+        return self._outputs
 
     def _answer(self, call: str, wanted: list[Points]) -> None:
         several = isinstance(wanted[0], tuple)
         gradients = []
         for points in zip(*wanted, strict=True) if several else [wanted]:
-            noise = draw_rows(self._rng, self._scales, self._d)
+            noise = self._case.draw(self._rng)
             gradients.append(0.1 * self._record(points) + noise)
         for node, row in zip(self._nodes, self._rows, strict=True):
             own = tuple(gradient[row].copy() for gradient in gradients)
@@ -186,35 +173,42 @@ def try_method(method: Gossip, shared: Sequence[object], n: int, d: int) -> Meth
         n: The number of nodes in the run.
         d: The size of the model.
     """
+    findings: list[MethodVerdict] = []  # of each stacked pass that has succeeded
 
-    def run(form: Form, scales: Sequence[float], columns: int) -> Outcome:
-        return _run_pass(method, shared, form, scales, columns)
+    def compute(case: Case) -> list[NDArray]:
+        rounds = _Rounds(method, shared, case)
+        outputs = rounds.run()
+        if case.form is Form.STACKED:
+            findings.append(rounds.findings)
+        return outputs
 
-    columns = min(d, MAX_COLUMNS)
-    if columns < d and run("vectors", SCALES[0], columns).error is not None:
-        columns = d  # it has arrays of the model's size
+    trial = Trial(compute, d, [method], reference=Form.VECTORS, shorten=True)
     agrees = True
     uses_first_axis = False
-    has_side_state = False
-    mixes_own_round = False
+    fails_stacked = False
     for scales in SCALES:
-        plain = run("vectors", scales, columns)
-        stacked = run("stacked", scales, columns)
+        is_first = scales is SCALES[0]
+        plain = trial.run(Form.VECTORS, scales)
+        stacked = trial.run(Form.STACKED, scales)
         if isinstance(plain.error, SHAPE_ERRORS):
-            if stacked.error is not None and n != ROWS:  # it may have arrays with one row per node
-                stacked = run("stacked", np.resize(scales, n).tolist(), columns)
-            if stacked.error is None:
-                return MethodVerdict(needs_rows=True, mixes_own_round=stacked.mixes_own_round)
-        if plain.error is not None and stacked.error is not None and scales is not SCALES[0]:
+            if stacked.failed and n != ROWS:  # it may have arrays with one row per node
+                stacked = trial.run(Form.STACKED, np.resize(scales, n).tolist())
+            if not stacked.failed:
+                return MethodVerdict(needs_rows=True, mixes_own_round=findings[-1].mixes_own_round)
+        if plain.failed and stacked.failed and not is_first:
             continue  # it rejects such magnitudes in either form
-        has_side_state |= stacked.has_side_state or stacked.error is not None
-        mixes_own_round |= stacked.mixes_own_round
-        if not _is_same(plain, stacked, needs_finite=scales is SCALES[0]):
+        fails_stacked |= stacked.failed
+        if not plain.agrees_with(stacked) or (is_first and not _is_finite(plain)):
             agrees = False
-            single = run("single rows", scales, columns)
-            worked = plain.error is None and single.error is None and stacked.error is None
-            uses_first_axis |= worked and not _is_same(plain, single, needs_finite=False)
-    return MethodVerdict(agrees, False, uses_first_axis, has_side_state, mixes_own_round)
+            single = trial.run(Form.SINGLE_ROWS, scales)
+            if not (plain.failed or single.failed or stacked.failed):
+                uses_first_axis |= not plain.agrees_with(single)
+    return MethodVerdict(
+        agrees=agrees,
+        uses_first_axis=uses_first_axis,
+        has_side_state=fails_stacked or any(found.has_side_state for found in findings),
+        mixes_own_round=any(found.mixes_own_round for found in findings),
+    )
 
 
 def adopt_class_state(method: Gossip, shared: Sequence[object], d: int) -> None:
@@ -229,25 +223,13 @@ def adopt_class_state(method: Gossip, shared: Sequence[object], d: int) -> None:
         return
     adopting = copy_instance(method, shared)
     vars(adopting).update(own)
-    with_copies = _run_pass(adopting, shared, "vectors", SCALES[0], d)
-    with_shared = _run_pass(method, shared, "vectors", SCALES[0], d)
-    if with_copies.error is None and not _is_same(with_copies, with_shared, needs_finite=False):
+    case = Case(Form.VECTORS, SCALES[0], d)
+    with_copies = attempt(lambda: _Rounds(adopting, shared, case).run(), method)
+    with_shared = attempt(lambda: _Rounds(method, shared, case).run(), method)
+    if not with_copies.failed and not with_copies.agrees_with(with_shared):
         vars(method).update(own)
 
 
-def _run_pass(
-    method: Gossip, shared: Sequence[object], form: Form, scales: Sequence[float], d: int
-) -> Outcome:
-    with isolated_trial(method):
-        try:
-            return _Pass(method, shared, form, scales, d).run()
-        except Exception as error:  # a finding; if the run meets it too, the run reports it
-            return Outcome(error=error)
-
-
-def _is_same(one: Outcome, other: Outcome, needs_finite: bool) -> bool:
-    if one.error is not None or other.error is not None:
-        return False
-    if needs_finite and not all(np.isfinite(rows).all() for rows in one.outputs):
-        return False  # two lists of NaN prove nothing
-    return rows_agree(one.outputs, other.outputs, TOLERANCE)
+def _is_finite(outcome: Outcome) -> bool:
+    """Return whether all outputs are finite. That two lists of NaN agree proves nothing."""
+    return all(np.isfinite(rows).all() for rows in outcome.outputs)

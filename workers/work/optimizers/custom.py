@@ -1,7 +1,7 @@
 """Steps of a custom inner optimiser: one worker at a time, whole vectors, its own instance.
 
 Workers are stacked, and models are cut into blocks of columns, only where the class declares that
-safe or a short trial shows that the numbers stay the same.
+safe or the trial of ``core/trial.py`` shows that the numbers stay the same.
 
 Attributes that the optimiser changes on ``self`` belong to one worker. They are serialised into a
 row of the worker's state, so that they are checkpointed, sent and rolled back like the moments.
@@ -10,7 +10,7 @@ row of the worker's state, so that they are checkpointed, sent and rolled back l
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal, cast
+from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,12 +28,13 @@ from offbeat.core.state import deserialize_tree, serialize_tree
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.core.trial import (
     LATE_STEP,
-    MAX_COLUMNS,
     SCALES,
+    Case,
+    Form,
+    Trial,
     Verdicts,
     draw_rows,
     isolated_trial,
-    rows_agree,
 )
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.optimizers.contract import InnerOptimizer
@@ -44,9 +45,6 @@ INSTANCE = "inner.instance"  # the key of a worker's serialised attributes
 LENGTH_BYTES = 8  # at the start of that row; a length of zero stands for a fresh instance
 SPARE_BYTES = 1024  # for numbers that get more digits
 STEPS = (1, 2, 3, LATE_STEP - 1, LATE_STEP, LATE_STEP + 1)
-TOLERANCE = 1e-9
-
-Form = Literal["single", "stacked", "sliced"]
 
 
 @dataclass(frozen=True)
@@ -120,23 +118,12 @@ def step_custom(
 
 def compare_forms(inner: InnerOptimizer, task: Task, d: int) -> InnerVerdict:
     """Return which of stacked workers and blocks of columns give the numbers of single rows."""
-    stacks = True
-    slices = _has_plain_rows(inner)
-    columns = min(d, MAX_COLUMNS)
-    if columns < d and _run_steps(inner, task, "single", SCALES[0], columns) is None:
-        columns = d  # it has arrays of the model's size
-    for scales in SCALES:
-        single = _run_steps(inner, task, "single", scales, columns)
-        stacked = _run_steps(inner, task, "stacked", scales, columns)
-        if single is None:
-            if scales is SCALES[0]:  # it may need a row for every node of a round
-                return InnerVerdict(stacks=True, slices=False)
-            continue
-        stacks = stacks and stacked is not None and rows_agree(single, stacked, TOLERANCE)
-        if slices:
-            sliced = _run_steps(inner, task, "sliced", scales, columns)
-            slices = sliced is not None and rows_agree(single, sliced, TOLERANCE)
-    return InnerVerdict(stacks, slices)
+    trial = Trial(partial(_run_steps, inner, task), d, [inner], shorten=True)
+    if trial.run(Form.SINGLE_ROWS, SCALES[0]).failed:  # it may need a row for every node of a round
+        return InnerVerdict(stacks=True, slices=False)
+    stacks = trial.compare(Form.STACKED)
+    slices = _has_plain_rows(inner) and trial.compare(Form.COLUMN_BLOCKS)
+    return InnerVerdict(bool(stacks), bool(slices))
 
 
 def _has_plain_rows(inner: InnerOptimizer) -> bool:
@@ -157,36 +144,30 @@ def _choose_forms(inner: InnerOptimizer, task: Task, d: int) -> InnerVerdict:
     return verdict
 
 
-def _run_steps(
-    inner: InnerOptimizer, task: Task, form: Form, scales: Sequence[float], d: int
-) -> list[NDArray] | None:
-    """Return how far each step of a copy moves made-up models; None if it raises."""
+def _run_steps(inner: InnerOptimizer, task: Task, case: Case) -> list[NDArray]:
+    """Return how far each step of a copy of ``inner`` moves made-up models."""
     rng = np.random.default_rng(0)
-    k = len(scales)
-    y = draw_rows(rng, scales, d)
+    y = case.draw(rng)
+    k, d = y.shape
     rate = np.linspace(0.05, 0.1, k)[:, None]
-    rows = [slice(None)] if form == "stacked" else [slice(j, j + 1) for j in range(k)]
-    parts = [slice(None, d // 3), slice(d // 3, None)] if d >= 3 else [slice(None)]
+    blocks = [slice(None, d // 3), slice(d // 3, None)] if d >= 3 else [slice(None)]
+    instance = copy_instance(inner, [task])
+    state = instance.blank(k, y[0])
+    moments = [state[name] for name in instance.moments]
     moves = []
-    with isolated_trial(inner):
-        try:
-            trial = copy_instance(inner, [task])
-            state = trial.blank(k, y[0])
-            moments = [state[name] for name in trial.moments]
-            for step in STEPS:
-                before = y.copy()
-                g = draw_rows(rng, scales, d)
-                t = [step + j for j in range(k)] if moments else []
-                for row in rows:
-                    if form != "sliced":
-                        own_moments = (moment[row] for moment in moments)
-                        trial.rows(task, y[row], g[row], rate[row], t[row], *own_moments)
-                    for part in parts if form == "sliced" else ():
-                        own_moments = (moment[row, part] for moment in moments)
-                        trial.step(y[row, part], g[row, part], rate[row], t[row], *own_moments)
-                moves.append(y - before)
-        except Exception:  # the trial only observes; the run reports any error that it also hits
-            return None
+    for step in STEPS:
+        before = y.copy()
+        g = case.draw(rng)
+        t = [step + j for j in range(k)] if moments else []
+        for row in case.split_rows():
+            if case.form is Form.COLUMN_BLOCKS:
+                for block in blocks:
+                    own_moments = [moment[row, block] for moment in moments]
+                    instance.step(y[row, block], g[row, block], rate[row], t[row], *own_moments)
+            else:
+                own_moments = [moment[row] for moment in moments]
+                instance.rows(task, y[row], g[row], rate[row], t[row], *own_moments)
+        moves.append(y - before)
     return moves
 
 
