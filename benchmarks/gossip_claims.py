@@ -32,6 +32,7 @@ import offbeat
 from offbeat.algorithms.gossip import Gossip, beer, motef
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
+from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
 from offbeat.runtime.gossip.stacked import Broadcast, RoundGraph
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
@@ -333,13 +334,21 @@ class PlainSum(Broadcast):
         return self.total - self.known
 
 
-class Plain(SynchronousLoop):
-    """Rounds that use running sums, which are wrong once the weights change."""
+class PlainSums(RoundArithmetic):
+    """Nodes that use running sums, which are wrong once the weights change."""
 
-    def _wire(self, name: str, seed: int) -> PlainSum:
+    def _make_channel(self, name: str, seed: int) -> PlainSum:
         method = self.method
-        channel = method.channels[name]
-        return PlainSum(method.compressor, channel, False, seed, name)
+        return PlainSum(method.compressor, method.channels[name], False, self.n, seed, name)
+
+
+class Plain(SynchronousLoop):
+    """Rounds of those nodes."""
+
+    arithmetic_class = PlainSums
+
+    def find_obstacle(self) -> str | None:
+        return "every exchange must update the sum"
 
 
 def changing(quick: bool) -> list[Row]:

@@ -27,7 +27,7 @@ from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.loop import VirtualGossipLoop
+from offbeat.runtime.gossip.loop import VirtualGossipLoop, compute_at_points
 from offbeat.runtime.gossip.node.asynchronous import ANSWER, OFFER, SHARES, AsynchronousNode
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.items import ChannelValues, get_device, load_vector
@@ -395,7 +395,11 @@ class AsynchronousLoop(VirtualGossipLoop):
         else:
             steps = np.full(len(nodes), self.work.steps)
             with use_progress(self._list_job_starts):
-                results = [*self._compute_at_points(points, nodes, numbers * steps, steps, state)]
+                results = [
+                    *compute_at_points(
+                        self.work, self.task, points, nodes, numbers * steps, steps, state
+                    )
+                ]
         for losses, gradients in results:
             if not (is_finite(losses) and is_finite(gradients)):
                 finite_rows = np.isfinite(to_numpy(losses))

@@ -20,10 +20,11 @@ from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import SAMPLES
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 from offbeat.workers.work.batching import update_jobs
-from offbeat.workers.work.contract import WorkerState, copy_rows, make_worker_state
+from offbeat.workers.work.contract import Work, WorkerState, copy_rows, make_worker_state
 from offbeat.workers.work.device_state import move_worker_state
 
 COUNTS = ("bytes", "messages", "messages_lost")  # summed over all nodes
@@ -204,22 +205,6 @@ class VirtualGossipLoop(GossipLoop):
         if self._backend is not None:
             self._backend.close()
 
-    def _compute_at_points(
-        self,
-        points: tuple[NDArray, ...],
-        node: NDArray,
-        draw: NDArray,
-        steps: NDArray,
-        worker_state: WorkerState,
-    ) -> Iterator[tuple[NDArray, NDArray]]:
-        """Yield the losses and gradients of k nodes at each of ``points``, each ``[k, d]``.
-
-        All points start from the same worker state. Only the first updates it.
-        """
-        copies = [copy_rows(worker_state) for _ in points[1:]]
-        for x, state in zip(points, [worker_state, *copies], strict=True):
-            yield update_jobs(self.work, self.task, x, node, draw, steps, state)
-
     @abstractmethod
     def _advance(self) -> bool:
         """Process the next events or round; return False if nothing is left to happen."""
@@ -240,6 +225,24 @@ class VirtualGossipLoop(GossipLoop):
                 now = self.time_s, self.gradients
             if reason := self._run_periodic_tasks():
                 return reason
+
+
+def compute_at_points(
+    work: Work,
+    task: Task,
+    points: tuple[NDArray, ...],
+    node: NDArray,
+    draw: NDArray,
+    steps: NDArray,
+    state: WorkerState,
+) -> Iterator[tuple[NDArray, NDArray]]:
+    """Yield the losses and gradients of k nodes at each of ``points``, each ``[k, d]``.
+
+    All points start from the same worker state. Only the first updates ``state [k, ...]``.
+    """
+    copies = [copy_rows(state) for _ in points[1:]]
+    for x, own in zip(points, [state, *copies], strict=True):
+        yield update_jobs(work, task, x, node, draw, steps, own)
 
 
 def stack_buffers(buffers: list[NDArray | None]) -> NDArray | None:

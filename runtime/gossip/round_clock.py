@@ -65,6 +65,15 @@ class RoundClock(Stateful):
         links = self._fleet.links
         self._is_per_message = links is not None or network.dropping
         self.traffic = None if links is None else RoundTraffic(links, timing)
+        self._cached_end_s = self.end_s  # the array whose maximum ``_latest_s`` is
+        self._latest_s = 0.0
+
+    def find_latest_s(self) -> float:
+        """Return the time at which the slowest node finished the last round."""
+        if self._cached_end_s is not self.end_s:
+            self._cached_end_s = self.end_s
+            self._latest_s = float(self.end_s.max())
+        return self._latest_s
 
     def set_sizes(self, graph: RoundGraph, nbytes: Sequence[NDArray]) -> None:
         """Record the bytes that each node sends in each part of this round's messages."""

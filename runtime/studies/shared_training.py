@@ -8,7 +8,8 @@ clocks are simulated. The results are bitwise those of separate runs.
 import json
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 
 from numpy.typing import NDArray
 
@@ -20,43 +21,82 @@ from offbeat.runtime.experiment.components import make_fleet, make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.gossip.node.network import RoundGraph
+from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.studies.cell import CellJob, build_experiment, round_curve, summarize_result
 from offbeat.runtime.studies.lines import Line, encode_line, start_line
+from offbeat.workers.run_progress import RunProgress
+
+
+@dataclass
+class Recording:
+    """What the times of a synchronous run depend on."""
+
+    has_first_job: bool = False
+    sent: list[list[NDArray]] = field(default_factory=list)  # bytes ``[n]``, by round and part
+    all_reduced: list[bool] = field(default_factory=list)  # by round
+
+
+class RecordingArithmetic(RoundArithmetic):
+    """Trains as usual, and fills ``recording``."""
+
+    recording: Recording
+
+    def initialize(self, plan_progress: Callable[[], RunProgress | None]) -> bool:
+        self.recording = Recording(super().initialize(plan_progress))
+        return self.recording.has_first_job
+
+    def exchange(self, graph: RoundGraph) -> list[NDArray]:
+        self.recording.sent.append(super().exchange(graph))
+        return self.recording.sent[-1]
+
+    def all_reduce(self) -> bool:
+        self.recording.all_reduced.append(super().all_reduce())
+        return self.recording.all_reduced[-1]
+
+
+class RecordedArithmetic(RoundArithmetic):
+    """Computes nothing, and repeats ``recording`` instead."""
+
+    recording: Recording
+    _round = 0
+
+    def initialize(self, plan_progress: Callable[[], RunProgress | None]) -> bool:
+        return self.recording.has_first_job
+
+    def exchange(self, graph: RoundGraph) -> list[NDArray]:
+        return self.recording.sent[self._round]
+
+    def compute_round(self, k: int, progress: RunProgress | None) -> None:
+        self._round = k + 1
+
+    def all_reduce(self) -> bool:
+        return self.recording.all_reduced[self._round - 1]
 
 
 class RecordingLoop(SynchronousLoop):
     """A synchronous run that remembers what its times depend on."""
 
+    arithmetic_class = RecordingArithmetic
+    arithmetic: RecordingArithmetic
+
     def __init__(self, experiment: Experiment) -> None:
         super().__init__(experiment, _make_records(experiment))
-        self.has_first_job = False
-        self.sent: list[list[NDArray]] = []  # the bytes ``[n]`` that nodes sent, by round and part
-        self.all_reduced: list[bool] = []  # by round
 
     def find_obstacle(self) -> str | None:
         return "each round's messages are recorded"
-
-    def _initialize_method(self) -> bool:
-        self.has_first_job = super()._initialize_method()
-        return self.has_first_job
-
-    def _exchange(self, graph: RoundGraph) -> list[NDArray]:
-        self.sent.append(super()._exchange(graph))
-        return self.sent[-1]
-
-    def _all_reduce(self) -> bool:
-        self.all_reduced.append(super()._all_reduce())
-        return self.all_reduced[-1]
 
 
 class RetimedLoop(SynchronousLoop):
     """Simulates the clocks of a recorded run on the fleet of ``experiment``, without training."""
 
+    arithmetic_class = RecordedArithmetic
+    arithmetic: RecordedArithmetic
+
     def __init__(self, experiment: Experiment, recorded: RecordingLoop) -> None:
         super().__init__(experiment, _make_records(experiment))
-        self._recorded = recorded
+        self.arithmetic.recording = recorded.arithmetic.recording
 
     def measure_times(self, rounds: Sequence[int]) -> Iterator[dict[str, float]]:
         """Yield the metrics that depend on the fleet, after each of the ascending ``rounds``."""
@@ -66,18 +106,6 @@ class RetimedLoop(SynchronousLoop):
                 self._advance()
             self.records.flush()
             yield {"time_s": self.time_s, "busy": self.records.busy(self.time_s)}
-
-    def _initialize_method(self) -> bool:
-        return self._recorded.has_first_job
-
-    def _exchange(self, graph: RoundGraph) -> list[NDArray]:
-        return self._recorded.sent[self.round]
-
-    def _compute_round(self) -> None:
-        """Compute nothing."""
-
-    def _all_reduce(self) -> bool:
-        return self._recorded.all_reduced[self.round]
 
 
 def _make_records(experiment: Experiment) -> Records:

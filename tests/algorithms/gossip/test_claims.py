@@ -9,6 +9,7 @@ import offbeat
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip import beer, choco, dsgt, motef, noloco
 from offbeat.algorithms.gossip.choco import safe_gamma
+from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
 from offbeat.runtime.gossip.stacked import Broadcast
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.topologies import TOPOLOGIES
@@ -195,10 +196,14 @@ class PlainSum(Broadcast):
         return self.total - self.known
 
 
-class Plain(SynchronousLoop):
+class PlainSums(RoundArithmetic):
     def _make_channel(self, name, seed):
         channel = self.method.channels[name]
         return PlainSum(self.method.compressor, channel, False, self.n, seed, name)
+
+
+class Plain(SynchronousLoop):
+    arithmetic_class = PlainSums
 
     def _proceed(self):
         return self._advance()  # one round at a time, so that every exchange updates the sum

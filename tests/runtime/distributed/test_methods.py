@@ -34,7 +34,7 @@ def simulate(name, graph):
     loop = SynchronousLoop(result.experiment, Records(result.experiment.fleet, None))
     loop.run()
     loop._send(loop.network.round(ROUNDS))
-    return loop._separate.ask().mean(axis=0)
+    return loop.arithmetic.separate.ask().mean(axis=0)
 
 
 # After a step, the parameters are the next point. These methods move their mean in ``ask``, or

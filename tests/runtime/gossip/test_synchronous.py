@@ -9,6 +9,7 @@ import offbeat
 from offbeat.algorithms.gossip import choco, deepsqueeze, dsgd, dsgt
 from offbeat.core.errors import ConfigError, Diverged
 from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
+from offbeat.runtime.gossip.round_clock import RoundClock
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.workers.fleet.fleet import Fleet, Outage
@@ -299,11 +300,9 @@ def test_a_run_can_stop_at_a_target_for_any_metric():
 
 def test_a_block_of_rounds_ends_at_the_next_evaluation(monkeypatch):
     """Otherwise runs that evaluate by time would take a hundred times as long."""
-    asked, spans = [], SynchronousLoop._plan_times
+    asked, plan = [], RoundClock.plan
     monkeypatch.setattr(
-        SynchronousLoop,
-        "_plan_times",
-        lambda self, now, most: asked.append(most) or spans(self, now, most),
+        RoundClock, "plan", lambda self, *given: asked.append(given[-1]) or plan(self, *given)
     )
     stop, evaluate = {"seconds": 800.0}, {"seconds": 80.0}
     run = offbeat.run(
