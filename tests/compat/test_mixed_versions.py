@@ -42,6 +42,10 @@ def test_a_hello_has_the_fields_that_the_first_release_reads():
     assert msgspec.msgpack.decode(body) == [7, "0.2.0", "here"]
 
 
+def test_a_refusal_has_the_fields_that_the_first_release_reads():
+    assert messages.Refusal.__struct_fields__ == ("nonce", "why", "retry_s", "replaced")
+
+
 def test_a_later_hello_with_more_fields_is_refused_by_its_version():
     kinds = messages.kinds(np.zeros(3), {})
     server = ServerProtocol("run", "", kinds, 1, 1, Liveness(), "0.2.0")

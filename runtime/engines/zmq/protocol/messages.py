@@ -48,7 +48,7 @@ Streams = Annotated[int, Meta(ge=1, le=MAX_STREAMS)]
 
 
 # Every release must be able to read the hello and the refusal of every other, so that both sides
-# can report their versions. Fields may only be appended, with defaults.
+# can report their versions. The first release rejects unknown fields, so it must never be sent any.
 class Hello(Struct, array_like=True, frozen=True, gc=False):
     """A worker asks to join. ``nonce`` identifies its process, and ``where`` its host and pid."""
 
@@ -79,8 +79,13 @@ class Refusal(Struct, array_like=True, frozen=True, gc=False):
     """When to try again; negative for never."""
     replaced: bool = False
     """Another process has taken its place."""
-    restart: bool = False
-    """Only this process is refused, and the worker should join with a new one."""
+
+
+class RestartRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """The server refuses one process of a worker, which should join with a new one."""
+
+    nonce: Counter
+    why: Text
 
 
 class RejoinRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -210,6 +215,7 @@ HANDSHAKE_KINDS = {
     "hello": Kind(Hello, stranger=True),
     "welcome": Kind(Welcome, stranger=True),
     "refusal": Kind(Refusal, stranger=True),
+    "restart": Kind(RestartRequest, stranger=True),
     "again": Kind(RejoinRequest, stranger=True),
     "ask": Kind(StatusRequest, stranger=True),
     "status": Kind(Status, stranger=True),

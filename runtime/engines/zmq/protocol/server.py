@@ -112,7 +112,7 @@ class ServerProtocol(PacedSender[Member]):
         self._waiting: deque[bytes] = deque(maxlen=MAX_WAITING)  # all addresses that said hello
         self._repeated_jobs: dict[Job, str] = {}  # repeated job -> node whose result was not finite
         # Node -> the incarnation of its process that must be replaced, and the message for it.
-        self._outdated: dict[str, tuple[int, messages.Refusal]] = {}
+        self._outdated: dict[str, tuple[int, messages.RestartRequest]] = {}
         self._newest_step = 0  # the step of the newest job
 
         # The model, if the workers are training loops
@@ -207,9 +207,9 @@ class ServerProtocol(PacedSender[Member]):
 
     def replace(self, member: Member, why: str) -> None:
         """Remove ``member``, and admit its worker again only with a new process."""
-        refusal = messages.Refusal(member.nonce, why, -1.0, restart=True)
-        self._outdated[member.node] = member.incarnation, refusal
-        self._send_unreliably(member.address, "refusal", refusal, 0)
+        request = messages.RestartRequest(member.nonce, why)
+        self._outdated[member.node] = member.incarnation, request
+        self._send_unreliably(member.address, "restart", request, 0)
         self._remove(member, why)
 
     def remove(self, node: str, why: str) -> None:
@@ -367,7 +367,7 @@ class ServerProtocol(PacedSender[Member]):
             self._send_unreliably(address, "over", self._over, 0)
             return
         if head.node in self._outdated and self._outdated[head.node][1].nonce == hello.nonce:
-            self._send_unreliably(address, "refusal", self._outdated[head.node][1], 0)
+            self._send_unreliably(address, "restart", self._outdated[head.node][1], 0)
             return
         if address not in self._waiting:
             self._waiting.append(address)
@@ -412,10 +412,10 @@ class ServerProtocol(PacedSender[Member]):
 
     def _request_rejoin(self, address: bytes, head: wire.Header) -> None:
         """Tell an unknown sender to rejoin, as after a restart, a partition or a long stall."""
-        incarnation, refusal = self._outdated.get(head.node, (None, None))
+        incarnation, request = self._outdated.get(head.node, (None, None))
         is_current = head.to == self.incarnation
-        if is_current and refusal is not None and incarnation == head.incarnation:
-            self._send_unreliably(address, "refusal", refusal, 0)
+        if is_current and request is not None and incarnation == head.incarnation:
+            self._send_unreliably(address, "restart", request, 0)
         elif is_current and self.membership.replaced(head.node, head.incarnation):
             why = f"another process joined as {head.node}"
             self._send_unreliably(

@@ -153,6 +153,10 @@ class WorkerProtocol:
         elif head.kind == "refusal":
             if body.nonce == self.nonce or (body.replaced and head.to == self.incarnation):
                 self._on_refusal(body, now_s)
+        elif head.kind == "restart":
+            if body.nonce == self.nonce:
+                self.last_said = body.why
+                self._end(MustRestart(body.why))
         elif head.kind == "over" and not head.sequence:
             if self.state == "calling":
                 self.last_said = body.why
@@ -217,8 +221,6 @@ class WorkerProtocol:
         self.last_said = refusal.why
         if refusal.replaced:
             self._end(Fenced(f"{refusal.why}, so this one exits"))
-        elif refusal.restart:
-            self._end(MustRestart(refusal.why))
         elif refusal.retry_s < 0:
             self._end(Refused(f"the server refuses this worker: {complete_refusal(refusal.why)}"))
         else:
@@ -232,8 +234,9 @@ class WorkerProtocol:
             body = Reader(self.run, messages.HANDSHAKE_KINDS).read(frames).body
         except PeerError:  # the main connection deals with a server that cannot be understood
             return None
-        is_request = isinstance(body, messages.Refusal) and body.restart
-        return body.why if is_request and body.nonce == self.nonce else None
+        if isinstance(body, messages.RestartRequest) and body.nonce == self.nonce:
+            return body.why
+        return None
 
     def _drop_jobs(self) -> None:
         """Drop all jobs, whose results would no longer count."""

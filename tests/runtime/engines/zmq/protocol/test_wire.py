@@ -275,7 +275,7 @@ def samples():
         "refusal": say.Refusal(1, "no", 1.0), "again": say.RejoinRequest(), "ready": say.Ready("m"),
         "pulse": say.WorkerHeartbeat(), "cancel": say.Cancel(1), "failure": say.Failure(1, "why"),
         "leave": say.Leave("why"), "over": say.Over("why", True), "ask": say.StatusRequest(),
-        "status": say.Status("{}"),
+        "status": say.Status("{}"), "restart": say.RestartRequest(1, "why"),
     }  # fmt: skip
     plain = [posts(kind, body, {}, to=1)[0] for kind, body in bodies.items()]
     result = "result", say.ResultMessage(1, 0.5, 0.1), {"payload": X, **STATE}
