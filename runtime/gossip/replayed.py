@@ -6,8 +6,8 @@ whatever its replayed sender sent. The nodes therefore compute bitwise the same 
 process and at any speed.
 
 The last inputs of a node whose process died are unknown. A synchronous node is then given all
-messages that exist, since their order does not matter to it and nobody received what it computed
-in excess.
+messages that exist and may start further rounds, since the order does not matter to it and nobody
+received what it computed in excess.
 """
 
 import json
@@ -178,7 +178,7 @@ class ReplayLoop(GossipLoop):
                 while inputs and (inputs[0][0] != "mail" or (*inputs[0][1:],) in self._sent[i]):
                     self._feed(i, inputs.popleft())
                     progressed = True
-            if not progressed:
+            if not progressed and any(self._inputs.values()):
                 progressed = any([self._feed_dead(node) for node in self._dead])
         if remaining := {i: inputs[0] for i, inputs in self._inputs.items() if inputs}:
             raise ReplayStalled(
@@ -240,6 +240,11 @@ class ReplayLoop(GossipLoop):
                     effects = node.receive(sender, send.kind, send.number, send.items, incarnation)
                     self._collect_messages(node, effects)
         if messages:
+            return True
+        # A living node has received no message of a round beyond the one after its own.
+        limit = max(living.round for living in self.nodes.values()) + 2
+        if node.limit < limit:  # the driver may have raised it after a pause
+            self._collect_messages(node, node.extend(limit))
             return True
         if node.job is None:
             return False
