@@ -34,6 +34,17 @@ NAMES = {
     "workers.fleet.speeds:Paused": "runtime.compat.workers:Paused",
     "workers.fleet.speeds:away": "runtime.compat.workers:away",
     "workers.fleet.speeds:recorded_workers": "workers.fleet.traces:recorded_workers",
+    "workers.tasks.torch.evaluation:Evaluator": "runtime.compat.evaluation:Evaluator",
+    "workers.tasks.torch.metrics:Denominators": "workers.tasks.torch.denominators:Denominators",
+    "workers.tasks.torch.metrics:compute_chunk_loss": (
+        "runtime.compat.evaluation:compute_chunk_loss"
+    ),
+    "workers.tasks.torch.metrics:summarise_metrics": "runtime.compat.evaluation:summarise_metrics",
+    "workers.tasks.torch.task_base:TorchTaskBase": "workers.tasks.torch.task:TorchTask",
+    "workers.tasks.torch.task_evaluation:EvaluationMethods": "workers.tasks.torch.task:TorchTask",
+    "workers.tasks.torch.task_gradients:GradientMethods": "workers.tasks.torch.task:TorchTask",
+    "workers.tasks.torch.validation:Findings": "runtime.compat.evaluation:Findings",
+    "workers.tasks.torch.validation:check_batch": "runtime.compat.evaluation:check_batch",
     "workers.tasks.torch.task:torch_file": "workers.tasks.torch.task_file:torch_file",
     "workers.tasks.contract:Guarded": "workers.tasks.isolation:Guarded",
     "workers.tasks.contract:alone": "workers.tasks.locking:synchronized",
@@ -55,7 +66,11 @@ NAMES = {
 }
 
 # Public modules that no longer exist as files; NAMES has their contents.
-REMOVED_MODULES = ("deploy.manifests",)
+REMOVED_MODULES = (
+    "deploy.manifests",
+    "workers.tasks.torch.task_base",
+    "workers.tasks.torch.task_gradients",
+)
 
 # Function -> its old keyword arguments and their new names. It has ``@accepts_old_arguments``.
 ARGUMENTS = {

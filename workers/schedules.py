@@ -209,9 +209,9 @@ class LRSchedule:
             return TorchSchedulerRates(self._factory, make_optimizer, per_unit, in_epochs)
         if self._decay is not None:
             factor = partial(self._decay.factor_in_run, steps_per_unit=per_unit)
-            return ScheduledRates(factor, in_epochs)
+            return RunRates(factor, in_epochs)
         assert self._function is not None
-        return ScheduledRates(partial(_call_function, self._function, per_unit), in_epochs)
+        return RunRates(partial(_call_function, self._function, per_unit), in_epochs)
 
 
 class ScheduledRates:
@@ -221,14 +221,12 @@ class ScheduledRates:
     Without the progress, the run is taken to be where the worker is, and to have no end.
     """
 
-    def __init__(self, factor: Callable[[float, RunProgress], float], in_epochs: bool) -> None:
+    def __init__(self, factor: Callable[[int], float]) -> None:
         self._factor = factor
-        self._in_epochs = in_epochs
 
     def factor(self, step: int, progress: RunProgress | None = None) -> float:
         """Return the factor for the learning rate of a step."""
-        progress = progress or RunProgress(step, 1.0, math.inf)
-        return self._factor(progress.position if self._in_epochs else step, progress)
+        return self._factor(step)
 
     def settings(
         self, step: int, initial_rates: list[float], progress: RunProgress | None = None
@@ -241,6 +239,18 @@ class ScheduledRates:
     def sets_momentum(self) -> bool:
         """Whether it schedules an optimiser's momentum too."""
         return False
+
+
+class RunRates(ScheduledRates):
+    """A schedule that may depend on the run's progress, and counts the run's steps for epochs."""
+
+    def __init__(self, factor: Callable[[float, RunProgress], float], in_epochs: bool) -> None:
+        self._factor_in_run = factor
+        self._in_epochs = in_epochs
+
+    def factor(self, step: int, progress: RunProgress | None = None) -> float:
+        progress = progress or RunProgress(step, 1.0, math.inf)
+        return self._factor_in_run(progress.position if self._in_epochs else step, progress)
 
 
 class JobRates(ScheduledRates):
@@ -268,7 +278,7 @@ class TorchSchedulerRates(ScheduledRates):
         factory: Callable[[Any], Any],
         make_optimizer: Callable[[], Any],
         per_unit: float,
-        in_epochs: bool,
+        in_epochs: bool = False,
     ) -> None:
         self._in_epochs = in_epochs
         self._factory = factory

@@ -304,3 +304,50 @@ def test_a_custom_engine_can_extend_a_built_in_one(monkeypatch):
         "quadratic(5)", "pure", engine=Wrapped(), clock="virtual", stop={"steps": 5}
     )
     assert started == ["wrapped", (result.experiment, result.experiment.engine, None)]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_evaluation_helpers_of_0_2_give_pytorchs_values():
+    import torch
+
+    from offbeat.workers.tasks.torch import evaluation, metrics, validation
+
+    torch.manual_seed(0)
+    model, loss = torch.nn.Linear(4, 3), torch.nn.CrossEntropyLoss()
+    inputs, labels = torch.randn(20, 4), torch.arange(20) % 3
+    task = offbeat.TorchTask(model, loss, torch.utils.data.TensorDataset(inputs, labels), workers=1)
+    x = task.load(task.initial(0))
+    per_sample = {"accuracy": lambda outputs, targets: outputs.argmax(1) == targets}
+    whole_set = {"largest": lambda outputs, _: outputs.max()}
+    with torch.no_grad():
+        outputs = model(inputs)
+    expected = {
+        "accuracy": float((outputs.argmax(1) == labels).double().mean()),
+        "largest": float(outputs.max()),
+    }
+
+    custom = {"hit": per_sample["accuracy"], **whole_set}
+    assert validation.check_batch(task.trial, None, custom).per_sample == {"hit"}
+
+    evaluator = evaluation.Evaluator(
+        task.torch_model, 8, 8, per_sample, whole_set, False, True, 20, False
+    )
+    split = evaluation.DataSplit(
+        lambda rows: (inputs[rows], labels[rows]), [np.arange(20)], [1.0], 0
+    )
+    found = evaluator.measure(split, None, x, None)
+    assert found == pytest.approx(expected | {"loss": float(loss(outputs, labels))})
+
+    with evaluator.loaded(task.torch_model, x, None), torch.no_grad():
+        assert metrics.compute_chunk_loss(task.torch_model, inputs, labels, 20)[2] == 20
+        halves = zip(inputs.split(10), labels.split(10), strict=True)
+        chunks = [
+            metrics.measure_chunk(task.torch_model, half, 10, per_sample, True) for half in halves
+        ]
+    assert metrics.summarise_metrics(chunks, whole_set, True) == pytest.approx(expected)
+
+
+def test_scheduled_rates_take_a_function_of_the_step():
+    from offbeat.workers.schedules import ScheduledRates
+
+    assert ScheduledRates(lambda step: 1 / (step + 1)).settings(3, [2.0]) == [{"lr": 0.5}]

@@ -37,19 +37,19 @@ class Denominators(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._of_cross_entropies: set[float] = set()
+        self.values: set[float] = set()  # of the cross-entropies
         # By the id of a scalar result, which is held so that its id is not used again.
         self._of_scalars: dict[int, tuple[Tensor, float]] = {}
 
     @property
     def is_ambiguous(self) -> bool:
         """Whether several cross-entropies divided by different numbers."""
-        return len(self._of_cross_entropies) > 1
+        return len(self.values) > 1
 
     def find(self, loss: Tensor) -> float | None:
         """Return the denominator of ``loss``, which is its cross-entropy's if it has one."""
-        if self._of_cross_entropies:
-            return None if self.is_ambiguous else next(iter(self._of_cross_entropies))
+        if self.values:
+            return None if self.is_ambiguous else next(iter(self.values))
         return self._of_scalars[id(loss)][1] if id(loss) in self._of_scalars else None
 
     def __torch_function__(
@@ -61,8 +61,8 @@ class Denominators(TorchFunctionMode):
             return result
         is_mean = kwargs.get("reduction", "mean") == "mean"
         if func in CROSS_ENTROPIES and is_mean and not args[1].is_floating_point():
-            self._of_cross_entropies.add(_count_labels(args[1], kwargs))
-        elif not self._of_cross_entropies:
+            self.values.add(_count_labels(args[1], kwargs))
+        elif not self.values:
             denominator = self._derive(func, args, is_mean)
             self._of_scalars.pop(id(result), None)  # an operation in place has changed it
             if denominator is not None:

@@ -14,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.workers.tasks.torch import metrics as torch_metrics
@@ -119,7 +120,7 @@ class Measurement(NamedTuple):
 
 
 @dataclass
-class Evaluator:
+class ModelEvaluator:
     """Measures a model in eval mode.
 
     Args:
@@ -219,7 +220,9 @@ class Evaluator:
                 for rows in piece:
                     with seeded(int(rows[0])):
                         batch = split.load_batch(rows)
-                    chunks.append(torch_metrics.measure_chunk(model, batch, rows, per_sample, keep))
+                    chunks.append(
+                        torch_metrics.measure_chunk(model, batch, len(rows), per_sample, keep, rows)
+                    )
             return chunks
 
         all_rows = [rows for shard in per_shard for rows in shard]
@@ -382,3 +385,6 @@ def divide(items: list[Item], count: int) -> list[list[Item]]:
     """Return at most ``count`` consecutive, non-empty pieces of ``items``."""
     size = -(-len(items) // count)
     return [items[first : first + size] for first in range(0, len(items), size)]
+
+
+__getattr__ = old_names(__name__)

@@ -14,7 +14,7 @@ from torch import Tensor
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.workers.tasks.shards import BatchSize
 from offbeat.workers.tasks.torch.device import is_out_of_memory
-from offbeat.workers.tasks.torch.evaluation import DataSplit, Evaluator
+from offbeat.workers.tasks.torch.evaluation import DataSplit, ModelEvaluator
 from offbeat.workers.tasks.torch.execution import VMAP_FROM, Execution
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch.model import TorchModel
@@ -205,7 +205,7 @@ class Gradients:
         x: Tensor,
         shards: Sequence[NDArray],
         job_buffers: list[NDArray | None],
-        evaluator: Evaluator,
+        evaluator: ModelEvaluator,
         train: DataSplit,
     ) -> tuple[Tensor, Tensor]:
         """Return the losses ``[k]`` and gradients ``[k, d]`` over each job's whole shard."""

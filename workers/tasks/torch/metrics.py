@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from offbeat.core.deprecation import old_names
 from offbeat.workers.tasks.torch.custom_metrics import MetricFunction
 from offbeat.workers.tasks.torch.joining import (
     Padding,
@@ -37,33 +38,34 @@ class Chunk(NamedTuple):
     """The result of one forward pass.
 
     Args:
-        rows: Its samples.
         loss: Its loss.
         weight: The weight of that loss.
         sums: The sum and the count of each metric that has one value per sample; None where
             it is not defined for this chunk.
         outputs, targets: Their scalar tensors, or all their tensors if they are kept.
+        rows: Its samples, as rows of the data set.
     """
 
-    rows: NDArray
     loss: float
     weight: float
     sums: dict[str, tuple[float, int] | None]
     outputs: Any
     targets: Any
+    rows: NDArray = np.arange(0)
 
 
 def measure_chunk(
     model: TorchModel,
     batch: Batch,
-    rows: NDArray,
+    samples: int,
     per_sample: Mapping[str, MetricFunction],
     keep: bool,
+    rows: NDArray | None = None,
 ) -> Chunk:
     """Evaluate one chunk, and keep its outputs and targets in the result if ``keep`` is set."""
     inputs, targets = batch
     outputs, loss, denominator = model.compute_weighted_loss(inputs, targets)
-    weight = float(len(rows)) if denominator is None else denominator
+    weight = float(samples) if denominator is None else denominator
     sums: dict[str, tuple[float, int] | None] = {}
     for name, metric in per_sample.items():
         values = metric(outputs, targets)
@@ -71,7 +73,8 @@ def measure_chunk(
             values = torch.as_tensor(values).cpu()  # the device may lack float64
         sums[name] = None if values is None else (float(values.double().sum()), values.numel())
     outputs, targets = strip_tree(outputs, keep), strip_tree(targets, keep)
-    return Chunk(rows, float(loss), weight, sums, outputs, targets)
+    rows = np.arange(samples) if rows is None else rows
+    return Chunk(float(loss), weight, sums, outputs, targets, rows)
 
 
 def average_losses(chunks: Sequence[Chunk]) -> float:
@@ -85,14 +88,23 @@ def compute_joined_loss(model: TorchModel, chunks: Sequence[Chunk]) -> float:
     """Return the loss of all the chunks' outputs together."""
     if len(chunks) == 1 or not any(chunk.weight for chunk in chunks):
         return average_losses(chunks)
-    samples = [len(chunk.rows) for chunk in chunks]
-    weights = [chunk.weight for chunk in chunks]
     try:
-        outputs = join_trees([chunk.outputs for chunk in chunks], samples, weights, strict=True)
-        targets = join_trees([chunk.targets for chunk in chunks], samples, weights, strict=True)
+        outputs, targets = join_chunks(chunks, strict=True)
     except UnequalShapes:
         return average_losses(chunks)
     return float(model.compute_loss(outputs, targets))
+
+
+def join_chunks(chunks: Sequence[Chunk], strict: bool) -> Batch:
+    """Return outputs and targets as if the chunks had been one batch, without padding.
+
+    Raises:
+        UnequalShapes: If ``strict`` and a tensor cannot be joined; otherwise it becomes None.
+    """
+    samples = [len(chunk.rows) for chunk in chunks]
+    weights = [chunk.weight for chunk in chunks]
+    outputs = join_trees([chunk.outputs for chunk in chunks], samples, weights, strict=strict)
+    return outputs, join_trees([chunk.targets for chunk in chunks], samples, weights, strict=strict)
 
 
 def average_sums(chunks: Sequence[Chunk]) -> dict[str, float]:
@@ -145,3 +157,6 @@ def _find_padding(
 def compute_perplexity(loss: float) -> float:
     """Return the perplexity for a mean cross-entropy in nats."""
     return math.exp(min(loss, MAX_EXPONENT))
+
+
+__getattr__ = old_names(__name__)

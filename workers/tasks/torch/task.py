@@ -5,7 +5,7 @@ The task holds the settings, and passes each call to one of its parts:
 - ``TorchModel`` is the module and the loss, into which a job's parameters are loaded.
 - ``TaskData`` has the data sets, and loads batches.
 - ``Division`` assigns samples to workers and to jobs.
-- ``Gradients`` differentiates, and ``Evaluator`` measures.
+- ``Gradients`` differentiates, and ``ModelEvaluator`` measures.
 
 A run works on a copy of the task with its own workers, seed and execution path. Copies share the
 model and the data, and build the other parts when they first need them.
@@ -51,7 +51,7 @@ if TYPE_CHECKING:  # these import torch, which takes a second
     import torch
     from torch import Tensor, nn
 
-    from offbeat.workers.tasks.torch.evaluation import DataSplit, Evaluator
+    from offbeat.workers.tasks.torch.evaluation import DataSplit, ModelEvaluator
     from offbeat.workers.tasks.torch.gradients import Gradients, Minibatches, Vmapped
     from offbeat.workers.tasks.torch.jobs import Seeded
     from offbeat.workers.tasks.torch.model import Objective, TorchModel
@@ -241,7 +241,7 @@ class TorchTask(Task):
         self.dim = sum(model.sizes)
         self.matrices = self._find_matrices()
         self._initial = model.read_parameters().cpu().numpy()
-        self._findings = trials.Findings()
+        self._findings = trials.BatchFindings()
         if workers is not None:
             self.data_division  # noqa: B018 - a partition that cannot be made is reported now
         if not self._is_trusted:
@@ -260,8 +260,8 @@ class TorchTask(Task):
         self.buffer_layout = model.layout
         evaluated = trial._replace(load_batch=data.evaluated[TRAIN].batch)
         if data.has_eval_collate:
-            trials.check_batch(trial, None)
-        findings = trials.check_batch(evaluated, accuracy)
+            trials.check_training_batch(trial, None)
+        findings = trials.check_training_batch(evaluated, accuracy)
         holdout = self._division_options.holdout
         if holdout and findings.hits is None:
             raise ConfigError(
@@ -453,14 +453,14 @@ class TorchTask(Task):
         )
 
     @cached_property
-    def _evaluator(self) -> "Evaluator":
-        from offbeat.workers.tasks.torch.evaluation import Evaluator
+    def _evaluator(self) -> "ModelEvaluator":
+        from offbeat.workers.tasks.torch.evaluation import ModelEvaluator
 
         findings = self._findings
         # A custom collate may number its targets within the batch.
         stacks = self.task_data.evaluated[TRAIN].stacks
         plain_batches = stacks and not findings.whole_batch and not self._is_trusted
-        return Evaluator(
+        return ModelEvaluator(
             model=self._torch_model,
             chunk=EVALUATED if self.batch == "full" else 2 * self.batch,
             gradient_chunk=EVALUATED if self.batch == "full" else self.batch,

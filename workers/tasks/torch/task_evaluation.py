@@ -8,12 +8,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.tasks.contract import TEST, TRAIN, VALIDATION
 from offbeat.workers.tasks.torch.division import Division
-from offbeat.workers.tasks.torch.evaluation import DataSplit, Evaluator, split_rows
+from offbeat.workers.tasks.torch.evaluation import DataSplit, ModelEvaluator, split_rows
 from offbeat.workers.tasks.torch.fingerprint import hash_samples
 from offbeat.workers.tasks.torch.samples import generators, mapped
 from offbeat.workers.tasks.torch.scope import EvaluationScope
@@ -51,7 +52,7 @@ def build_splits(data: TaskData, division: Division) -> Splits:
 
 
 def measure_splits(
-    evaluator: Evaluator, splits: Splits, x: Tensor, scope: EvaluationScope
+    evaluator: ModelEvaluator, splits: Splits, x: Tensor, scope: EvaluationScope
 ) -> dict[str, float]:
     """Return the metrics of the model ``x [d]`` on the splits that ``scope`` asks for."""
     buffers = scope.buffers
@@ -75,7 +76,7 @@ def measure_splits(
 
 
 def mark_correct(
-    evaluator: Evaluator,
+    evaluator: ModelEvaluator,
     split: DataSplit,
     rows: NDArray,
     x: Tensor,
@@ -114,3 +115,6 @@ def make_noise(deviation: float, draw: int) -> Callable[[Tensor], Tensor]:
         return part + deviation * torch.from_numpy(added).to(part)
 
     return add_noise
+
+
+__getattr__ = old_names(__name__)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import to_device
@@ -101,7 +102,7 @@ class Trial(NamedTuple):
             yield seed
 
 
-class Findings(NamedTuple):
+class BatchFindings(NamedTuple):
     """What the check of one batch found out.
 
     Args:
@@ -189,7 +190,7 @@ def tried(task: Any, accuracy: Hits | None) -> tuple[Hits | None, bool]:
         ConfigError: A check fails, or the model keeps state outside its buffers.
     """
     trial = task.trial
-    findings = check_batch(trial, accuracy)
+    findings = check_training_batch(trial, accuracy)
     check_repeatability(trial)
     return findings.hits, task.shortcuts.vmap
 
@@ -242,7 +243,7 @@ def find_stateful_buffers(trial: Trial) -> list[str]:
     return [name for name in names if name.rpartition(".")[0] in owners]
 
 
-def check_batch(trial: Trial, accuracy: Hits | None) -> Findings:
+def check_training_batch(trial: Trial, accuracy: Hits | None) -> BatchFindings:
     """Check one batch, its outputs and its loss."""
     import torch
 
@@ -267,7 +268,7 @@ def check_batch(trial: Trial, accuracy: Hits | None) -> Findings:
             else:
                 hits = known_of_logits(outputs, targets) if model.loss is None else None
     nbytes = sum(leaf.nbytes for leaf in leaves([outputs, targets]) if not leaf.is_sparse)
-    return Findings(hits, nbytes // count, isinstance(inputs, WholeBatch), foreign)
+    return BatchFindings(hits, nbytes // count, isinstance(inputs, WholeBatch), foreign)
 
 
 def check_evaluation_set(trial: Trial, name: str) -> None:
@@ -578,3 +579,6 @@ def attempt(subject: str, call: Callable[..., Result], *args: object) -> Result:
 
 def _describe_tensor(tensor: Tensor) -> str:
     return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
+
+
+__getattr__ = old_names(__name__)
