@@ -141,7 +141,7 @@ class StormedRun(StallingRun):
             victim.resume()
 
     def _await_progress(self) -> list[int]:
-        """Wait until every worker has begun three more jobs, and return the processes' pids."""
+        """Wait until every worker has started three more jobs, and return the processes' pids."""
         seen: list[set[tuple[int, int]]] = [set() for _ in range(WORKERS)]
         since_ns = time.time_ns()
         pids = [0] * WORKERS
