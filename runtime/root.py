@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from offbeat.runtime.api.api import replay, resume, run
     from offbeat.runtime.api.callbacks import Callback, StopTraining
     from offbeat.runtime.api.result import Result
+    from offbeat.runtime.calibration.calibrate import calibrate
     from offbeat.runtime.distributed.balanced_sampler import BalancedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
     from offbeat.runtime.experiment.experiment import Experiment
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 _EXPORTS = {
     "offbeat.runtime.api.api": ("replay", "resume", "run"),
     "offbeat.runtime.api.result": ("Result",),
+    "offbeat.runtime.calibration.calibrate": ("calibrate",),
     "offbeat.core.errors": (
         "ComputeError",
         "ConfigError",
@@ -86,6 +88,7 @@ __all__ = [
     "StorageError",
     "StudyResult",
     "TorchTask",
+    "calibrate",
     "join",
     "replay",
     "resume",

@@ -36,6 +36,7 @@ LAYERS = (
     "runtime/engines/",
     "runtime/join/",
     "runtime/api/",
+    "runtime/calibration/",
     "runtime/studies/",
     "runtime/report/",
     "runtime/cli/",

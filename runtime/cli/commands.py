@@ -27,6 +27,7 @@ from offbeat.core.logs import log_events
 from offbeat.deploy.cli import deploy, doctor
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import ABOUT, network
+from offbeat.runtime.cli.calibrate import calibrate
 from offbeat.runtime.cli.demo import demo
 from offbeat.runtime.cli.keys import keyring
 from offbeat.runtime.cli.launch import launch
@@ -107,6 +108,7 @@ SCHEDULER = (
 )
 BUFFERS = "Whether BatchNorm statistics and other buffers stay with each worker: local or average."
 BALANCE = "What slow workers leave out: batch, deadline, or 'batch + deadline'."
+FLEET = 'Replaces the whole fleet: a fleet file, or text such as "8 real" or "16 lognormal(1.0)".'
 PACE = "Time scale under a real clock: real seconds per second of the fleet."
 OUT = "A new folder for the records and the picture (default: runs/NAME-NNN)."
 EngineOption = Annotated[
@@ -150,6 +152,7 @@ def run(
     overwrite: Annotated[bool, option("Replace an existing run in --out.", "--overwrite")] = False,
     metrics: Metrics = "",
     fail_on_divergence: FailOnDivergence = False,
+    fleet: Annotated[str | None, option(FLEET)] = None,
 ) -> None:
     """Run an experiment from a file or from options, and plot its results."""
     release_torch_threads()
@@ -163,6 +166,7 @@ def run(
         "clock": clock,
         "pace": pace,
         "seed": seed,
+        "fleet": fleet,
         "fleet.workers": workers,
         "fleet.speeds": speeds,
         "fleet.stragglers": stragglers,
@@ -370,6 +374,7 @@ app.add_typer(keyring, name="keys")
 for command in (network.serve, network.join, launch, network.relay, network.peer, status):
     app.command()(command)
 app.command()(doctor)
+app.command()(calibrate)
 app.command()(scale)
 app.command()(demo)
 app.command()(new)

@@ -27,6 +27,8 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
         "study": "Run a parameter sweep, or continue one, and write its table and report.",
         "whatif": "Predict the time to a target with other methods, graphs or workers from a "
         "recorded trace.",
+        "calibrate": "Measure step times, links and methods' costs on real processes, and write "
+        "a fleet file.",
         "plan": "Predict a cluster's utilisation, traffic and run time, and recommend a setting.",
         "scale": "Rescale a learning rate, or Adam's options, to keep the gradient noise the same.",
     },

@@ -105,7 +105,11 @@ def _print_summary(result: studied.StudyResult) -> None:
 
 def plan(
     fleet: Annotated[
-        str, typer.Argument(help='The fleet, such as "64 0.5 latency_s=0.05 bandwidth=1e8".')
+        str,
+        typer.Argument(
+            help='The fleet, such as "64 0.5 latency_s=0.05 bandwidth=1e8" or '
+            '"fleet.toml workers=64".'
+        ),
     ],
     parameters: Annotated[
         float | None, typer.Option(help="The model's number of parameters.", min=1)
@@ -141,6 +145,8 @@ def plan(
     from offbeat.runtime.studies import plan as planning
 
     cluster = Fleet.parse(fleet)
+    if parameters is None and measure is None and cluster.costs is not None:
+        parameters = cluster.costs.parameters
     if (parameters is None) == (measure is None):
         raise ConfigError("Pass either --parameters or --measure TASK, to set the model's size.")
     if measure is not None:
@@ -156,13 +162,17 @@ def plan(
         print_plain(
             "Messages take no time, because the fleet has no latency_s, bandwidth or links."
         )
+    methods = algorithm or planning.METHODS
+    compressors = compressor or planning.COMPRESSOR_SPECS
+    for note in planning.describe_cost_gaps(cluster, int(parameters), methods, compressors):
+        print_plain(note)
     predictions = planning.plan(
         cluster,
         int(parameters),
         out,
-        algorithm or planning.METHODS,
+        methods,
         local or planning.STEPS,
-        compressor or planning.COMPRESSOR_SPECS,
+        compressors,
         wanted=steps,
         rounds=rounds,
     )
@@ -296,6 +306,9 @@ def whatif(
     ] = None,
     seeds: Annotated[int, typer.Option(help="Simulations of each candidate.", min=1)] = 3,
     loss: Annotated[float | None, typer.Option(hidden=True)] = None,  # now --target loss=VALUE
+    fleet: Annotated[
+        str | None, typer.Option(help="A fleet file whose links and costs replace the run's.")
+    ] = None,
 ) -> None:
     """Predict the time to a target with other methods, graphs or workers from a recorded trace."""
     from offbeat.runtime.report.whatif import predict, tabulate_predictions
@@ -306,7 +319,8 @@ def whatif(
         target = load_wrapper("whatif loss")(loss, target)
     if target is not None:
         apply_override(levels, target)
-    found = predict(folder, algorithm or [], topology or [], workers or [], levels or None, seeds)
+    candidates = algorithm or [], topology or [], workers or []
+    found = predict(folder, *candidates, levels or None, seeds, calibrated=fleet)
     console.print(tabulate_predictions(*found, read_splits(recorded.read_settings(folder))))
 
 

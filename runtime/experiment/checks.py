@@ -23,7 +23,8 @@ from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.settings import BOUNDS, EARLY_STOPPING
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.topologies.weights import TOLERANCE
-from offbeat.workers.fleet.fleet import LINK_SETTINGS, Fleet
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.fleet_file import LINK_SETTINGS
 from offbeat.workers.fleet.links import SERVER
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.work.attacking import Attacking

@@ -29,7 +29,7 @@ from offbeat.runtime.experiment import training
 from offbeat.runtime.experiment.sizes import check_task_size
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.convert import as_topology
-from offbeat.workers.fleet.fleet import Fleet, Outage
+from offbeat.workers.fleet.fleet import Fleet, build_fleet, expand_file_spec
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.tasks.torch.execution import Execution
@@ -132,17 +132,13 @@ def make_work(
 
 def make_fleet(given: object) -> Fleet:
     """Build a fleet from a spec string, a table or a number of workers; a Fleet is returned."""
+    given = expand_file_spec(given)
     if isinstance(given, str):
         return Fleet.parse(given)
     if isinstance(given, Integral) and not isinstance(given, bool):
         return Fleet(workers=int(given))
     if isinstance(given, Mapping):
-        options = dict(given)
-        if isinstance(options.get("outages"), list):
-            options["outages"] = [
-                Outage(**o) if isinstance(o, dict) else o for o in options["outages"]
-            ]
-        return Fleet(**options)
+        return build_fleet(given)
     if isinstance(given, Fleet):
         return given
     raise ConfigError(f"{given!r} is not a fleet; pass a spec string, a table, a number or a Fleet")

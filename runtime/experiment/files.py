@@ -21,7 +21,8 @@ from offbeat.core.registry import (
     Registry,
 )
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
+from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet, expand_file_spec
+from offbeat.workers.fleet.fleet_file import FILE_KEY
 from offbeat.workers.fleet.links import LINKS
 from offbeat.workers.fleet.speeds import SPEEDS, TRACE_FILES
 from offbeat.workers.tasks import TASKS
@@ -78,8 +79,8 @@ def _rewrite_code(value: object, change: PathRewriter) -> object:
 
 
 def _rewrite_fleet(given: object, change: PathRewriter) -> object:
-    """Apply ``change`` to the trace and the link file of a fleet's spec string or table."""
-    table = given
+    """Apply ``change`` to the files that a fleet's spec string or table names."""
+    table = given = expand_file_spec(given)
     # Building a fleet is slow, so do it only if it may refer to files.
     if isinstance(given, str) and re.search(r"trace|links=graph", given):
         try:
@@ -92,6 +93,8 @@ def _rewrite_fleet(given: object, change: PathRewriter) -> object:
         return given
     parts = {"speeds": SPEEDS, "links": LINKS}
     named = {k: registry.rewritten(table[k], change) for k, registry in parts.items() if k in table}
+    if isinstance(table.get(FILE_KEY), str | Path):
+        named[FILE_KEY] = change(str(table[FILE_KEY]), Reads())
     return given if all(table[k] == part for k, part in named.items()) else {**table, **named}
 
 

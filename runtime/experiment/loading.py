@@ -28,12 +28,13 @@ from offbeat.runtime.experiment.components import (
 from offbeat.runtime.experiment.engines import ENGINES, Torch, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
 from offbeat.runtime.experiment.experiment import SAVING_KEYS, Experiment
+from offbeat.runtime.experiment.method_costs import describe_fleet_use
 from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record, Stop
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.convert import as_topology
 from offbeat.topologies.saved import SAVED
-from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
 from offbeat.workers.tasks import TASKS, Task, TorchTask
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.work.configured import WorkSettings, configure_work
@@ -88,6 +89,8 @@ def read_toml(path: Path) -> dict[str, Any]:
 def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     """Build the experiments that a table describes; one ConfigError lists all its mistakes."""
     check_nesting("", table)
+    if "fleet" in table:
+        table = {**table, "fleet": expand_file_spec(table["fleet"])}
     rules = table.get(input_rules.KEY, input_rules.CURRENT)
     # A run folder's own file, which has a format, spells out its options.
     release = table.get(defaults.KEY, defaults.CURRENT if "format" in table else None)
@@ -192,6 +195,8 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
             _get_list(table, "balance", None),
         )
     ]
+    for experiment in experiments:
+        experiment.notes.extend(describe_fleet_use(experiment))
     if open_interval and evaluates_subsets(task):
         return [_with_planned_evaluation(one, given_evaluate) for one in experiments]
     return experiments

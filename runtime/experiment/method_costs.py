@@ -7,6 +7,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.costless import Costless
 
 LARGE_MODEL = 1_000_000  # parameters
 DENSE_S = 5e-9  # per parameter: about what one core needs to send, receive and apply a vector
@@ -18,7 +19,10 @@ def is_compressed(experiment: Experiment) -> bool:
     method = experiment.algorithm
     if isinstance(method, Gossip):
         return not method.exact
-    return isinstance(experiment.work, Compressed)
+    work = experiment.work
+    if isinstance(work, Costless):  # a plan's, which also stands for work without compression
+        return work.nbytes < experiment.task.initial(experiment.seed).nbytes
+    return isinstance(work, Compressed)
 
 
 def find_costs(experiment: Experiment) -> Costs | None:
@@ -29,6 +33,53 @@ def find_costs(experiment: Experiment) -> Costs | None:
     if not is_compressed(experiment):
         costs = costs.without_compression()
     return costs if costs.table() else None
+
+
+def find_compute_factor(experiment: Experiment) -> float:
+    """Return the factor by which the run's method multiplies the fleet's compute times."""
+    costs = find_costs(experiment)
+    return 1.0 if costs is None else costs.compute_factor
+
+
+def describe_calibration_gaps(
+    costs: Costs | None, method: str, parameters: int, compresses: bool
+) -> list[str]:
+    """Return a note for each way in which a simulation differs from what was calibrated."""
+    if costs is None or costs.parameters is None:
+        return []
+    notes = []
+    if costs.parameters != parameters:
+        notes.append(
+            f"The fleet was calibrated with a model of {costs.parameters:,} parameters, and this "
+            f"one has {parameters:,}. Its step times and costs do not apply; calibrate again."
+        )
+    own = costs.for_method(method)
+    if costs.methods and method not in costs.methods:
+        notes.append(
+            f"The fleet has no costs for {method}, so its simulated times are too short. They "
+            f"were measured for {', '.join(costs.methods)}. Add {method} to offbeat calibrate."
+        )
+    elif compresses and not (own.encode_s or own.decode_s):
+        notes.append(
+            f"The fleet has no costs of compression for {method}, so its simulated times may be "
+            "too short. Calibrate it with its compressor."
+        )
+    return notes
+
+
+def describe_fleet_use(experiment: Experiment) -> list[str]:
+    """Return notes on a calibrated fleet that does not suit the run."""
+    costs = experiment.fleet.costs
+    if not experiment.real:
+        name = get_method_name(experiment.algorithm)
+        parameters = experiment.task.dim
+        return describe_calibration_gaps(costs, name, parameters, is_compressed(experiment))
+    if costs is None or costs.parameters is None:
+        return []
+    return [
+        "This real run emulates the calibrated fleet on top of its own speeds and links. To run "
+        f'at full speed, use the fleet "{experiment.fleet.workers} real".'
+    ]
 
 
 def describe_missing_costs(experiment: Experiment, job_s: float) -> list[str]:
@@ -43,5 +94,5 @@ def describe_missing_costs(experiment: Experiment, job_s: float) -> list[str]:
     millions = np.format_float_positional(parameters / 1e6, 1, trim="-")
     return [
         f"The simulated times leave out the method's own costs: {left_out} {millions} million "
-        "parameters. A real run may be several times slower. Set fleet.costs to charge for them."
+        "parameters. A real run may be several times slower. Measure them with offbeat calibrate."
     ]

@@ -7,6 +7,7 @@ from typing import Any
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_NESTING, check_limit
 from offbeat.core.toml_files import TOO_DEEP
+from offbeat.workers.fleet.fleet import expand_file_spec
 
 
 def apply_overrides(
@@ -61,6 +62,8 @@ def set_key(table: dict[str, Any], path: str, value: object) -> None:
     check_limit(path[:40], len(parents), MAX_NESTING, "levels of nesting")
     places = [table]
     for parent in parents:
+        if parent == "fleet" and places[0] is table and parent in table:
+            table[parent] = expand_file_spec(table[parent])
         inner = [place.setdefault(parent, {}) for place in places]
         places = [one for item in inner for one in (item if isinstance(item, list) else [item])]
         if not all(isinstance(place, dict) for place in places):

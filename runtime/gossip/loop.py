@@ -15,7 +15,7 @@ from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.method_costs import find_costs
+from offbeat.runtime.experiment.method_costs import find_compute_factor, find_costs
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import SAMPLES
 from offbeat.runtime.run.loop import Loop
@@ -178,7 +178,7 @@ class VirtualGossipLoop(GossipLoop):
         # Where the nodes' vectors are tensors; None if they are arrays.
         self.device = self.network.device if backend is None else None
         self.fleet = experiment.fleet
-        self.timing = self.fleet.timing(experiment.seed, 0)
+        self.timing = self.fleet.timing(experiment.seed, 0, factor=find_compute_factor(experiment))
         self.costs = find_costs(experiment)
         if experiment.balance is not None:
             self.balancer = JobBalancer(experiment, self.timing.clock)

@@ -37,6 +37,7 @@ from offbeat.runtime.studies.table import Row, Target, median
 from offbeat.topologies import Topology
 from offbeat.workers.fleet.availability import Absences
 from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.fleet_file import LINK_SETTINGS
 from offbeat.workers.fleet.speeds import Law, Recorded
 from offbeat.workers.fleet.traces import local_steps, recorded_times
 from offbeat.workers.tasks import Task
@@ -76,6 +77,7 @@ def predict(
     target: Mapping[str, float] | None = None,
     seeds: int = 3,
     task: Task | str | None = None,
+    calibrated: Fleet | str | None = None,
 ) -> tuple[Target, float, list[Prediction]]:
     """Predict the time to a target for every combination of the candidates.
 
@@ -88,6 +90,7 @@ def predict(
             last fifth of the recorded run.
         seeds: The number of simulations of each candidate.
         task: The task, if the recorded one was made in Python.
+        calibrated: A fleet, or its file, whose links and costs replace the recorded run's.
 
     Returns:
         The target, the recorded seconds to it, and the predictions, with the recorded setting
@@ -124,6 +127,13 @@ def predict(
             f"{folder}: its method was made in Python and is not stored. Pass --algorithm."
         )
     fleet, times = _read_fleet(folder, table)
+    if calibrated is not None:
+        other = make_fleet(calibrated)
+        fleet = replace(fleet, **{k: getattr(other, k) for k in (*LINK_SETTINGS, "links", "costs")})
+    if fleet.costs is not None:  # the recorded times include the factor of the recorded method
+        name = table["algorithm"]["name"].removeprefix(PYTHON_OBJECT_PREFIX)
+        factor = fleet.costs.for_method(name).compute_factor
+        times = [[seconds / factor for seconds in own] for own in times]
     predictions = []
     for method, topology, size in dict.fromkeys(candidates):
         settings = _build_candidate(table, method, topology, size, goal, rows)

@@ -39,7 +39,7 @@ from offbeat.runtime.compute.jobs import (
 )
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.method_costs import find_costs, is_compressed
+from offbeat.runtime.experiment.method_costs import find_compute_factor, find_costs, is_compressed
 from offbeat.runtime.server.outages import Outages, StrandedJob
 from offbeat.runtime.server.service import ServerService
 from offbeat.runtime.server.worker_state import WorkerStateStore
@@ -108,7 +108,8 @@ class JobScheduler(ABC, Stateful):
             or experiment.averages_buffers
         )
         download_bytes = int(select_model_part(work, task, x).nbytes)
-        timing = fleet.timing(experiment.seed, download_bytes, upload_size_differs)
+        factor = find_compute_factor(experiment)
+        timing = fleet.timing(experiment.seed, download_bytes, upload_size_differs, factor)
         self.balancer: JobBalancer | None = None
         if experiment.balance is not None:
             self.balancer = JobBalancer(experiment, timing.clock)

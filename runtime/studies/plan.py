@@ -5,7 +5,7 @@ for the real one, on links that are slower by the same factor.
 """
 
 from collections.abc import Mapping, Sequence
-from itertools import product
+from itertools import chain, product
 from math import ceil, hypot, inf, log
 from pathlib import Path
 from timeit import Timer
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import tomli_w
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.core.errors import ConfigError
@@ -21,6 +22,7 @@ from offbeat.core.randomness import rng
 from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure, use_log_scale
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.experiment.memory import estimate_memory
+from offbeat.runtime.experiment.method_costs import describe_calibration_gaps
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.runner import run_study
@@ -231,10 +233,21 @@ def _scale_bandwidths(table: Table, factor: float) -> Table:
 def _scale_byte_costs(costs: Table, factor: float) -> Table:
     """Return a table of ``Costs`` in which each byte takes ``factor`` times as long."""
     scaled = {**costs, "byte_s": costs["byte_s"] * factor} if "byte_s" in costs else dict(costs)
+    scaled.pop("parameters", None)  # which the stand-in does not have
     if "methods" in costs:
         methods = costs["methods"].items()
         scaled["methods"] = {name: _scale_byte_costs(one, factor) for name, one in methods}
     return scaled
+
+
+def describe_cost_gaps(
+    fleet: Fleet, parameters: int, algorithms: Sequence[str], compressors: Sequence[str]
+) -> list[str]:
+    """Return notes on what a plan compares although its fleet was not calibrated for it."""
+    compresses = any(one != "identity" for one in compressors)
+    names = [get_method_name(ALGORITHMS.parse(text)) for text in algorithms]
+    notes = [describe_calibration_gaps(fleet.costs, one, parameters, compresses) for one in names]
+    return list(dict.fromkeys(chain.from_iterable(notes)))
 
 
 def choose_setting(predictions: Sequence[Planned], within: float) -> Planned:

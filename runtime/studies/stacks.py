@@ -98,7 +98,7 @@ def _find_obstacle_in_parts(table: Table) -> str | None:
         fleet = make_fleet(table.get("fleet", {}))
     except ConfigError:  # each cell will report the error when it runs alone
         return "the settings are invalid"
-    if fleet.bandwidth or fleet.links:
+    if fleet.bandwidth or fleet.links or fleet.costs:
         return "transfer times depend on the size of the model"
     if fleet.attackers:
         return "the fleet has Byzantine workers"

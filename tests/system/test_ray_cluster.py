@@ -95,3 +95,14 @@ def test_no_such_cluster(cluster):
             offbeat.run("quadratic", "pure", "4 1.0", engine='ray(4, address="127.0.0.1:9")')
     finally:
         start(cluster.address)  # for the other tests
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("engine", "methods"), [("ray", ["pure", "dsgd"]), ("ray(transport='torch')", ["allreduce"])]
+)
+def test_calibrate_measures_the_cluster_and_leaves_it_running(cluster, engine, methods):
+    fleet = offbeat.calibrate("quadratic(50)", methods, 2, engine=engine, seconds=0.3)
+    assert list(fleet.costs.methods) == methods
+    assert fleet.links.route(0, 1).latency_s > 0
+    assert ray.is_initialized()

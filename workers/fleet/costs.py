@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import NonNegative, settings
+from offbeat.core.registry import NonNegative, Positive, PositiveInt, settings
 
 __all__ = ["Costs"]
 
@@ -29,6 +29,10 @@ class Costs:
         evaluation_s: One evaluation, during which a server handles no result.
         backward_share: The last share of a gradient's time, during which its all-reduce may
             already run, as in DistributedDataParallel.
+        compute_factor: Multiplies the fleet's compute times, for a method whose gradients include
+            more or less work, such as an optimiser's step.
+        parameters: The size of the model that these costs were measured for. A run of another
+            model then has a note.
         methods: For a method's name, the values that differ from the above.
     """
 
@@ -39,6 +43,8 @@ class Costs:
     byte_s: NonNegative = 0.0
     evaluation_s: NonNegative = 0.0
     backward_share: Annotated[float, Field(ge=0, le=1)] = 0.0
+    compute_factor: Positive = 1.0
+    parameters: PositiveInt | None = None
     methods: dict[str, dict[str, float]] = Field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -67,7 +73,10 @@ class Costs:
 
     def table(self) -> dict[str, Any]:
         """Return the values that are set, as a TOML table."""
-        return {key: value for key, value in vars(self).items() if value}
+        table = {key: value for key, value in vars(self).items() if value}
+        if self.compute_factor == 1:
+            del table["compute_factor"]
+        return table
 
 
 def _convert_table(given: object) -> object:

@@ -1,6 +1,7 @@
 """The ``Fleet`` settings, and the timing of jobs and messages that follows from them."""
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -25,6 +26,7 @@ from offbeat.core.registry import (
 )
 from offbeat.workers.fleet.availability import AVAILABILITY, Absences, Availability, Paused
 from offbeat.workers.fleet.costs import GivenCosts
+from offbeat.workers.fleet.fleet_file import FILE_KEY, LINK_SETTINGS, expand_file
 from offbeat.workers.fleet.links import Delay, Links, Rate, network
 from offbeat.workers.fleet.speeds import BLOCK, Clock, Constant, Law, parse
 from offbeat.workers.fleet.traces import recorded_workers
@@ -34,7 +36,6 @@ __all__ = ["Fleet", "Outage", "Timing", "outside"]
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 TRACE_PREFIX = "trace:"  # prefix of a fleet that is read from a trace
 WORKER_BYTES = 48  # a lower bound of the memory for a worker's speed and counters
-LINK_SETTINGS = "latency_s", "bandwidth", "jitter_s", "loss"  # settings that apply to every link
 
 
 class _LegacySpeeds(str):
@@ -214,15 +215,18 @@ class Fleet:
         """Return the outages of all workers in a run with this seed."""
         return Absences(self.windows(), self.laws(), self.workers, seed)
 
-    def timing(self, seed: int, model_bytes: int, sized: bool = False) -> "Timing":
+    def timing(
+        self, seed: int, model_bytes: int, sized: bool = False, factor: float = 1.0
+    ) -> "Timing":
         """Return the timing of this fleet's jobs in one run.
 
         Args:
             seed: The run's seed.
             model_bytes: The size of a message to or from a worker.
             sized: If true, results are timed by their actual size instead.
+            factor: Multiplies all compute times.
         """
-        clock = self.law().clock(self.workers, seed, self.factors())
+        clock = self.law().clock(self.workers, seed, factor * self.factors())
         if self.on_outage == "pause" and self.unsteady:
             clock = Paused(clock, self.absences(seed))
         message_s = self.latency_s + (model_bytes / self.bandwidth if self.bandwidth else 0.0)
@@ -238,7 +242,8 @@ class Fleet:
     def parse(text: str) -> "Fleet":
         """Build a fleet from a spec string: the workers, their speeds, then ``key=value`` pairs.
 
-        ``trace:PATH`` takes the workers and their times from a run folder or a trace file.
+        ``trace:PATH`` takes the workers and their times from a run folder or a trace file. A fleet
+        file may stand in place of the workers and speeds, as in ``"fleet.toml workers=64"``.
 
         >>> str(Fleet.parse("16 lognormal(1.0) stragglers=2x10"))
         '16 lognormal(1.0) stragglers=2x10'
@@ -246,27 +251,21 @@ class Fleet:
         if text.startswith(TRACE_PREFIX):
             path = Path(text.removeprefix(TRACE_PREFIX).strip()).expanduser().resolve()
             return Fleet(workers=recorded_workers(path), speeds=f"trace({str(path)!r})")
-        return Fleet(**Fleet.parse_options(text))
+        return build_fleet(Fleet.parse_options(text))
 
     @staticmethod
     def parse_options(text: str) -> dict[str, Any]:
         """Return the arguments in a fleet's short text, without reading the files they name."""
         first, *rest = outside(r"\s+(?=[a-z_]+=)", text)
-        workers, _, law = first.partition(" ")
-        try:
-            options: dict[str, Any] = {"workers": int(workers)}
-        except ValueError:
-            raise ConfigError(
-                f'cannot read the fleet "{text}"; write "16 lognormal(1.0) stragglers=2x10"'
-            ) from None
-        if law.strip():
-            options["speeds"] = law.strip()
+        options = _parse_start(first, text)
         for pair in rest:
             key, _, value = pair.partition("=")
             number = re.fullmatch(r"[\d.]+(e[+-]?\d+)?", value)
             options[key.strip()] = float(value) if number else value.strip()
             if key.strip() == "attackers":
                 options["attackers"] = [int(one) for one in re.findall(r"\d+", value)]
+            elif key.strip() == "workers" and re.fullmatch(r"[0-9]{1,18}", value.strip()):
+                options["workers"] = int(value)
         return options
 
     def __str__(self) -> str:
@@ -284,6 +283,43 @@ class Fleet:
         if self.attackers:
             words.append(f"attackers={','.join(map(str, self.attackers))} attack={self.attack}")
         return " ".join(words)
+
+
+def _parse_start(start: str, text: str) -> dict[str, Any]:
+    """Return the options before the ``key=value`` pairs of a fleet's ``text``."""
+    if start.strip().endswith(".toml"):
+        return {FILE_KEY: start.strip()}
+    workers, _, law = start.partition(" ")
+    try:
+        size = int(workers)
+    except ValueError:
+        raise ConfigError(
+            f'cannot read the fleet "{text}"; write "16 lognormal(1.0) stragglers=2x10"'
+        ) from None
+    return {"workers": size} | ({"speeds": law.strip()} if law.strip() else {})
+
+
+def expand_file_spec(given: object) -> object:
+    """Return the options of a path or spec string that names a fleet file; else ``given``."""
+    if isinstance(given, Path):
+        return {FILE_KEY: str(given)}
+    if isinstance(given, str) and ".toml" in given and not given.startswith(TRACE_PREFIX):
+        options = Fleet.parse_options(given)
+        return options if FILE_KEY in options else given
+    return given
+
+
+def build_fleet(table: Mapping[str, Any]) -> Fleet:
+    """Build a fleet from its table, which may name a fleet file."""
+    options = expand_file(table)
+    try:
+        if isinstance(outages := options.get("outages"), list):
+            options["outages"] = [Outage(**o) if isinstance(o, dict) else o for o in outages]
+        return Fleet(**options)
+    except ConfigError as error:
+        if FILE_KEY not in table:
+            raise
+        raise ConfigError(f"the fleet of {table[FILE_KEY]}: {error}") from None
 
 
 def outside(sign: str, text: str) -> list[str]:

@@ -11,6 +11,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from functools import cached_property
+from math import exp
 from pathlib import Path
 from typing import Annotated, Literal, Protocol
 
@@ -34,6 +35,7 @@ __all__ = [
     "Law",
     "Recorded",
     "Slowed",
+    "calibrated",
     "constant",
     "exponential",
     "gamma",
@@ -278,6 +280,40 @@ def lognormal(sigma: NonNegative = 1.0, mean: Seconds = 1.0, per: Per = "job") -
     return _make_random_model(
         mean, per, lambda g, m, size: m * g.lognormal(-(sigma**2) / 2, sigma, size)
     )
+
+
+@SPEEDS.register("calibrated")
+def calibrated(mean: list[Duration], sigma: list[NonNegative]) -> Law:
+    """Log-normal times of measured workers, which repeat in a larger fleet.
+
+    Args:
+        mean: The seconds per gradient of each measured worker.
+        sigma: The standard deviation of the logarithm of each one's times.
+    """
+    if not mean or len(mean) != len(sigma):
+        raise ConfigError(
+            f"calibrated: mean has {len(mean)} values and sigma {len(sigma)}. Give both one for "
+            "each measured worker."
+        )
+
+    def make(means: NDArray, seed: int) -> Clock:
+        return _OwnSpreads(np.resize(mean, len(means)), np.resize(sigma, len(means)), seed)
+
+    return Law(1.0, make)
+
+
+class _OwnSpreads(Clock):
+    """Log-normal times, with a mean and a sigma for each worker."""
+
+    def __init__(self, means: NDArray, sigmas: NDArray, seed: int) -> None:
+        self._normal = Drawn(means, seed, lambda g, m, size: g.standard_normal(size))
+        self._medians = (means * np.exp(-(sigmas**2) / 2)).tolist()
+        self._sigmas = sigmas.tolist()
+
+    def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
+        normal = self._normal.finish(worker, number, 0.0)
+        return float(start_s + steps * self._medians[worker] * exp(self._sigmas[worker] * normal))
 
 
 @SPEEDS.register("exponential")

@@ -17,7 +17,9 @@ from offbeat.core.tensors import to_numpy, use_device
 from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.distributed.node import DistributedNode
 from offbeat.runtime.distributed.transport import Transport
+from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.engines.torch.group import RankLost
+from offbeat.runtime.engines.torch.link_probe import measure_ranks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.workers.fleet.balance import Estimate
@@ -66,6 +68,7 @@ class RankNode:
     def __init__(self, experiment: Experiment, group: dist.ProcessGroup) -> None:
         self._task = experiment.task
         self._device = torch.device(get_task_device(self._task))
+        self._group = group
         network = Network(experiment)
         dtype = torch.from_numpy(np.empty(0, network.dtype)).dtype
         with self._computing():
@@ -109,6 +112,11 @@ class RankNode:
     def read_state(self) -> dict[str, Any]:
         """Return the node's state. It is valid until the node trains again."""
         return self._node.state()
+
+    def measure_link(self, sender: int, receiver: int, max_bytes: int) -> LinkTimes | None:
+        """Time messages between two ranks, before the node starts. The sender returns the times."""
+        with self._computing():
+            return measure_ranks(self._group, self._device, sender, receiver, max_bytes)
 
     def _compute_jobs(self, zero_s: float) -> RankReport:
         node = self._node

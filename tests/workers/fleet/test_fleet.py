@@ -45,6 +45,7 @@ def test_models_have_their_means(text, mean):
 
 def test_every_registered_model_is_tested():
     laws = {
+        "calibrated": "calibrated([1.0], [0.5])",
         "list": "list([1.0, 2.0])",
         "markov": "markov(10.0)",
         "periodic": "periodic(50.0)",

@@ -173,3 +173,13 @@ def test_a_comparison_runs_each_method(launch, tmp_path):
     for name in ("dsgd", "dsgt"):
         expected = offbeat.run("quadratic(5)", name, 2, "ring", stop={"steps": 20})
         np.testing.assert_allclose(offbeat.resume(tmp_path / "both" / name).x, expected.x)
+
+
+def test_calibrate_measures_the_ranks(launch):
+    methods = ["--algorithm", "dsgd", "--algorithm", "allreduce"]
+    output = finish(launch("calibrate", "ring.toml", *methods, "--seconds", "0.3"))
+    assert output.count("[3/3] links and costs") == output.count("fleet: fleet.toml") == 1
+    fleet = offbeat.Fleet.parse("fleet.toml")
+    assert (fleet.workers, fleet.costs.parameters) == (2, 12)
+    assert list(fleet.costs.methods) == ["dsgd", "allreduce"]
+    assert fleet.links.route(0, 1).latency_s > 0

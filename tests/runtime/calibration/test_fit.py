@@ -1,0 +1,122 @@
+"""A calibration recovers the fleet of a simulated run, and predicts other fleets from it."""
+
+import numpy as np
+import pytest
+
+import offbeat
+from offbeat.runtime.calibration import fit
+from offbeat.runtime.calibration.calibrate import summarize
+from offbeat.runtime.calibration.measure import Measurement
+from offbeat.runtime.engines import link_probe
+from offbeat.runtime.engines.link_probe import LinkTimes
+
+TASK = "quadratic(5000)"  # 40 kB, and so another size than the stand-in's
+LINK = LinkTimes(latency_s=0.01, bandwidth=4e5, message_s=0.0, byte_s=0.0)
+SPEEDS = "calibrated(mean=[0.5, 0.5, 1.0], sigma=[0.05, 0.05, 0.2])"
+GOSSIP_COSTS = {"step_s": 0.3}
+SERVER_COSTS = {"step_s": 0.1, "message_s": 0.05}
+METHODS = [
+    {"algorithm": "allreduce"},
+    {"algorithm": "pure", "work": "compressed(topk(0.1))"},
+    {"algorithm": "dsgd", "topology": "ring"},
+    {"algorithm": "motef(compressor='topk(0.1)')", "topology": "ring"},
+    {"algorithm": "dsgt", "topology": "ring", "mode": "asynchronous"},
+    {"algorithm": "shuffled"},
+    {"algorithm": "delayed-nesterov", "work": "local-steps(steps=3)"},
+    {"algorithm": "scaffold(steps=2)"},
+]
+
+
+def describe_links(bandwidth):
+    shared = {"server": bandwidth}
+    return {"name": "direct", "latency_s": 0.01, "bandwidth": bandwidth, "shared": shared}
+
+
+def simulate(method, fleet, gradients=90):
+    return offbeat.run(TASK, fleet=fleet, stop={"gradients": gradients}, evaluate={}, **method)
+
+
+def measure(method, costs, speeds=SPEEDS, bandwidth=LINK.bandwidth, gradients=90):
+    fleet = {"workers": 3, "speeds": speeds, "links": describe_links(bandwidth), "costs": costs}
+    result = simulate(method, fleet, gradients)
+    return Measurement(result.experiment, result.trace, result.final, costs.get("step_s", 0.0))
+
+
+@pytest.fixture(autouse=True)
+def untimed_compression(monkeypatch):
+    monkeypatch.setattr(fit, "measure_compression", lambda experiment: (0.0, 0.0))
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method["algorithm"])
+def test_the_costs_are_recovered_and_predict_more_workers_on_another_link(method):
+    is_gossip = "topology" in method or method["algorithm"] == "allreduce"
+    costs = GOSSIP_COSTS if is_gossip else SERVER_COSTS
+    found = summarize([measure(method, costs)], [LINK])
+    (fitted,) = found.fits.values()
+    assert {key: fitted.costs[key] for key in costs} == pytest.approx(costs, rel=0.1)
+    assert [note for note in found.notes if "cores" not in note] == []
+
+    larger = {"workers": 6, "links": describe_links(1e5)}
+    predicted = simulate(method, found.fleet | larger, 180).final["time_s"]
+    true = simulate(method, {"speeds": SPEEDS, "costs": costs} | larger, 180).final["time_s"]
+    assert predicted == pytest.approx(true, rel=0.1)  # the means of 30 jobs are off by up to 7%
+
+
+def test_times_are_split_into_the_workers_and_the_methods():
+    factors = {"allreduce": 1.0, "dsgd": 2.0, "dsgt": 4.0}
+    measurements = [
+        measure(
+            {"algorithm": name, "topology": "complete"},
+            {"compute_factor": factor},
+            SPEEDS,
+            4e5,
+            600,
+        )
+        for name, factor in factors.items()
+    ]
+    speeds = fit.estimate_speeds(measurements, [None] * 3)
+    assert speeds.mean == pytest.approx([1, 1, 2], rel=0.05)  # those of the median method
+    assert speeds.sigma == pytest.approx([0.05, 0.05, 0.2], rel=0.15)
+    assert speeds.factors == pytest.approx([0.5, 1, 2], rel=0.01)  # dsgt draws one more job
+
+
+def test_costs_that_were_timed_on_the_host_shrink_to_what_the_run_took(monkeypatch):
+    monkeypatch.setattr(fit, "measure_compression", lambda experiment: (2.0, 0.0))
+    measured = measure(METHODS[3], {"encode_s": 0.2}, gradients=30)
+    assert fit.fit_costs(measured, LINK).costs["encode_s"] == pytest.approx(0.2, rel=0.05)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("real", "links", "note"),
+    [
+        (4e3, [4e3], "transfers took most of its time"),
+        (4e5, [4e3], "no costs explain"),
+        (4e5, [4e5, 4e6], "from 4e+05 to 4e+06 bytes per second"),
+    ],
+)
+def test_an_uncertain_calibration_says_so(real, links, note):
+    measured = measure(METHODS[0], GOSSIP_COSTS, bandwidth=real)
+    notes = summarize([measured], [LINK._replace(bandwidth=one) for one in links]).notes
+    assert note in " ".join(notes)
+
+
+@pytest.mark.parametrize(("latency_s", "bandwidth"), [(1e-4, 1e9), (0.05, 1e6)])
+def test_a_link_is_measured_from_its_messages(monkeypatch, latency_s, bandwidth):
+    class Clocks:
+        wall_s = cpu_s = 0.0
+
+        def perf_counter(self):
+            return self.wall_s
+
+        def process_time(self):
+            return self.cpu_s
+
+        def send(self, nbytes):
+            self.wall_s += 2 * latency_s + nbytes / bandwidth
+            self.cpu_s += 2e-5 + nbytes * 1e-10
+
+    monkeypatch.setattr(link_probe, "time", clocks := Clocks())
+    found = link_probe.measure_link(clocks.send, 2**23)
+    np.testing.assert_allclose(found, [latency_s, bandwidth, 1e-5, 1e-10], rtol=1e-3)
