@@ -6,7 +6,7 @@
 #SBATCH --signal=B:USR1@{{ grace_s }}
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
-{% if apart %}
+{% if separate_server %}
 # The server, which needs other resources than the workers.
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
@@ -83,7 +83,7 @@ srun {{ layout }} bash -c 'echo "$SLURM_PROCID $(unused $((OFFBEAT_PORT + SLURM_
 {% endif %}
 
 {% set options = layout ~ " --kill-on-bad-exit=0 --wait=0 --input=all" %}
-{% if apart %}
+{% if separate_server %}
 srun --het-group=0 {{ options }} ./task.sh server < <(echo "$archive") &
 steps=($!)
 srun --het-group=1 {{ options }} ./task.sh < <(echo "$archive") &
