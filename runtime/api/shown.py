@@ -117,7 +117,8 @@ def build_table(
         table.title = Text(replace_unprintable(title), style="table.title", justify="left")
     for index, heading in enumerate(heads):
         justify: JustifyMethod = "left" if index < text_columns else "right"
-        table.add_column(_as_text(heading), justify=justify, no_wrap=index >= text_columns)
+        is_number = index >= text_columns
+        table.add_column(_as_text(heading), justify=justify, no_wrap=is_number, overflow="fold")
     for row in rows:
         table.add_row(*map(_as_text, row))
     return table
@@ -131,35 +132,43 @@ def _as_text(cell: str) -> Text:
 def split_table_to_width(
     heads: Sequence[str], rows: Sequence[Sequence[str]], width: int, text_columns: int = 1
 ) -> list[Table]:
-    """Lay out a table so that no number is cut off in a terminal of ``width`` characters.
+    """Lay out a table so that nothing is cut off in a terminal of ``width`` characters.
 
     If it is too wide, its headings take two lines. If it still is, it continues in further tables,
-    each of which repeats the first ``text_columns`` columns.
+    each of which repeats the first ``text_columns`` columns. If there are several of those and they
+    take over half the width, they are shown once, and the tables repeat a row number instead.
     """
-
-    def measure(titles: Sequence[str]) -> list[int]:
-        texts = [
-            [*title.split("\n"), *(row[at] for row in rows)] for at, title in enumerate(titles)
-        ]
-        return [max(map(len, column)) + COLUMN_GAP for column in texts]
-
     available = width + COLUMN_GAP  # the last column has no gap after it
-    if sum(measure(heads)) > available:
+    if sum(_measure_columns(heads, rows)) > available:
         heads = [*heads[:text_columns], *map(_break_heading, heads[text_columns:])]
-    widths = measure(heads)
-    available -= min(sum(widths[:text_columns]), width // 2)  # text columns can wrap
+    widths = _measure_columns(heads, rows)
+    repeated = text_columns
+    if text_columns > 1 and sum(widths) > available and sum(widths[:text_columns]) > width // 2:
+        heads = ["#", *heads]
+        rows = [[str(number), *row] for number, row in enumerate(rows, start=1)]
+        widths = _measure_columns(heads, rows)
+        text_columns += 1
+        repeated = 1
+    available -= min(sum(widths[:repeated]), width // 2)  # text columns can wrap
     groups: list[list[int]] = [[]]
-    for at in range(text_columns, len(heads)):
-        if groups[-1] and sum(widths[column] for column in (*groups[-1], at)) > available:
+    for at in range(repeated, len(heads)):
+        is_full = sum(widths[column] for column in (*groups[-1], at)) > available
+        if groups[-1] and (is_full or at == text_columns):
             groups.append([])
         groups[-1].append(at)
-    selections = [[*range(text_columns), *group] for group in groups]
-    return [
-        build_table(
-            [heads[at] for at in chosen], [[row[at] for at in chosen] for row in rows], text_columns
-        )
-        for chosen in selections
-    ]
+    tables = []
+    for group in groups:
+        chosen = [*range(repeated), *group]
+        cells = [[row[at] for at in chosen] for row in rows]
+        texts = sum(at < text_columns for at in chosen)
+        tables.append(build_table([heads[at] for at in chosen], cells, texts))
+    return tables
+
+
+def _measure_columns(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[int]:
+    """Return the width of each column, with the gap after it."""
+    texts = [[*head.split("\n"), *(row[at] for row in rows)] for at, head in enumerate(heads)]
+    return [max(map(len, column)) + COLUMN_GAP for column in texts]
 
 
 def _break_heading(heading: str) -> str:

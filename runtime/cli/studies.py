@@ -25,6 +25,8 @@ from offbeat.runtime.studies.lines import read_cells
 from offbeat.runtime.studies.study import Study
 from offbeat.workers.fleet.fleet import Fleet
 
+PIPED_WIDTH = 100  # characters per line of a study's summary, if the output is not a terminal
+
 Folders = Annotated[list[Path], typer.Argument(help="Folders of runs, comparisons or studies.")]
 Where = Annotated[
     list[str] | None,
@@ -91,7 +93,11 @@ def _print_summary(result: studied.StudyResult) -> None:
     """Print a study's medians, how it was tuned, and its failures."""
     headings, text_columns, lines = result.summary()
     shown = lines[: studied.MAX_SHOWN]
-    console.print(*split_table_to_width(headings, shown, console.width, text_columns))
+    width = console.width if console.is_terminal else min(console.width, PIPED_WIDTH)
+    for index, part in enumerate(split_table_to_width(headings, shown, width, text_columns)):
+        if index:
+            console.print()
+        console.print(part, width=width)
     if len(lines) > len(shown):
         print_plain(f"... and {len(lines) - len(shown)} more settings")
     if len(result.study.seeds) > 1:

@@ -1,6 +1,7 @@
 """Tables and plots state whether a figure is measured on training, held-out or test data."""
 
 import io
+import re
 import tomllib
 
 import numpy as np
@@ -160,3 +161,28 @@ def test_a_wide_table_loses_no_number(width):
     assert "…" not in text
     assert all(cell in text for cell in row)
     assert (len(tables) == 1) == (width == 400)
+
+
+@pytest.mark.parametrize("axes", [3, 7, 30])
+def test_a_table_with_many_axes_has_each_row_on_one_line_of_100_columns(axes):
+    heads = [
+        *(f"algorithm.option_{at}" for at in range(axes)),
+        *(f"metric {at}" for at in "abcdef"),
+    ]
+    rows = [[f"value({row}, {at})" for at in range(len(heads))] for row in range(12)]
+    tables = split_table_to_width(heads, rows, 100, axes)
+    found = {}
+    for table in tables:
+        lines = render(table, width=100).splitlines()
+        assert len(lines) <= 2 + len(rows)
+        for line in lines[-len(rows) :]:
+            number, *cells = re.split(r" {2,}", line.strip())
+            found.setdefault(number, []).extend(cells)
+    assert found == {str(number): row for number, row in enumerate(rows, start=1)}
+    assert all(head in render(*tables, width=100) for head in heads[:axes])
+
+
+def test_a_setting_wider_than_the_terminal_is_folded_and_not_cut():
+    setting = "x" * 130
+    tables = split_table_to_width(["task", "seed", "loss"], [[setting, "1", "0.5"]], 100, 2)
+    assert render(*tables, width=100).count("x") == len(setting)
