@@ -1,8 +1,9 @@
 """The commands ``offbeat deploy`` and ``offbeat doctor``."""
 
 import shlex
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypedDict, TypeVar, Unpack
 
 import typer
 from rich.console import Console
@@ -11,6 +12,7 @@ from rich.text import Text
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import is_terminal
+from offbeat.core.shared_options import Default, expand_options
 from offbeat.deploy import render
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
 from offbeat.deploy.scripts import parse_script
@@ -71,9 +73,78 @@ NEXT = {  # the commands that a user runs next, in the recipe's folder
     "ssh": "./launch.sh keys && ./launch.sh push && ./launch.sh start",
 }
 COLOURS = {"good": "green", "note": "yellow", "wrong": "bold red"}
+Command = TypeVar("Command", bound=Callable[..., None])
 
 
-@deploy.command()
+class OutputOptions(TypedDict, total=False):
+    """What the files are called, and where they are written."""
+
+    name: Annotated[Run, Default(None)]
+    out: Annotated[Out, Default(None)]
+    overwrite: Annotated[Overwrite, Default(False)]
+
+
+class ScriptOptions(TypedDict, total=False):
+    """The training script that each node runs."""
+
+    script: Annotated[ScriptFile, Default(None)]
+    script_args: Annotated[ScriptArguments, Default(ADDRESS)]
+    nproc_per_node: Annotated[Processes, Default(1)]
+
+
+class ExperimentOptions(TypedDict, total=False):
+    """Additions to the experiment file."""
+
+    include: Annotated[Include, Default(None)]
+    overrides: Annotated[Overrides, Default(None)]
+
+
+class ServerMemoryOption(TypedDict, total=False):
+    """The memory limit of the server."""
+
+    server_memory: Annotated[ServerMemory, Default("")]
+
+
+class NodeMemoryOption(TypedDict, total=False):
+    """The memory limit of each node."""
+
+    memory: Annotated[Memory, Default("")]
+
+
+class LauncherOptions(OutputOptions, ScriptOptions, ExperimentOptions):
+    """The options of every recipe that can run a script."""
+
+
+class ServiceOptions(LauncherOptions, NodeMemoryOption, ServerMemoryOption):
+    """Those and the memory limits."""
+
+
+class KubernetesOptions(LauncherOptions, ServerMemoryOption):
+    """The same without ``memory``, which stands beside a pod's other resources."""
+
+
+class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption):
+    """The same without a script."""
+
+
+def _add_recipe(command: Command) -> Command:
+    """Add a subcommand of ``offbeat deploy``, with a flag for each of its ``**options``."""
+    return deploy.command()(expand_options(command, positional=True))
+
+
+def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment:
+    """Plan a deployment from the shared ``options`` that a recipe has, and its own ``settings``."""
+    if "script" in options:
+        settings["script"] = parse_script(
+            options["script"], options["script_args"], options["nproc_per_node"]
+        )
+    settings |= {key: options[key] for key in ("memory", "server_memory") if key in options}
+    include = options["include"] or ()
+    overrides = options["overrides"] or ()
+    return plan(file, run=options["name"], include=include, overrides=overrides, **settings)
+
+
+@_add_recipe
 def slurm(
     file: File,
     nodes: Count = None,
@@ -85,108 +156,45 @@ def slurm(
     partition: Annotated[str | None, typer.Option(help="The Slurm partition.")] = None,
     device: Device = "cpu",
     offbeat: Program = "offbeat",
-    name: Run = None,
-    out: Out = None,
-    overwrite: Overwrite = False,
-    script: ScriptFile = None,
-    script_args: ScriptArguments = ADDRESS,
-    nproc_per_node: Processes = 1,
-    include: Include = None,
-    overrides: Overrides = None,
-    memory: Memory = "",
-    server_memory: ServerMemory = "",
+    **options: Unpack[ServiceOptions],
 ) -> None:
     """Write a Slurm job script that starts all nodes with new keys, and requeues at its limit."""
-    deployment = plan(
-        file,
-        nodes=nodes,
-        run=name,
-        device=device,
-        offbeat=offbeat,
-        script=parse_script(script, script_args, nproc_per_node),
-        include=include or (),
-        overrides=overrides or (),
-        memory=memory,
-        server_memory=server_memory,
-    )
+    deployment = _plan(file, options, nodes=nodes, device=device, offbeat=offbeat)
     files = render.slurm(
         deployment, per_machine=per_machine, cpus=cpus, time=time, partition=partition
     )
-    _write_recipe(deployment, "slurm", files, out, overwrite)
+    _write_recipe(deployment, "slurm", files, options)
 
 
-@deploy.command()
+@_add_recipe
 def systemd(
     file: File,
     nodes: Machines,
     user: Annotated[str, typer.Option(help="The user that the nodes run as.")] = "offbeat",
     offbeat: Program = "/opt/offbeat/bin/offbeat",
-    name: Run = None,
-    out: Out = None,
-    overwrite: Overwrite = False,
-    script: ScriptFile = None,
-    script_args: ScriptArguments = ADDRESS,
-    nproc_per_node: Processes = 1,
-    include: Include = None,
-    overrides: Overrides = None,
-    memory: Memory = "",
-    server_memory: ServerMemory = "",
+    **options: Unpack[ServiceOptions],
 ) -> None:
     """Write sandboxed systemd units that restart the server and the workers or peers."""
     place = f"/etc/offbeat/{{run}}/{SHIPPED}"
-    deployment = plan(
-        file,
-        nodes=read_hosts(nodes),
-        run=name,
-        offbeat=offbeat,
-        place=place,
-        script=parse_script(script, script_args, nproc_per_node),
-        include=include or (),
-        overrides=overrides or (),
-        memory=memory,
-        server_memory=server_memory,
-    )
-    files = render.systemd(deployment, user=user)
-    _write_recipe(deployment, "systemd", files, out, overwrite)
+    deployment = _plan(file, options, nodes=read_hosts(nodes), offbeat=offbeat, place=place)
+    _write_recipe(deployment, "systemd", render.systemd(deployment, user=user), options)
 
 
-@deploy.command()
+@_add_recipe
 def compose(
     file: File,
     nodes: Count = None,
     image_: Image = IMAGE,
     device: Device = "cpu",
     port: Port = PORT,
-    name: Run = None,
-    out: Out = None,
-    overwrite: Overwrite = False,
-    script: ScriptFile = None,
-    script_args: ScriptArguments = ADDRESS,
-    nproc_per_node: Processes = 1,
-    include: Include = None,
-    overrides: Overrides = None,
-    memory: Memory = "",
-    server_memory: ServerMemory = "",
+    **options: Unpack[ServiceOptions],
 ) -> None:
     """Write a Docker Compose file and a Dockerfile, for containers on one machine."""
-    deployment = plan(
-        file,
-        nodes=nodes,
-        run=name,
-        device=device,
-        port=port,
-        script=parse_script(script, script_args, nproc_per_node),
-        include=include or (),
-        overrides=overrides or (),
-        memory=memory,
-        server_memory=server_memory,
-        **IN_CONTAINERS,
-    )
-    files = render.compose(deployment, image=image(image_))
-    _write_recipe(deployment, "compose", files, out, overwrite)
+    deployment = _plan(file, options, nodes=nodes, device=device, port=port, **IN_CONTAINERS)
+    _write_recipe(deployment, "compose", render.compose(deployment, image=image(image_)), options)
 
 
-@deploy.command()
+@_add_recipe
 def kubernetes(
     file: File,
     nodes: Count = None,
@@ -196,43 +204,27 @@ def kubernetes(
     storage: Storage = "10Gi",
     device: Device = "cpu",
     port: Port = PORT,
-    name: Run = None,
-    out: Out = None,
-    overwrite: Overwrite = False,
-    script: ScriptFile = None,
-    script_args: ScriptArguments = ADDRESS,
-    nproc_per_node: Processes = 1,
-    include: Include = None,
-    overrides: Overrides = None,
-    server_memory: ServerMemory = "",
+    **options: Unpack[KubernetesOptions],
 ) -> None:
     """Write Kubernetes StatefulSets with a headless service, disruption budgets and probes."""
-    prefix = "{run}-worker-", "{run}-peer-"
-    given: dict[str, Any] = {
-        "nodes": nodes,
-        "run": name,
-        "prefix": prefix,
-        "device": device,
-        "port": port,
-    }
-    deployment = plan(
+    deployment = _plan(
         file,
-        **given,
-        script=parse_script(script, script_args, nproc_per_node),
-        include=include or (),
-        overrides=overrides or (),
+        options,
+        nodes=nodes,
+        prefix=("{run}-worker-", "{run}-peer-"),
+        device=device,
+        port=port,
         memory=memory,
-        server_memory=server_memory,
         **IN_CONTAINERS,
     )
-    every_pod = "" if server_memory else memory
+    every_pod = "" if options["server_memory"] else memory
     files = render.kubernetes(
         deployment, image=image(image_), cpus=cpus, memory=every_pod, storage=storage
     )
-    _write_recipe(deployment, "kubernetes", files, out, overwrite, image_)
+    _write_recipe(deployment, "kubernetes", files, options, image_)
 
 
-@deploy.command()
+@_add_recipe
 def kuberay(
     file: File,
     nodes: Count = None,
@@ -241,34 +233,20 @@ def kuberay(
     memory: Memory = "",
     storage: Storage = "10Gi",
     device: Device = "cpu",
-    name: Run = None,
-    out: Out = None,
-    overwrite: Overwrite = False,
-    include: Include = None,
-    overrides: Overrides = None,
-    server_memory: ServerMemory = "",
+    **options: Unpack[KubeRayOptions],
 ) -> None:
     """Write a KubeRay RayJob, for an experiment with engine = "ray"."""
-    deployment = plan(
-        file,
-        nodes=nodes,
-        run=name,
-        engine="ray",
-        device=device,
-        include=include or (),
-        overrides=overrides or (),
-        memory=memory,
-        server_memory=server_memory,
-        **IN_CONTAINERS,
+    deployment = _plan(
+        file, options, nodes=nodes, engine="ray", device=device, memory=memory, **IN_CONTAINERS
     )
-    every_pod = "" if server_memory else memory
+    every_pod = "" if options["server_memory"] else memory
     files = render.kuberay(
         deployment, image=image(image_), cpus=cpus, memory=every_pod, storage=storage
     )
-    _write_recipe(deployment, "kuberay", files, out, overwrite, image_)
+    _write_recipe(deployment, "kuberay", files, options, image_)
 
 
-@deploy.command()
+@_add_recipe
 def ssh(
     file: File,
     nodes: Machines,
@@ -276,30 +254,14 @@ def ssh(
         str | None, typer.Option("--dir", help="The folder on the hosts (default: ~/offbeat-NAME).")
     ] = None,
     offbeat: Program = "offbeat",
-    name: Run = None,
-    out: Out = None,
-    overwrite: Overwrite = False,
-    script: ScriptFile = None,
-    script_args: ScriptArguments = ADDRESS,
-    nproc_per_node: Processes = 1,
-    include: Include = None,
-    overrides: Overrides = None,
+    **options: Unpack[LauncherOptions],
 ) -> None:
     """Write an ssh launcher with the commands keys, push, start, stop, status and logs."""
     remote_folder = "offbeat-{run}" if folder is None else word(folder, "--dir")
     place = f"{remote_folder if remote_folder[0] in '/~' else '~/' + remote_folder}/{SHIPPED}"
-    deployment = plan(
-        file,
-        nodes=read_hosts(nodes),
-        run=name,
-        offbeat=offbeat,
-        place=place,
-        script=parse_script(script, script_args, nproc_per_node),
-        include=include or (),
-        overrides=overrides or (),
-    )
+    deployment = _plan(file, options, nodes=read_hosts(nodes), offbeat=offbeat, place=place)
     files = render.ssh(deployment, folder=remote_folder.format(run=deployment.name))
-    _write_recipe(deployment, "ssh", files, out, overwrite)
+    _write_recipe(deployment, "ssh", files, options)
 
 
 def doctor(
@@ -374,13 +336,12 @@ def _write_recipe(
     deployment: Deployment,
     recipe: str,
     files: render.Files,
-    out: Path | None,
-    overwrite: bool,
+    output: OutputOptions,
     image: str = IMAGE,
 ) -> None:
-    folder = out or Path(f"{deployment.name}-{recipe}")
+    folder = output["out"] or Path(f"{deployment.name}-{recipe}")
     files = {**files, **deployment.files}
-    render.write(files, folder, overwrite=overwrite)
+    render.write(files, folder, overwrite=output["overwrite"])
     for note in deployment.notes:
         console.print(f"note: {note}", soft_wrap=True)
     if any(Path(path).parts[0] == "wheels" for path in files):

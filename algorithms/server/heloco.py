@@ -15,15 +15,17 @@ second-hand accounts of it, which agree.
 """
 
 from dataclasses import dataclass
+from typing import Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update, of_local_steps
-from offbeat.algorithms.server.local_sgd import Grace, LookAhead, windows
+from offbeat.algorithms.server.local_sgd import LookAheadOptions, make_look_ahead
 from offbeat.algorithms.server.method import Method, Rule, StepSize
-from offbeat.algorithms.server.outer import AveragedMomentum, Momentum
+from offbeat.algorithms.server.outer import Momentum
 from offbeat.core.registry import Fraction, Positive
+from offbeat.core.shared_options import expand_options
 
 __all__ = ["Align", "aligned", "heloco"]
 
@@ -69,33 +71,19 @@ def aligned(g: NDArray, m: NDArray) -> NDArray:
 
 
 @ALGORITHMS.register("heloco")
+@expand_options
 def heloco(
     *,
     lr: Positive = 0.1,
     momentum: Fraction = 0.9,
-    grace_s: Grace | None = None,
-    charged: bool = True,
-    dylu: bool = False,
-    seconds: list[Positive] | None = None,
-    sample_shards: bool = False,
-    weight: Positive | None = None,
+    **options: Unpack[LookAheadOptions],
 ) -> Method:
     """HeLoCo: momentum look-ahead, with each update aligned to the outer momentum per tensor.
 
     Args:
         lr: Outer learning rate.
         momentum: Outer momentum, beta.
-        grace_s: Seconds to wait for more results before restarting workers together. None uses
-            the slowest worker's step time with ``dylu``, and otherwise 0.
-        charged: Whether workers spend that wait. False backdates their restart.
-        dylu: Give slower workers fewer local steps.
-        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
-        sample_shards: Draw each job's data shard instead of using the worker's own.
         weight: Factor on each corrected update. None uses 1 / sqrt(n), for n workers.
     """
-    outer = AveragedMomentum(momentum, weight=weight)
-    plan = windows(
-        grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
-    )
-    plan.ahead = LookAhead(lr, outer)
+    plan, outer = make_look_ahead(lr, momentum, **options)
     return of_local_steps(Method(plan, [Align(outer), outer, StepSize(lr)]))

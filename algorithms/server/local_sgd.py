@@ -25,7 +25,7 @@ learning rate. Its default rate is therefore scaled down with the number of work
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypedDict, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -52,6 +52,7 @@ from offbeat.algorithms.server.outer import (
 )
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegative, Positive, PositiveInt
+from offbeat.core.shared_options import Default, expand_options
 from offbeat.topologies.all_reduce import Scheme
 
 __all__ = [
@@ -73,6 +74,46 @@ __all__ = [
 Grace = Annotated[float, Field(ge=0)]  # inf waits for all workers
 Outer = Literal["sgd", "momentum", "nesterov", "adam"]
 DILOCO_LR = 0.7
+
+
+class WindowOptions(TypedDict, total=False):
+    """The options of a method with grace windows, which are the arguments of ``windows``."""
+
+    grace_s: Annotated[
+        Grace | None,
+        Default(
+            None,
+            "Seconds to wait for more results before restarting workers together. None uses the "
+            "slowest worker's step time with ``dylu``, and otherwise 0.",
+        ),
+    ]
+    charged: Annotated[
+        bool,
+        Default(
+            True,
+            "Whether workers spend that wait. False backdates their restart, as the simulator "
+            "of Liu et al. does.",
+        ),
+    ]
+    dylu: Annotated[bool, Default(False, "Give slower workers fewer local steps.")]
+    seconds: Annotated[
+        list[Positive] | None,
+        Default(
+            None, "Known seconds per local step of each worker, for ``dylu``. None estimates them."
+        ),
+    ]
+    sample_shards: Annotated[
+        bool, Default(False, "Draw each job's data shard instead of using the worker's own.")
+    ]
+
+
+class LookAheadOptions(WindowOptions, total=False):
+    """The further options of a method whose jobs start from the momentum look-ahead point."""
+
+    weight: Annotated[
+        Positive | None,
+        Default(None, "Factor on each update. None uses 1 / sqrt(n), for n workers."),
+    ]
 
 
 @dataclass
@@ -389,6 +430,7 @@ class StepSizePerWorker(Rule):
 
 
 @ALGORITHMS.register("async-local-sgd")
+@expand_options
 def async_local_sgd(
     *,
     lr: Positive | None = None,
@@ -399,11 +441,7 @@ def async_local_sgd(
     discard: PositiveInt | None = None,
     compensation: NonNegative = 0.0,
     buffer: PositiveInt = 1,
-    grace_s: Grace | None = None,
-    charged: bool = True,
-    dylu: bool = False,
-    seconds: list[Positive] | None = None,
-    sample_shards: bool = False,
+    **options: Unpack[WindowOptions],
 ) -> Method:
     """Asynchronous local SGD: an outer step after every update, or after every ``buffer`` updates.
 
@@ -417,13 +455,6 @@ def async_local_sgd(
         discard: Drop updates of this staleness or more.
         compensation: Strength of delay compensation (DC-ASGD).
         buffer: Number of updates that are averaged into one outer step.
-        grace_s: Seconds to wait for more results before restarting workers together. None uses
-            the slowest worker's step time with ``dylu``, and otherwise 0.
-        charged: Whether workers spend that wait. False backdates their restart, as the authors'
-            simulator does.
-        dylu: Give slower workers fewer local steps.
-        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
-        sample_shards: Draw each job's data shard instead of using the worker's own.
     """
     rules: list[Rule] = []
     if discard is not None:
@@ -441,9 +472,7 @@ def async_local_sgd(
         rules.append(StepSizePerWorker(buffer * (1.0 if outer == "sgd" else 1 - momentum)))
     else:
         rules.append(StepSize(lr))
-    plan = windows(
-        grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
-    )
+    plan = windows(**options)
     return of_local_steps(Method(plan, rules))
 
 
@@ -465,17 +494,14 @@ class Delayed(Method):
 
 
 @ALGORITHMS.register("delayed-nesterov")
+@expand_options
 def delayed_nesterov(
     *,
     lr: Positive = 0.7,
     momentum: Fraction = 0.9,
     buffer: PositiveInt | None = None,
     c: NonNegative = 0.0,
-    grace_s: Grace | None = None,
-    charged: bool = True,
-    dylu: bool = False,
-    seconds: list[Positive] | None = None,
-    sample_shards: bool = False,
+    **options: Unpack[WindowOptions],
 ) -> Method:
     """Asynchronous local SGD that applies Nesterov momentum once every ``buffer`` updates.
 
@@ -484,17 +510,8 @@ def delayed_nesterov(
         momentum: Outer Nesterov momentum.
         buffer: Number of updates N between momentum steps. None uses the number of workers.
         c: Share of the momentum that is applied at every update, at most 1 / N.
-        grace_s: Seconds to wait for more results before restarting workers together. None uses
-            the slowest worker's step time with ``dylu``, and otherwise 0.
-        charged: Whether workers spend that wait. False backdates their restart, as the authors'
-            simulator does.
-        dylu: Give slower workers fewer local steps.
-        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
-        sample_shards: Draw each job's data shard instead of using the worker's own.
     """
-    plan = windows(
-        grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
-    )
+    plan = windows(**options)
     return of_local_steps(Delayed(plan, DelayedNesterov(momentum, buffer, c), lr))
 
 
@@ -523,17 +540,23 @@ def delayed_nesterov_dylu(
     return of_local_steps(Delayed(plan, DelayedNesterov(momentum, None), lr))
 
 
+def make_look_ahead(
+    lr: float, momentum: float, *, weight: float | None, **options: Unpack[WindowOptions]
+) -> tuple[Windows, AveragedMomentum]:
+    """Return a plan whose jobs start from the look-ahead point, and the momentum that it reads."""
+    outer = AveragedMomentum(momentum, weight=weight)
+    plan = windows(**options)
+    plan.ahead = LookAhead(lr, outer)
+    return plan, outer
+
+
 @ALGORITHMS.register("look-ahead")
+@expand_options
 def look_ahead(
     *,
     lr: Positive = 0.1,
     momentum: Fraction = 0.9,
-    grace_s: Grace | None = None,
-    charged: bool = True,
-    dylu: bool = False,
-    seconds: list[Positive] | None = None,
-    sample_shards: bool = False,
-    weight: Positive | None = None,
+    **options: Unpack[LookAheadOptions],
 ) -> Method:
     """Asynchronous DiLoCo with momentum look-ahead (MLA): workers start from x - lr beta m.
 
@@ -545,17 +568,6 @@ def look_ahead(
     Args:
         lr: Outer learning rate.
         momentum: Outer momentum, beta.
-        grace_s: Seconds to wait for more results before restarting workers together. None uses the
-            slowest worker's step time with ``dylu``, and otherwise 0.
-        charged: Whether workers spend that wait. False backdates their restart.
-        dylu: Give slower workers fewer local steps.
-        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
-        sample_shards: Draw each job's data shard instead of using the worker's own.
-        weight: Factor on each update. None uses 1 / sqrt(n), for n workers.
     """
-    outer = AveragedMomentum(momentum, weight=weight)
-    plan = windows(
-        grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
-    )
-    plan.ahead = LookAhead(lr, outer)
+    plan, outer = make_look_ahead(lr, momentum, **options)
     return of_local_steps(Method(plan, [outer, StepSize(lr)]))

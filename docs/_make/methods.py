@@ -149,17 +149,16 @@ def arguments(docstring: str | None) -> dict[str, str]:
 
 def options(factory: Any) -> list[tuple[str, str, str, str]]:
     """Return the name, default, allowed values and description of each option of a method."""
-    made = inspect.unwrap(factory)
-    module = inspect.getmodule(made)
+    module = inspect.getmodule(factory)
     everywhere = dict(NOTES["option"])
     for other in vars(module).values():  # a factory may share options with its siblings
         if inspect.isfunction(other) and other.__module__ == module.__name__:
             everywhere |= arguments(other.__doc__)
-    everywhere |= arguments(made.__doc__)
-    hints = get_type_hints(made, include_extras=True)
+    everywhere |= arguments(factory.__doc__)
+    hints = get_type_hints(factory, include_extras=True)
     return [
         (key, repr(one.default), values(hints[key]), everywhere[key])
-        for key, one in inspect.signature(made).parameters.items()
+        for key, one in inspect.signature(factory).parameters.items()
     ]
 
 

@@ -1,16 +1,16 @@
 """Image classification with a built-in convolutional network: the tasks ``cnn`` and ``resnet``."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypedDict, Unpack
 
 import numpy as np
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Fraction, PositiveInt, Seed
+from offbeat.core.shared_options import Default, expand_options
 from offbeat.workers.data.images import ImageData, Images, load_images
 from offbeat.workers.tasks.contract import TASKS
-from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 from offbeat.workers.tasks.torch import device as devices
+from offbeat.workers.tasks.torch.options import ComputeOptions, DataOptions
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
 
@@ -26,70 +26,57 @@ FASHION_MNIST_FIRST_LABELS = [9, 0, 0, 3, 0, 2, 7, 2, 5, 5]
 ROWS_PER_CHUNK = 1024  # images counted at a time for the pixel statistics
 
 
+class AugmentOptions(TypedDict, total=False):
+    """How training images are varied."""
+
+    augment: Annotated[
+        bool,
+        Default(True, "Whether training batches are randomly cropped (padding 4) and flipped."),
+    ]
+    flip: Annotated[
+        bool | None,
+        Default(
+            None,
+            "Whether augmentation mirrors images. By default it does for colour images and "
+            "Fashion-MNIST, and not for other grey images, such as digits.",
+        ),
+    ]
+
+
+class ImageOptions(AugmentOptions, DataOptions, ComputeOptions):
+    """The options that do not depend on the network."""
+
+
 @TASKS.register("cnn")
+@expand_options
 def cnn(
     data: ImageData = "fashion-mnist",
     *,
     norm: Norm = "batch",
-    augment: bool = True,
-    flip: bool | None = None,
-    workers: PositiveInt = 10,
-    partition: str = "iid",
-    mean: Mean = "workers",
-    batch: BatchSize = 32,
-    accumulate: PositiveInt | None = None,
-    sampling: Sampling = "replacement",
-    holdout: Fraction = 0.0,
-    autocast: Literal["bfloat16"] | None = None,
-    recompute_buffers: bool | None = None,
-    seed: Seed = 0,
-    device: str = "cpu",
+    **options: Unpack[ImageOptions],
 ) -> TorchTask:
     """A small convolutional network on MNIST, Fashion-MNIST or CIFAR-10, with a test set.
 
-    It has two 3x3 convolutions of stride 2, with 16 and 32 channels, and a linear classifier. The
-    arguments are those of ``resnet``.
+    It has two 3x3 convolutions of stride 2, with 16 and 32 channels, and a linear classifier.
+    ``data`` and ``norm`` are those of ``resnet``.
     """
     from offbeat.workers.tasks.convnets import build_cnn
 
     return _build_task(
         lambda shape, classes: build_cnn(shape, classes, norm),
         data,
-        augment=augment,
-        flip=flip,
-        workers=workers,
-        partition=partition,
-        mean=mean,
-        batch=batch,
-        accumulate=accumulate,
-        sampling=sampling,
-        holdout=holdout,
-        autocast=autocast,
-        recompute_buffers=recompute_buffers,
-        seed=seed,
-        device=device,
+        **options,
     )
 
 
 @TASKS.register("resnet")
+@expand_options
 def resnet(
     data: ImageData = "fashion-mnist",
     *,
     depth: Literal[8, 20] = 8,
     norm: Norm = "batch",
-    augment: bool = True,
-    flip: bool | None = None,
-    workers: PositiveInt = 10,
-    partition: str = "iid",
-    mean: Mean = "workers",
-    batch: BatchSize = 32,
-    accumulate: PositiveInt | None = None,
-    sampling: Sampling = "replacement",
-    holdout: Fraction = 0.0,
-    autocast: Literal["bfloat16"] | None = None,
-    recompute_buffers: bool | None = None,
-    seed: Seed = 0,
-    device: str = "cpu",
+    **options: Unpack[ImageOptions],
 ) -> TorchTask:
     """ResNet-8 or ResNet-20 on MNIST, Fashion-MNIST or CIFAR-10, with a test set.
 
@@ -101,31 +88,13 @@ def resnet(
             parquet files, with a training and a test split.
         depth: The number of layers.
         norm: "batch" for BatchNorm, "group" for GroupNorm with two groups.
-        augment: Whether training batches are randomly cropped (padding 4) and flipped.
-        flip: Whether augmentation mirrors images. By default it does for colour images and
-            Fashion-MNIST, and not for other grey images, such as digits.
-        seed: Of the initial parameters, the partition, the batches and the augmentation.
-        workers, partition, mean, batch, accumulate, sampling, holdout, autocast,
-            recompute_buffers, device: See ``TorchTask``.
     """
     from offbeat.workers.tasks.convnets import build_resnet
 
     return _build_task(
         lambda shape, classes: build_resnet(shape, classes, depth, norm),
         data,
-        augment=augment,
-        flip=flip,
-        workers=workers,
-        partition=partition,
-        mean=mean,
-        batch=batch,
-        accumulate=accumulate,
-        sampling=sampling,
-        holdout=holdout,
-        autocast=autocast,
-        recompute_buffers=recompute_buffers,
-        seed=seed,
-        device=device,
+        **options,
     )
 
 

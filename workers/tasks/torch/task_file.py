@@ -8,17 +8,18 @@ from importlib.machinery import PathFinder
 from modulefinder import ModuleFinder
 from pathlib import Path
 from types import ModuleType
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, TypedDict, Unpack
 
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import check_code
-from offbeat.core.registry import Fraction, NonNegativeInt, PositiveInt, Reads, Seed
+from offbeat.core.registry import NonNegativeInt, Reads
+from offbeat.core.shared_options import Default, expand_options
 from offbeat.core.user_code import CodeFolder, get_folder
 from offbeat.workers.tasks.contract import TASKS
-from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.tasks.torch import validation
 from offbeat.workers.tasks.torch.clients import holds_clients
+from offbeat.workers.tasks.torch.options import ComputeOptions, DataOptions
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
 
@@ -88,23 +89,30 @@ def imported(path: Path) -> list[Path]:
     return [path, *sorted(folders - {path})]
 
 
+class LoaderOptions(TypedDict, total=False):
+    """How batches are loaded."""
+
+    num_workers: Annotated[
+        NonNegativeInt | None,
+        Default(
+            None,
+            "Number of processes that load batches in the background, for each process of the "
+            "run. It does not change the results, and may differ when a run is resumed.",
+        ),
+    ]
+
+
+class FileOptions(DataOptions, LoaderOptions, ComputeOptions):
+    """The arguments of ``TorchTask`` that are set in the task's spec, and not in the file."""
+
+
 @TASKS.register(OWN_FILE)
+@expand_options
 def torch_file(
     file: Annotated[str, Reads(files=imported)],
     *,
     make: str = "make",
-    workers: PositiveInt = 10,
-    partition: str = "iid",
-    mean: Mean = "workers",
-    batch: BatchSize = 32,
-    accumulate: PositiveInt | None = None,
-    sampling: Sampling = "replacement",
-    holdout: Fraction = 0.0,
-    num_workers: NonNegativeInt | None = None,
-    autocast: Literal["bfloat16"] | None = None,
-    recompute_buffers: bool | None = None,
-    seed: Seed = 0,
-    device: str = "cpu",
+    **options: Unpack[FileOptions],
 ) -> TorchTask:
     """Any torch module on any data set, built by a function in your Python file.
 
@@ -118,18 +126,7 @@ def torch_file(
             validation, metrics, better, augment, labels, accuracy, target, collate, eval_collate,
             buffers, stateful_buffers and compile.
         workers: Number of workers. If ``make`` returns one data set per client, their number.
-        partition: How the samples are divided among workers, such as "iid" or "dirichlet(0.1)".
-        mean: Weight all "workers" equally in the objective, or all "samples".
-        batch: Number of samples per forward pass, or "full".
-        accumulate: Number of batches per gradient.
-        sampling: Sample with "replacement", or in reshuffled "passes".
-        holdout: Fraction of the data that is held out to measure accuracy.
-        num_workers: Number of processes that load batches in the background, for each process of
-            the run. It does not change the results, and may differ when a run is resumed.
-        autocast: "bfloat16" runs the forward pass and the loss under ``torch.autocast``.
-        recompute_buffers: Recompute BatchNorm statistics for the evaluated and the saved model.
         seed: Seeds ``make``, the partition, the batches and the model's random draws.
-        device: The torch device that computes the gradients. The model is moved there.
 
     Raises:
         ConfigError: The function is missing, or returns something else.
@@ -138,7 +135,7 @@ def torch_file(
     check_code(path)
     folder = get_folder(path.resolve().parent)
     with generators(devices.found("cpu")) as seeding:
-        seeding(seed)
+        seeding(options["seed"])
         names = _run_script(folder, path)
     if not callable(names.get(make)):
         known = [name for name, value in names.items() if callable(value) and name[0] != "_"]
@@ -146,21 +143,21 @@ def torch_file(
             f'task "{OWN_FILE}": {path} has no function "{make}"{suggest_name(make, known)}'
         )
     with folder.running(), generators(devices.found("cpu")) as seeding:
-        seeding(seed)
+        seeding(options["seed"])
         parts = names[make]()
-    options = parts[3] if isinstance(parts, tuple) and len(parts) == 4 else {}
-    if not isinstance(parts, tuple) or len(parts) not in (3, 4) or not isinstance(options, dict):
+    returned = parts[3] if isinstance(parts, tuple) and len(parts) == 4 else {}
+    if not isinstance(parts, tuple) or len(parts) not in (3, 4) or not isinstance(returned, dict):
         raise ConfigError(
             f'task "{OWN_FILE}": {make}() in {path} returned {type(parts).__name__}, not '
             "(module, loss, dataset)"
         )
-    unknown = options.keys() - RETURNED_OPTIONS
+    unknown = returned.keys() - RETURNED_OPTIONS
     misplaced = unknown & inspect.signature(torch_file).parameters.keys()
     if misplaced:
         name = min(misplaced)
         raise ConfigError(
             f'task "{OWN_FILE}": {make}() in {path} returned "{name}", which is an option of the '
-            f'task. Set it there instead: {OWN_FILE}("{file}", {name}={options[name]!r}).'
+            f'task. Set it there instead: {OWN_FILE}("{file}", {name}={returned[name]!r}).'
         )
     if unknown:
         raise ConfigError(
@@ -170,26 +167,13 @@ def torch_file(
         )
     validation.check_module(parts[0])
     made_on = devices.list_module_devices(parts[0])
-    if device == "cpu" and (others := [name for name in made_on if name != "cpu"]):
+    if options["device"] == "cpu" and (others := [name for name in made_on if name != "cpu"]):
         log.warning(
             f'task "{OWN_FILE}": {make}() in {path} put the model on {others[0]}, but the task\'s '
             f'device is "cpu", so it is moved to the CPU. To compute on {others[0]}, use '
             f'{OWN_FILE}("{file}", device="{others[0]}").'
         )
-    has_clients = holds_clients(parts[2], options.get("target"), options.get("collate"))
-    return TorchTask(
-        *parts[:3],
-        **options,
-        workers=None if has_clients else workers,
-        partition=partition,
-        mean=mean,
-        batch=batch,
-        accumulate=accumulate,
-        sampling=sampling,
-        holdout=holdout,
-        num_workers=num_workers,
-        autocast=autocast,
-        recompute_buffers=recompute_buffers,
-        seed=seed,
-        device=device,
-    )
+    arguments = {**returned, **options}
+    if holds_clients(parts[2], returned.get("target"), returned.get("collate")):
+        arguments["workers"] = None
+    return TorchTask(*parts[:3], **arguments)
