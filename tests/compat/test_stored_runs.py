@@ -51,7 +51,7 @@ def test_each_release_has_every_kind_of_run(release):
     assert kinds | {"zmq", "zmq-gossip", "torch", "python-class"} <= EXPECTED[release].keys()
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(5)
 @pytest.mark.parametrize(("release", "name"), VIRTUAL)
 def test_every_stored_run_opens_with_its_last_model(stored, release, name):
     expected, folder = EXPECTED[release][name]["stored"], stored(release, f"runs/{name}")
@@ -65,7 +65,7 @@ def test_every_stored_run_opens_with_its_last_model(stored, release, name):
     assert read_files(folder) == before
 
 
-@pytest.mark.each(13)
+@pytest.mark.each(29)
 @pytest.mark.parametrize(("release", "name"), VIRTUAL)
 def test_a_stored_run_replays_and_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
@@ -87,6 +87,7 @@ def test_a_stored_run_replays_and_continues(stored, release, name):
     assert len(continued.trace) == expected["continued"]["arrivals"]
 
 
+@pytest.mark.each(4)
 @pytest.mark.parametrize(("release", "name"), MIDWAY)
 def test_a_run_stopped_midway_reaches_the_same_model_despite_corrections(stored, release, name):
     """A correction of the clock or of rounding does not excuse state that a migration lost."""
@@ -96,6 +97,7 @@ def test_a_run_stopped_midway_reaches_the_same_model_despite_corrections(stored,
     assert len(continued.trace) == expected["continued"]["arrivals"]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(("release", "name"), REAL)
 def test_a_zeromq_run_replays(stored, release, name):
     folder = stored(release, f"runs/{name}")

@@ -120,7 +120,7 @@ def test_invalid_sequences_are_refused(given, message):
         train(given)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 @pytest.mark.parametrize(
     "given", [[EVEN, ODD], random_graph, sequences.dropout(nx.cycle_graph(6), 0.3)]

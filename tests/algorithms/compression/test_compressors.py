@@ -142,6 +142,7 @@ def test_device_tensors_compress_to_the_same_frames_as_arrays(text, name, dtype)
         assert_identical(read.cpu().numpy(), there.dense())
 
 
+@pytest.mark.each(5)
 @EACH_COMPRESSOR
 @pytest.mark.parametrize("name", [None, *DEVICES])
 def test_add_to_equals_adding_the_dense_values(text, name):

@@ -110,7 +110,7 @@ def train(rank, features, is_ddp):
     return flatten(model), scaler.get_scale()
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(6)
 @pytest.mark.parametrize(
     "features",
     [

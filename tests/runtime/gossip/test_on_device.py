@@ -76,7 +76,7 @@ def to_host(task):
 TABLE = [(case, fault) for case in CASES for fault in FAULTS if supports(CASES[case][0], fault)]
 
 
-@pytest.mark.each(47)
+@pytest.mark.each(109)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize(("case", "fault"), TABLE)
 def test_the_simulator_equals_numpy_and_resumes_and_replays_bitwise(case, fault, name, tmp_path):
@@ -117,7 +117,7 @@ def restart_from_checkpoints(live):
         live._do(i, live.nodes[i].restore(deserialize_tree(serialize_tree(old.state()))))
 
 
-@pytest.mark.each(37)
+@pytest.mark.each(73)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize(("case", "fault"), [row for row in TABLE if row[1] != "an outage"])
 def test_live_nodes_equal_numpy_also_across_checkpoints(case, fault, name):
@@ -169,7 +169,7 @@ COUNTED = {
 }
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(10)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("case", COUNTED)
 def test_the_simulator_leaves_its_state_on_the_device(case, name):
@@ -183,7 +183,7 @@ def test_the_simulator_leaves_its_state_on_the_device(case, name):
     assert models / jobs < 0.3
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(10)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("case", COUNTED)
 def test_only_messages_leave_the_device_of_a_live_node(case, name):
@@ -234,6 +234,7 @@ class NumpyOnly(Gossip):
         node.publish("x", node.x)
 
 
+@pytest.mark.each(4)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("fault", ["none", "asynchronous"])
 def test_a_custom_method_gets_arrays(fault, name):

@@ -60,6 +60,7 @@ def assert_same(name, x, expected):
     np.testing.assert_allclose(x, expected, rtol=0, atol=0 if name in SIMULATED else 5e-3)
 
 
+@pytest.mark.each(7)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("method", CASES)
 def test_less_than_half_a_model_crosses_per_job(name, method):
@@ -104,6 +105,7 @@ def test_large_models_update_their_workers_state_in_place(monkeypatch, name):
     assert_same(name, run(make_task(name)).x, expected.x)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("name", DEVICES)
 def test_a_checkpoint_stores_a_model_that_jobs_share_once(tmp_path, name):
     offbeat.run(make_task(name), "fedavg", 3, stop={"steps": 2}, folder=tmp_path)

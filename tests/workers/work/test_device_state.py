@@ -133,6 +133,7 @@ WORKS = [
 ]
 
 
+@pytest.mark.each(7)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("options", WORKS, ids=lambda options: options["work"])
 def test_models_and_state_may_each_be_on_the_host_or_the_device(name, options):

@@ -74,6 +74,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("name", DEVICES)
 def test_child_processes_report_their_counts(name):
     with count_in_children(name) as children:
