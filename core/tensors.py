@@ -19,19 +19,18 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array, ArrayT
+
 if TYPE_CHECKING:
     import torch
-
-# A NumPy array or a torch tensor. Code that handles both uses only what they have in common,
-# which a union of the two types cannot express.
-Array = Any
+    from typing_extensions import TypeIs
 
 BLOCK = 8192  # entries; BLAS would use threads for a longer dot product, which is slower here
 PIECE = 2**15  # entries per piece, so that temporaries stay in the CPU cache
 MAX_PINNED_BYTES = 2**27  # of a temporary block
 
 
-def is_tensor(x: object) -> bool:
+def is_tensor(x: object) -> TypeIs[torch.Tensor]:
     """Return whether ``x`` is a torch tensor, without importing torch."""
     return "torch" in sys.modules and isinstance(x, sys.modules["torch"].Tensor)
 
@@ -39,6 +38,11 @@ def is_tensor(x: object) -> bool:
 def get_namespace(x: Array) -> ModuleType:
     """Return the module that computes with ``x``: torch for a tensor, else numpy."""
     return sys.modules["torch"] if is_tensor(x) else np
+
+
+def get_device(x: Array) -> torch.device | None:
+    """Return the device of a tensor, or None for an array."""
+    return x.device if is_tensor(x) else None
 
 
 def dtype_of(x: Array) -> np.dtype:
@@ -50,7 +54,7 @@ def dtype_of(x: Array) -> np.dtype:
     return np.dtype(str(x.dtype).removeprefix("torch.")) if is_tensor(x) else x.dtype
 
 
-def concatenate(parts: Sequence[Array]) -> Array:
+def concatenate(parts: Sequence[ArrayT]) -> ArrayT:
     """Concatenate arrays, or tensors, along their first axis."""
     return get_namespace(parts[0]).concatenate(parts)
 
@@ -101,7 +105,7 @@ def allocate_host(
     return torch.empty(size, dtype=dtype, pin_memory=device.type == "cuda")
 
 
-def to_device(x: NDArray, device: Any) -> Array:
+def to_device(x: NDArray, device: Any) -> torch.Tensor:
     """Start copying ``x`` to ``device``, and return the tensor. On the CPU it shares memory.
 
     The copy finishes before the device's next computation; do not modify ``x`` until then.

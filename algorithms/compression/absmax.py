@@ -100,7 +100,7 @@ class Steps(Coded):
         self._multiply_out(self.steps, self.most, out)
         return out
 
-    def _rows_on_device(self, device: "torch.device") -> Array:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         most = to_device(self.most, device)
         out = most.new_empty(self.n, self.d)
         self._multiply_out(to_device(self.steps, device), most, out)
@@ -111,7 +111,7 @@ class Steps(Coded):
         divisor = make_operand(out, STEPS[self.bits])
         for rows, entries, blocks, width in _iter_blocks(out, self.block):
             part = out[rows, entries]
-            part[...] = steps[rows, entries]
+            part[...] = steps[rows, entries]  # type: ignore[assignment]
             part /= divisor  # divide first, since dividing a denormal scale would underflow
             part = part.reshape(len(part), -1, width)  # splitting an axis never copies
             part *= most[rows, blocks, None]

@@ -1,5 +1,6 @@
 """Array operations that compressors and messages use alike on the host and on a device."""
 
+import typing
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -7,7 +8,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
 
 if TYPE_CHECKING:
@@ -43,29 +44,31 @@ def _get_torch_dtype(x: "torch.Tensor", dtype: DTypeLike) -> "torch.dtype":
     return found
 
 
-def allocate_like(x: Array, shape: Sequence[int], dtype: DTypeLike) -> Array:
+def allocate_like(x: ArrayT, shape: Sequence[int], dtype: DTypeLike) -> ArrayT:
     """Return an uninitialised array, or a tensor on the device of ``x`` if that is one."""
     if is_tensor(x):
-        return x.new_empty(tuple(shape), dtype=_get_torch_dtype(x, dtype))
-    return np.empty(shape, dtype)
+        return typing.cast(ArrayT, x.new_empty(tuple(shape), dtype=_get_torch_dtype(x, dtype)))
+    return typing.cast(ArrayT, np.empty(shape, dtype))
 
 
-def move_like(x: Array, array: NDArray) -> Array:
+def move_like(x: ArrayT, array: NDArray) -> ArrayT:
     """Return ``array``, on the device of ``x`` if that is a tensor. It may share memory."""
-    return to_device(array, x.device) if is_tensor(x) else array
+    return typing.cast(ArrayT, to_device(array, x.device) if is_tensor(x) else array)
 
 
-def cast(x: Array, dtype: DTypeLike) -> Array:
+def cast(x: ArrayT, dtype: DTypeLike) -> ArrayT:
     """Return a copy of ``x`` converted to ``dtype``."""
-    return x.to(_get_torch_dtype(x, dtype), copy=True) if is_tensor(x) else x.astype(dtype)
+    converted = x.to(_get_torch_dtype(x, dtype), copy=True) if is_tensor(x) else x.astype(dtype)
+    return typing.cast(ArrayT, converted)
 
 
-def view_as(x: Array, dtype: DTypeLike) -> Array:
+def view_as(x: ArrayT, dtype: DTypeLike) -> ArrayT:
     """Return the bits of ``x`` as numbers of ``dtype``."""
-    return x.view(_get_torch_dtype(x, dtype) if is_tensor(x) else dtype)
+    view = x.view(_get_torch_dtype(x, dtype)) if is_tensor(x) else x.view(dtype)
+    return typing.cast(ArrayT, view)
 
 
-def make_operand(x: Array, number: float) -> Array:
+def make_operand(x: Array, number: float) -> "torch.Tensor | float":
     """Return ``number`` as an operand for ``x``, which for a tensor is a tensor on its device.
 
     CUDA divides by a Python number by multiplying with its reciprocal, which rounds differently.
@@ -91,7 +94,7 @@ def sum_squares(x: Array) -> NDArray:
     return to_numpy(get_namespace(x).linalg.vecdot(x, x) if is_tensor(x) else np.vecdot(x, x))
 
 
-def scale_by_powers_of_two(x: Array, exponent: NDArray) -> Array:
+def scale_by_powers_of_two(x: ArrayT, exponent: NDArray) -> ArrayT:
     """Return each row of ``x [n, d]`` times 2^``exponent [n]``, as NumPy's ``ldexp`` does.
 
     On a device, either ``x`` or the result must be within the range of float16.
@@ -122,11 +125,13 @@ def add_values(target: Array, values: Array, scale: float) -> None:
 def add_entries(target: Array, positions: NDArray, values: Array, scale: float) -> None:
     """Add ``scale * values [k]`` at distinct flat ``positions [k]`` of a contiguous ``target``."""
     if is_tensor(target):
-        positions = move_positions(positions, target.numel(), target.device)
+        index = move_positions(positions, target.numel(), target.device)
         values = values if is_tensor(values) else to_device(values, target.device)
-    target.reshape(-1)[positions] += values if scale == 1 else scale * values
+        target.reshape(-1)[index] += values if scale == 1 else scale * values
+    else:
+        target.reshape(-1)[positions] += values if scale == 1 else scale * values
 
 
-def move_positions(positions: NDArray, size: int, device: "torch.device") -> Array:
+def move_positions(positions: NDArray, size: int, device: "torch.device") -> "torch.Tensor":
     """Return ``positions`` below ``size`` as int64 on ``device``, sent in 32 bits if they fit."""
     return to_device(positions.astype(np.int32) if size <= 2**31 else positions, device).long()

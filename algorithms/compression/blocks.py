@@ -25,7 +25,7 @@ from offbeat.algorithms.compression.contract import (
     made,
     nest,
 )
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
 
@@ -117,9 +117,9 @@ class Blockwise(Compressor):
         whole = len(x) - len(x) % self.size
         parts = []
         if whole:
-            parts.append(self.inner._compress(x[:whole].reshape(-1, self.size), rng))
+            parts.append(self.inner._compress(as_declared(x[:whole].reshape(-1, self.size)), rng))
         if whole < len(x):
-            parts.append(self.inner._compress(x[None, whole:], rng))
+            parts.append(self.inner._compress(as_declared(x[None, whole:]), rng))
         return Blocks(parts)
 
 

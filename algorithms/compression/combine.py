@@ -34,7 +34,7 @@ from offbeat.algorithms.compression.contract import (
     overflow,
 )
 from offbeat.algorithms.compression.sparse import Sparsifier
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError, PeerError
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ class Contractive(Compressor):
         return self._factor(d)
 
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
-        return Scaled(self._factor(x.shape[1]), self.inner._compress(x, rng))
+        return Scaled(self._factor(x.shape[1]), self.inner._compress(as_declared(x), rng))
 
 
 @COMPRESSORS.register("contractive")
@@ -268,8 +268,8 @@ class Induced(Compressor):
         return omega * (1 - alpha)
 
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
-        one = self.biased._compress(x, rng)
-        both = Sum(one, self.unbiased._compress(x - one._rows_like(x), rng))
+        one = self.biased._compress(as_declared(x), rng)
+        both = Sum(one, self.unbiased._compress(as_declared(x - one._rows_like(x)), rng))
         if not np.isfinite(sum_squares(x)).all():
             overflow(self, both._rows())
         return both

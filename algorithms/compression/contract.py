@@ -18,14 +18,14 @@ import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from inspect import isabstract
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, overload
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import add_entries, add_values, move_positions, pieces
 from offbeat.algorithms.compression.coding import BitReader
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError, PeerError
@@ -106,6 +106,12 @@ class Message(ABC):
         self.d = d
         self.dtype = dtype
         self.lead = (n,)
+
+    @overload
+    def dense(self, device: None = None) -> NDArray: ...
+
+    @overload
+    def dense(self, device: "torch.device") -> "torch.Tensor": ...
 
     def dense(self, device: "torch.device | None" = None) -> Array:
         """Return the decompressed values ``[..., d]``, as a tensor if ``device`` is given."""
@@ -494,7 +500,7 @@ class Compressor(ABC):
             with np.errstate(all="ignore"):
                 if not self._checks_finiteness() and not is_finite(rows):
                     raise NotFinite
-                message = self._compress_with_generators(rows, rng)
+                message = self._compress_with_generators(as_declared(rows), rng)
         except NotFinite:
             raise ConfigError(f"{self} cannot compress values that are not finite.") from None
         message.lead = tuple(lead)
@@ -507,7 +513,7 @@ class Compressor(ABC):
         """
         return False
 
-    def _compress_with_generators(self, rows: Array, rng: Random | None) -> Message:
+    def _compress_with_generators(self, rows: NDArray, rng: Random | None) -> Message:
         """Compress ``rows [n, d]`` in one call if the generators allow it, else one by one."""
         if not self.draws:
             return self._compress(rows, _NO_RNG)
@@ -521,7 +527,7 @@ class Compressor(ABC):
         return Stack([self._compress(row[None], row_rng) for row, row_rng in pairs])
 
     @abstractmethod
-    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
         """Compress the finite, contiguous ``x [n, d]``. The message must not keep a view of it."""
 
     def __str__(self) -> str:

@@ -60,7 +60,7 @@ from offbeat.algorithms.compression.contract import (
     overflow,
 )
 from offbeat.algorithms.compression.natural import FORMS
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayKind
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import get_namespace, is_finite, is_tensor, to_device, to_numpy
 
@@ -104,10 +104,10 @@ class Levels(Coded):
         rows: NDArray = self._decode_levels(self.levels)
         return rows
 
-    def _rows_on_device(self, device: "torch.device") -> Array:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         return self._decode_levels(to_device(self.levels, device))
 
-    def _decode_levels(self, levels: Array) -> Array:
+    def _decode_levels(self, levels: ArrayKind) -> ArrayKind:
         """Return the values of the message's ``levels``, which may be on a device."""
         out = cast(levels, self.dtype)
         out /= make_operand(out, self.s)  # first, since dividing a denormal scale would underflow
@@ -242,7 +242,7 @@ def _unsigned(bits: int) -> type[np.unsignedinteger]:
 class Powered(Levels):
     """Like ``Levels``, but level l decodes to scale times sign(l) 2^(|l| - s)."""
 
-    def _decode_levels(self, levels: Array) -> Array:
+    def _decode_levels(self, levels: ArrayKind) -> ArrayKind:
         lib = get_namespace(levels)
         table = np.ldexp(self.dtype.type(1), np.arange(self.s + 1) - self.s)
         table[0] = 0

@@ -88,9 +88,9 @@ class BF16(Compressor):
 
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         if is_tensor(x):
-            single = x.float()
-            overflow(self, single)
-            short = single.bfloat16()
+            floats = x.float()
+            overflow(self, floats)
+            short = floats.bfloat16()
             # Subtracting 1 from the bits of infinity gives the largest finite value.
             rounded = short.view(get_namespace(x).int16) - short.isinf().short()
             return BFloat(to_numpy(rounded).view(np.uint16), dtype_of(x))
@@ -125,7 +125,7 @@ class Half(Coded):
         rows: NDArray = scale_by_powers_of_two(self.half.astype(self.dtype), self.exponent)
         return rows
 
-    def _rows_on_device(self, device: "torch.device") -> Array:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         return scale_by_powers_of_two(cast(to_device(self.half, device), self.dtype), self.exponent)
 
     def is_finite(self) -> bool:

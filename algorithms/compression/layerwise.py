@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 from copy import copy
 from itertools import accumulate, pairwise
+from typing import cast
 
 import numpy as np
 
@@ -22,7 +23,7 @@ from offbeat.algorithms.compression.contract import (
     nest,
     nested,
 )
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.errors import PeerError
 
 __all__ = ["layerwise"]
@@ -58,10 +59,10 @@ class Concatenated(Joined, Coded):
         return cls(parts)
 
 
-def split_tensors(row: Array, shapes: Shapes) -> list[Array]:
+def split_tensors(row: ArrayT, shapes: Shapes) -> list[ArrayT]:
     """Return views ``[1, size]`` of the tensors in ``row [d]``."""
     ends = accumulate(map(math.prod, shapes), initial=0)
-    return [row[None, first:end] for first, end in pairwise(ends)]
+    return [cast(ArrayT, row[None, first:end]) for first, end in pairwise(ends)]
 
 
 class Layerwise(Compressor):
@@ -107,7 +108,12 @@ class Layerwise(Compressor):
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         shapes = self._find_shapes(x.shape[1])
         rows = [
-            Concatenated([self.inner._compress(part, rng) for part in split_tensors(row, shapes)])
+            Concatenated(
+                [
+                    self.inner._compress(as_declared(part), rng)
+                    for part in split_tensors(row, shapes)
+                ]
+            )
             for row in x
         ]
         return rows[0] if len(rows) == 1 else Stack(rows)

@@ -40,7 +40,7 @@ from offbeat.algorithms.compression.contract import (
     Message,
     codec,
 )
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayKind
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.tensors import dtype_of, to_device, to_numpy
 
@@ -67,10 +67,10 @@ class Powers(Coded):
         rows: NDArray = self._shift_up(self.code)
         return rows
 
-    def _rows_on_device(self, device: "torch.device") -> Array:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         return self._shift_up(to_device(self.code.view(np.int16), device))
 
-    def _shift_up(self, code: Array) -> Array:
+    def _shift_up(self, code: ArrayKind) -> ArrayKind:
         """Return the numbers whose upper bits are ``code``."""
         size = self.dtype.itemsize
         numbers = cast(code, f"i{size}")
@@ -157,7 +157,7 @@ class Natural(Compressor):
             noise = move_like(x, drawn.view(signed))
             noise += numbers
             noise >>= mantissa
-            code[piece] = noise
+            code[piece] = noise  # type: ignore[assignment]
         code &= 2**bits - 1  # the shift has repeated the sign
         message = Powers(to_numpy(code).view(np.uint16), dtype_of(x))
         if not message.is_finite():

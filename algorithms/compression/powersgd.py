@@ -46,7 +46,7 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.algorithms.compression.layerwise import Concatenated, split_tensors
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayKind
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
 from offbeat.core.tensors import dtype_of, get_namespace, is_finite, to_device, to_numpy
@@ -70,10 +70,10 @@ class Factors(Coded):
         rows: NDArray = self._multiply(self.p, self.q)
         return rows
 
-    def _rows_on_device(self, device: "torch.device") -> Array:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         return self._multiply(to_device(self.p, device), to_device(self.q, device))
 
-    def _multiply(self, p: Array, q: Array) -> Array:
+    def _multiply(self, p: ArrayKind, q: ArrayKind) -> ArrayKind:
         # Sum term by term, because a matrix product's summation order depends on the library.
         out = p[:, 0, :, None] * q[:, 0, None, :]
         for i in range(1, p.shape[1]):

@@ -28,7 +28,6 @@ from offbeat.algorithms.compression.contract import (
     Message,
     codec,
 )
-from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import is_finite, to_device
 
@@ -56,7 +55,7 @@ class Codebook(Coded):
             codes.take(which, out=row, mode="wrap")  # the default mode would buffer the output
         return out
 
-    def _rows_on_device(self, device: "torch.device") -> Array:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         starts = np.cumsum([0, *map(len, self.codes)])[:-1, None]  # of each row's codes
         positions = to_device(np.stack(self.which), device) + to_device(starts, device)
         return to_device(np.concatenate(self.codes), device)[positions]

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.arrays import add_values
 from offbeat.algorithms.compression.coding import BitReader, choose_position_dtype
 from offbeat.algorithms.compression.contract import Coded, Message, codec, nested
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayKind
 from offbeat.core.errors import PeerError
 
 if TYPE_CHECKING:
@@ -32,11 +32,11 @@ class Runs(Coded):
         x: NDArray = self._fill_runs(np.zeros((1, self.d), self.dtype), values)
         return x
 
-    def _rows_on_device(self, device: "torch.device") -> Array:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         values = self.values._rows_on_device(device)
         return self._fill_runs(values.new_zeros(1, self.d), values)
 
-    def _fill_runs(self, x: Array, values: Array) -> Array:
+    def _fill_runs(self, x: ArrayKind, values: ArrayKind) -> ArrayKind:
         start = 0
         for run in self.runs:
             end = start + run.stop - run.start

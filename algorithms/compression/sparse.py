@@ -65,7 +65,7 @@ def gather(x: Array, index: Array) -> NDArray:
 
 def gather_entries(x: Array, index: Array) -> tuple[NDArray, NDArray]:
     """Return ``index [n, k]`` and the values of ``x [n, d]`` there, both as host arrays."""
-    if not is_tensor(index) or x.shape[1] > 2**31:
+    if not (is_tensor(x) and is_tensor(index)) or x.shape[1] > 2**31:
         return to_numpy(index), gather(x, index)
     # Both cross in one copy, since each copy waits for the device.
     lib = get_namespace(x)

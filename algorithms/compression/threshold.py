@@ -12,14 +12,13 @@ Bernoulli sends x with probability p and otherwise 0, so alpha is exactly p.
 from typing import Annotated
 
 import numpy as np
-from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message, Stack
 from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry, gather_entries
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
-from offbeat.core.tensors import get_namespace
+from offbeat.core.tensors import get_namespace, to_numpy
 
 __all__ = ["Bernoulli", "Threshold", "bernoulli", "threshold"]
 
@@ -83,9 +82,9 @@ class Bernoulli(Sparsifier):
         """Return the contraction parameter for ``d`` entries."""
         return self.p
 
-    def sparsify(self, x: NDArray, rng: np.random.Generator, values: Compressor | None) -> Message:
+    def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
         sent = rng.random(len(x)) < self.p
-        return _keep_masked(x, np.broadcast_to(sent[:, None], x.shape), values, rng)
+        return _keep_masked(to_numpy(x), np.broadcast_to(sent[:, None], x.shape), values, rng)
 
 
 @COMPRESSORS.register("bernoulli")

@@ -42,7 +42,7 @@ from scipy import sparse
 
 from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import warns_of_ambiguous_position
 from offbeat.core.errors import ConfigError
@@ -167,7 +167,9 @@ class MeanStepper(Protocol):
     def init_state(self, x: Array) -> dict[str, Any]:
         """Return the state of a new optimiser."""
 
-    def step_in_place(self, x: Array, gradient: Array, state: dict[str, Any], index: int) -> Array:
+    def step_in_place(
+        self, x: ArrayT, gradient: ArrayT, state: dict[str, Any], index: int
+    ) -> ArrayT:
         """Return the model after step number ``index``, and update ``state``."""
 
 

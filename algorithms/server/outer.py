@@ -6,6 +6,7 @@ in place. The vectors are NumPy arrays, or tensors on the task's device.
 """
 
 from dataclasses import dataclass
+from typing import cast
 
 from numpy.typing import NDArray
 
@@ -115,7 +116,8 @@ class DelayedNesterov(Rule):
         if not getattr(self.total, "ndim", 0):
             self.total = get_namespace(g).full_like(g, self.total)
         self.t += 1
-        return apply_in_blocks(self._update_block, g, self.m, self.total)
+        state = cast("tuple[NDArray, NDArray]", (self.m, self.total))
+        return apply_in_blocks(self._update_block, g, *state)
 
     def _update_block(self, g: NDArray, m: NDArray, total: NDArray) -> NDArray:
         n = self.n

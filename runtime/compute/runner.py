@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import (
     concatenate,
@@ -124,7 +125,8 @@ class Runner:
         if isinstance(self.work, Compressed) and not self.work.there(self.task):
             to_move -= {SENT}
         return {
-            name: self.task.load(row) if name in to_move else row for name, row in state.items()
+            name: as_declared(self.task.load(row)) if name in to_move else row
+            for name, row in state.items()
         }
 
     def _add_moments(self, job: Job, state: WorkerState) -> WorkerState:
@@ -148,14 +150,15 @@ def select_row(state: WorkerState, index: int) -> WorkerState:
 
 
 def stack_server_inputs(
-    jobs: Sequence[Job], work: Work, d: int, to_device: Callable[[NDArray], NDArray]
+    jobs: Sequence[Job], work: Work, d: int, to_device: Callable[[NDArray], Array]
 ) -> WorkerState:
     """Return the jobs' server inputs as rows ``[k, ...]``, with zeros for missing ones."""
     stacked: WorkerState = {}
     for name, shape in get_server_input_shapes(work, d).items():
         zeros = np.zeros(shape, dtype_of(jobs[0].x))
         rows = np.array([(job.note or {}).get(name, zeros) for job in jobs])
-        stacked[name] = to_device(rows) if shape else rows  # scalars stay on the host
+        # Scalars stay on the host.
+        stacked[name] = as_declared(to_device(rows)) if shape else rows
     return stacked
 
 

@@ -19,14 +19,14 @@ import time
 import weakref
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import ArrayT
 from offbeat.core.errors import ComputeError
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
 
@@ -209,11 +209,11 @@ class Transport:
         """Start ``add_over_nodes``. Call the result to finish it."""
         return PendingSum(self, tensor)
 
-    def compute_mean(self, vector: Array) -> Array:
+    def compute_mean(self, vector: ArrayT) -> ArrayT:
         """Return the mean over all nodes of an array or a tensor, as a new one of that kind."""
         share = vector / len(self.ranks)
         self.add_over_nodes(share if is_tensor(share) else torch.from_numpy(share))
-        return share
+        return cast(ArrayT, share)
 
     def broadcast(self, tensor: Tensor) -> None:
         """Overwrite ``tensor`` with that of node 0."""

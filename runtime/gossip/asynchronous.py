@@ -20,9 +20,9 @@ from typing import Any, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import is_finite, is_tensor, to_numpy
+from offbeat.core.tensors import get_device, is_finite, is_tensor, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.experiment.engines import LoopHooks
@@ -30,7 +30,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import VirtualGossipLoop, compute_at_points
 from offbeat.runtime.gossip.node.asynchronous import ANSWER, OFFER, SHARES, AsynchronousNode
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
-from offbeat.runtime.gossip.node.items import ChannelValues, get_device, load_vector
+from offbeat.runtime.gossip.node.items import ChannelValues, load_vector
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.vectors import stack_vectors
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
@@ -381,10 +381,10 @@ class AsynchronousLoop(VirtualGossipLoop):
             return []
         return [(job["number"] * self.work.steps, RunProgress(*job["progress"]))]
 
-    def _stack_points(self, rows: Sequence[Array]) -> Array:
+    def _stack_points(self, rows: Sequence[Array]) -> NDArray:
         if self.device is None:
             return np.concatenate(rows).reshape(len(rows), -1)
-        return stack_vectors([load_vector(row, self.device) for row in rows])
+        return as_declared(stack_vectors([load_vector(row, self.device) for row in rows]))
 
     def _compute_gradients(
         self, points: tuple[NDArray, ...], nodes: NDArray, numbers: NDArray, state: WorkerState

@@ -1,14 +1,15 @@
 """Weighted sums of the rows of stacked nodes, for arrays and for tensors on a device."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import dtype_of, is_tensor, to_device
-from offbeat.runtime.gossip.node.items import get_device, load_vector
+from offbeat.core.tensors import dtype_of, get_device, is_tensor, to_device
+from offbeat.runtime.gossip.node.items import load_vector
 
 if TYPE_CHECKING:
     import torch
@@ -21,6 +22,7 @@ FLOAT64_ENTRIES = 2**24  # of the rows that are converted to float64 at a time
 class MixingProduct:
     """Computes W x for ``x [n, d]``, caching W in the dtype and on the device of x."""
 
+    _multiply: Callable[..., Array]  # takes the kind of array that ``_signature`` describes
     _matrix: sparse.csr_array | None = None
     _signature: tuple[object, ...] | None = None
 
@@ -85,6 +87,8 @@ def scale_rows(weights: NDArray, rows: Array) -> Array:
 def add_rows(target: Array, index: NDArray, rows: Array) -> None:
     """Add ``rows [m, d]`` to the rows ``index [m]`` of ``target``, which may repeat."""
     if is_tensor(target):
-        target.index_add_(0, to_device(index.astype(np.int64), target.device), rows)
+        target.index_add_(
+            0, to_device(index.astype(np.int64), target.device), cast("torch.Tensor", rows)
+        )
     else:
         np.add.at(target, index, rows)

@@ -22,7 +22,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import OffbeatError, PeerError
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.job_balancer import JobBalancer
@@ -40,6 +39,7 @@ from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.node import GossipNode
+from offbeat.runtime.gossip.node.vectors import Vectors
 from offbeat.runtime.gossip.speed_messages import (
     EARLY_JOBS,
     INTERVAL_S,
@@ -241,7 +241,7 @@ class NodeLoop:
                 if not node.joining
             }
 
-    def computed(self, i: int, number: int, losses: list[float], gradient: Points) -> None:
+    def computed(self, i: int, number: int, losses: list[float], gradient: Vectors) -> None:
         """Deliver the result of job ``number`` of node ``i``, which was computed elsewhere."""
         self._put(partial(self._on_result, i, number, losses, gradient))
 
@@ -612,7 +612,7 @@ class NodeLoop:
             return None
         return {name: np.array(to_numpy(row)) for name, row in state.items()}
 
-    def _on_result(self, i: int, number: int, losses: list[float], gradient: Points) -> None:
+    def _on_result(self, i: int, number: int, losses: list[float], gradient: Vectors) -> None:
         """Give a node its gradient now, or once the job's emulated time has passed."""
         if self._reports_losses:
             self._report.losses += losses
@@ -625,7 +625,7 @@ class NodeLoop:
             self._handle(event)
 
     def _finish_job(
-        self, i: int, number: int, losses: list[float], gradient: Points, start_s: float
+        self, i: int, number: int, losses: list[float], gradient: Vectors, start_s: float
     ) -> None:
         node = self.nodes[i]
         now_s = self.now_s()

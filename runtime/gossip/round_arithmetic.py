@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import NeighbourChannel, Points
-from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import dtype_of, get_namespace, is_finite, to_numpy
 from offbeat.runtime.compute.isolation import IsolatedGossip
@@ -171,7 +170,7 @@ class RoundArithmetic:
         if floats := self.network.mixed_buffers:
             buffers = self.worker_state[BUFFERS][:, :floats]
             buffers[:] = buffers.astype(dtype_of(values)).mean(axis=0)
-        means = get_namespace(values).tile(values.mean(axis=0), (self.n, 1))
+        means = get_namespace(values).tile(values.mean(0), (self.n, 1))
         if self.separate is None:
             self.method.apply_global_mean(self.node, means)
         else:
@@ -240,7 +239,7 @@ class RoundArithmetic:
                 return tuple(self._check_finite(number, *result) for result in results)
             return self._check_finite(number, *update_jobs(self.work, self.task, points, *job))
 
-    def _check_finite(self, number: int, losses: Array | None, gradients: Array) -> Array:
+    def _check_finite(self, number: int, losses: NDArray | None, gradients: NDArray) -> NDArray:
         if losses is not None and not math.isfinite(losses.dot(losses)):
             finite_rows = np.isfinite(to_numpy(losses)) & np.isfinite(to_numpy(gradients)).all(
                 axis=1

@@ -14,12 +14,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import NeighbourChannel, Points
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.capabilities import get_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Stateful
+from offbeat.core.tensors import get_device
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.gossip.node.channels import NeighbourEnd
-from offbeat.runtime.gossip.node.items import count_item_bytes, get_device
+from offbeat.runtime.gossip.node.items import count_item_bytes
 from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.method_trial import try_method
 from offbeat.runtime.gossip.node.network import Network, RoundGraph
@@ -74,10 +76,10 @@ class RowChannel(ChannelState):
         self.compressing = compressing
         self.value: Any = None  # [d], or None before the first publication
         self.is_common = False  # whether all know the value without a message, as at the start
-        self._mixed: NDArray = NOTHING
-        self._average: NDArray | None = None
+        self._mixed: Array = NOTHING
+        self._average: Array | None = None
 
-    def start(self, value: NDArray) -> None:
+    def start(self, value: Array) -> None:
         if self.compressing is None:
             self.value = value
             self.is_common = True
@@ -85,21 +87,21 @@ class RowChannel(ChannelState):
             self.compressing.start(value[None])
             self.value = self.compressing.value[0]
 
-    def publish(self, value: NDArray) -> NDArray:
+    def publish(self, value: Array) -> Array:
         self._average = None
         self.is_common = False
         self.value = value if self.compressing is None else self.compressing.publish(value[None])[0]
         return self.value
 
-    def deliver(self, mixed: NDArray, average: NDArray | None) -> None:
+    def deliver(self, mixed: Array, average: Array | None) -> None:
         """Store the result of mixing this round's messages."""
         self._mixed = mixed
         self._average = average
 
-    def mix(self) -> NDArray:
+    def mix(self) -> Array:
         return self._mixed
 
-    def average(self) -> NDArray:
+    def average(self) -> Array:
         return super().average() if self._average is None else self._average
 
 
@@ -139,7 +141,7 @@ class SeparateNodes(Stateful):
         return wire.split_off(i) if isinstance(wire, Broadcast) else None
 
     @property
-    def x(self) -> NDArray:
+    def x(self) -> Array:
         """The nodes' models ``[n, d]``."""
         return stack_vectors([node.x for node in self._nodes])
 
@@ -280,7 +282,7 @@ class SeparateNodes(Stateful):
             )
             for at in range(count)
         )
-        return stacks if several else stacks[0]
+        return tuple(map(as_declared, stacks)) if several else as_declared(stacks[0])
 
     # -- Checkpoints ---------------------------------------------------------------------------
 

@@ -27,13 +27,13 @@ from scipy import sparse
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Channel
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.tensors import concatenate, get_namespace, is_tensor
+from offbeat.core.tensors import concatenate, get_device, get_namespace, is_tensor
 from offbeat.core.trial import BATCHES
 from offbeat.runtime.gossip.mixing import MixingProduct, add_rows, scale_rows
-from offbeat.runtime.gossip.node.items import get_device, load_vector
+from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.network import RoundGraph
 from offbeat.runtime.gossip.node.parts import MessagePart
@@ -44,13 +44,13 @@ SMALL_MESSAGE_SIZE = 2**16  # entries of a message up to which its bytes are cou
 MAX_LINK_BYTES = 2**33  # of the per-link copies of one channel
 
 
-def _choose_rows(nodes: NDArray, chosen: Array, others: Array) -> Array:
+def _choose_rows(nodes: NDArray, chosen: ArrayT | int, others: ArrayT) -> ArrayT:
     """Return the rows of ``chosen`` for the mask ``nodes``, and those of ``others`` elsewhere."""
     mask = load_vector(nodes[:, None], get_device(others))
     return get_namespace(others).where(mask, chosen, others)
 
 
-def _make_zero_rows(count: int, like: Array) -> Array:
+def _make_zero_rows(count: int, like: ArrayT) -> ArrayT:
     """Return ``count`` rows of zeros like those of ``like [m, d]``."""
     return get_namespace(like).zeros((count, like.shape[1]), dtype=like.dtype, device=like.device)
 
@@ -149,15 +149,15 @@ class Broadcast(StackedChannel):
         own.h = None if self.h is None else self.h[row].copy()
         return own
 
-    def start(self, value: NDArray) -> None:
+    def start(self, value: Array) -> None:
         if self._channel.memory or self._exact:
             self.value = value if self._exact else copy_vector(value)
             if self._channel.damping < 1:
-                self.h = value
+                self.h = as_declared(value)
         else:
             self.publish(value)
 
-    def publish(self, value: NDArray) -> NDArray:
+    def publish(self, value: Array) -> Array:
         if self._exact:
             self.value = value
             self._sizes = None
@@ -204,7 +204,7 @@ class Broadcast(StackedChannel):
         mixed -= self.value
         return mixed
 
-    def average(self) -> NDArray:
+    def average(self) -> Array:
         assert self._graph is not None
         return self._product(self._graph.matrix, self.value)
 
@@ -268,12 +268,12 @@ class PerEdge(StackedChannel):
             message = self._compress(differences, edges, self.count)
             np.add.at(sizes, graph.src, message.sizes)
             rows = graph.received(rows)
-            self.h[rows] += graph.received(message.dense(self._device))
+            self.h[rows] += graph.received(as_declared(message.dense(self._device)))
         self.count += 1
         src, dst, weight = map(graph.received, (graph.src, graph.dst, graph.weight))
         if is_tensor(self.value):
             moved = scale_rows(weight, self.h[rows])
-            self.mixed = _make_zero_rows(n, self.value)
+            self.mixed = as_declared(_make_zero_rows(n, self.value))
             add_rows(self.mixed, dst, moved)
             add_rows(self.mixed, src, -moved)
             return sizes

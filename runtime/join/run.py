@@ -26,10 +26,11 @@ from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakSet
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.absmax import Absmax, absmax
 from offbeat.core import shapes, system
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import as_declared
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
@@ -195,9 +196,9 @@ class Run:
         return sum(finite) / len(finite) if finite else None
 
     def _send_result(self, job: Job, loss: float | None) -> None:
-        moved: Array
+        moved: NDArray | bytes
         if self._source.accepts_tensors and self._flat.stays_on_device:
-            moved = self._flat.compute_change()
+            moved = as_declared(self._flat.compute_change())
         else:
             moved = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
         if job.steps:

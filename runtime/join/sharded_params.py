@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, cast
 from numpy.typing import NDArray
 
 from offbeat.core import shapes
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import fetch_tensor
-from offbeat.core.tensors import allocate_host, to_device
+from offbeat.core.tensors import allocate_host, to_device, to_numpy
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.join.process_group import ProcessGroupMonitor
@@ -221,9 +222,10 @@ class DistributedParameters(FlatParameters):
         """False: the whole model may not fit on one device, so the leader has it on the host."""
         return False
 
-    def receive(self, x: NDArray | None) -> None:
+    def receive(self, x: Array | None) -> None:
         """Set the job's starting model on the leader; the other processes pass None."""
         if x is not None:
+            x = to_numpy(x)
             may_overwrite = self._owns and x.flags.writeable
             self._base = to_device(x if may_overwrite else x.copy(), self._torch.device("cpu"))
 

@@ -9,13 +9,13 @@ checkpointed like optimiser moments. Remote workers return it with each result, 
 metric does not count that. Symbols follow the papers. A row's result must not depend on its batch.
 """
 
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Registry, Spec
@@ -85,7 +85,7 @@ class Feedback:
 
     def rows(self, n: int, x: NDArray) -> Rows:
         """Return the initial private state of ``n`` workers with updates like ``x [d]``."""
-        vectors = {name: np.zeros((n, x.size), x.dtype) for name in self.names}
+        vectors: Rows = {name: np.zeros((n, x.size), x.dtype) for name in self.names}
         return vectors | {name: np.zeros(n, np.int64) for name in self.counts}
 
     def whole(self, jobs: Jobs) -> NDArray | None:
@@ -113,11 +113,11 @@ def contractive(compressor: Compressor, d: int) -> None:
         )
 
 
-def beside(rows: Array, like: Array) -> Array:
+def beside(rows: Array, like: ArrayT) -> ArrayT:
     """Return ``rows`` on the device of ``like``, or on the host if that is a NumPy array."""
     if is_tensor(like):
-        return rows if is_tensor(rows) else to_device(rows, like.device)
-    return to_numpy(rows)
+        return cast(ArrayT, rows if is_tensor(rows) else to_device(rows, like.device))
+    return cast(ArrayT, to_numpy(rows))
 
 
 @FEEDBACK.register("none")

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import ArrayT
 from offbeat.core.errors import ConfigError
 from offbeat.core.renamed_members import renamed_members
 from offbeat.core.tensors import concatenate
@@ -107,7 +107,7 @@ class Guarded(Task):
         return deepcopy(self.task.initial(seed))
 
     @synchronized
-    def gradient(self, x: Array, worker: NDArray, draw: NDArray) -> tuple[Array, Array]:
+    def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
         if len(x) > 1 and BATCHES.get(self.task) is False:
             rows = [slice(job, job + 1) for job in range(len(x))]
             results = [self.gradient(x[row], worker[row], draw[row]) for row in rows]
@@ -120,14 +120,14 @@ class Guarded(Task):
     def evaluate(self, x: NDArray) -> dict[str, float]:
         return self.task.evaluate(x.copy())
 
-    def full(self, x: Array, worker: NDArray) -> tuple[Array, Array]:
+    def full(self, x: ArrayT, worker: NDArray) -> tuple[ArrayT, ArrayT]:
         """Return the losses and exact gradients over each job's whole shard."""
         return self._call_oracle("full", getattr(self.task, "full", None), x, worker)
 
-    def hessian(self, x: Array, v: Array, worker: NDArray, draw: NDArray) -> Array:
+    def hessian(self, x: ArrayT, v: ArrayT, worker: NDArray, draw: NDArray) -> ArrayT:
         return self._call_oracle("hessian", getattr(self.task, "hessian", None), x, v, worker, draw)
 
-    def prox(self, z: Array, y: Array, rho: float, worker: NDArray) -> Array:
+    def prox(self, z: ArrayT, y: ArrayT, rho: float, worker: NDArray) -> ArrayT:
         return self._call_oracle("prox", PROX.find(self.task), z, y, rho, worker)
 
     @synchronized

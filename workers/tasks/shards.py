@@ -3,13 +3,13 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array, hstack
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import PositiveInt
@@ -355,9 +355,9 @@ def factors(sizes: NDArray, mean: Mean) -> NDArray | None:
     return sizes / sizes.mean() if mean == "samples" else None
 
 
-def scaled(c: Array, *parts: Array) -> tuple[Array, ...]:
+def scaled(c: Array, *parts: ArrayT) -> tuple[ArrayT, ...]:
     """Return each array or tensor ``[k, ...]`` with its rows multiplied by ``c [k]``."""
-    return tuple(part * c.reshape(-1, *[1] * (part.ndim - 1)) for part in parts)
+    return tuple(cast(ArrayT, part * c.reshape(-1, *[1] * (part.ndim - 1))) for part in parts)
 
 
 def nbytes(features: Features) -> int:

@@ -159,7 +159,7 @@ class ScaledSteps(Corrected):
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         scale = kept["scale"]
-        at_x: Array = None  # the gradients of the first step
+        at_x: Array | None = None  # the gradients of the first step
 
         def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
             nonlocal at_x
@@ -167,6 +167,7 @@ class ScaledSteps(Corrected):
             return y - self.lr * g / scale[active]
 
         losses, y = walked(task, x, worker, draw, steps, take_step)
+        assert at_x is not None
         statistic = at_x * at_x
         if self.statistic == "oasis":
             jobs = zip(worker.tolist(), draw.tolist(), strict=True)

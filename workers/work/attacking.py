@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.attacks import ATTACKS, Attack
+from offbeat.core.array_types import as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import NonNegativeInt, Seed
@@ -59,7 +60,7 @@ class Attacking(Work):
         for job in np.flatnonzero(np.isin(worker, self.attackers)).tolist():
             generator = rng(self.seed, "attack", int(worker[job]), int(draw[job]))
             sent[job] = self.attack(sent[job], None, generator)
-        return losses, task.load(sent) if is_tensor(updates) else sent
+        return losses, as_declared(task.load(sent)) if is_tensor(updates) else sent
 
 
 @WORK.register("attacking")

@@ -7,7 +7,6 @@ from itertools import groupby
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import concatenate, to_numpy
 from offbeat.workers.fleet.balance import BatchPlan, would_be_late
@@ -117,16 +116,14 @@ class BalancedWork(WorkWrapper):
         self,
         task: Task,
         plan: BatchPlan,
-        x: Array,
+        x: NDArray,
         worker: NDArray,
         draw: NDArray,
         steps: NDArray,
         state: WorkerState,
-    ) -> tuple[Array, Array, int]:
+    ) -> tuple[NDArray, NDArray, int]:
         """Return the mean losses and updates over the samples that were computed, and how many."""
         began_s = time.perf_counter()
-        mean_loss: Array = None
-        mean_update: Array = None
         done = 0
         for start, stop in plan.list_windows():
             if would_be_late(time.perf_counter() - began_s, done, stop, plan.deadline_s):
@@ -139,13 +136,13 @@ class BalancedWork(WorkWrapper):
                     "smaller. Remove balance, or have a custom task call select_window."
                 )
             losses = to_numpy(losses)  # waits for a device, so that the time is that of the work
-            if done:
+            if not done:
+                mean_loss, mean_update = losses, updates
+            else:
                 weight = (stop - start) / stop
                 mean_loss = mean_loss + weight * (losses - mean_loss)
                 updates -= mean_update
                 updates *= weight
                 mean_update += updates
-            else:
-                mean_loss, mean_update = losses, updates
             done = stop
         return mean_loss, mean_update, done

@@ -15,7 +15,7 @@ c is copied to the host.
 """
 
 from copy import copy
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,11 +23,11 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Compressor, Message, identity
 from offbeat.algorithms.compression.contract import Stack, made
 from offbeat.algorithms.compression.powersgd import LayerwisePowerSGD
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Seed
-from offbeat.core.tensors import get_namespace, is_finite, is_tensor, to_numpy
+from offbeat.core.tensors import get_device, get_namespace, is_finite, is_tensor, to_numpy
 from offbeat.workers.feedback import FEEDBACK, Feedback, Jobs, beside
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import ON_DEVICE, Task
@@ -104,7 +104,7 @@ class Compressed(Work):
             )
         if self.feedback.tracks:
             feedback_state = feedback_state | {SENT: np.zeros((n, d), x.dtype)}
-        return state | feedback_state
+        return state | {name: as_declared(rows) for name, rows in feedback_state.items()}
 
     def facts(self, messages: int) -> dict[str, float]:
         """Return the feedback's metrics, given the most ``messages`` that any worker has sent."""
@@ -163,22 +163,23 @@ class Compressed(Work):
         feedback_names = [name for name in (*feedback.names, *feedback.counts) if name in kept]
         reserved = (SENT, WARM, *feedback_names)
         work_state = {name: rows for name, rows in kept.items() if name not in reserved}
-        h: Array = kept.get(SENT)
+        h = cast(Array, kept.get(SENT))  # None for a feedback that does not read it
         on_device = self.there(task)
         h_on_device = is_tensor(h)
         returns_tensor = on_device and is_tensor(x)
         if on_device and not is_tensor(x):
-            x = task.load(x)
+            x = as_declared(task.load(x))
         losses, updates = updated(self.work, task, x, worker, draw, steps, work_state)
         losses = to_numpy(losses)
         updates = updates if on_device else to_numpy(updates)
         kept |= work_state
         jobs = Jobs(x, worker, draw, self.seed, self.compressor, d)
-        rows = {name: beside(kept[name], updates) for name in feedback_names}
+        rows: dict[str, Array] = {name: beside(kept[name], updates) for name in feedback_names}
         uses_feedback = feedback.needed(self.compressor, d)
         if uses_feedback:
-            h = None if h is None else beside(h, updates)
-            updates = feedback.send(updates, h, rows, jobs)
+            if h is not None:
+                h = beside(h, updates)
+            updates = as_declared(feedback.send(updates, h, rows, jobs))
         if not is_finite(updates):
             lib = get_namespace(updates)
             diverged = ~lib.isfinite(updates).all(-1)
@@ -188,16 +189,17 @@ class Compressed(Work):
             message = self._compress_warm(updates, jobs, kept)
         else:
             message = self._compress_rows(updates, jobs)
+        device = get_device(updates)
         if not uses_feedback:
-            return losses, message.dense(updates.device if returns_tensor else None), message
-        decoded = message.dense(updates.device if on_device else None)
+            return losses, as_declared(message.dense(device if returns_tensor else None)), message
+        decoded = message.dense(device if on_device else None)
         feedback.sent(updates, decoded, rows, jobs)
         for name, row in rows.items():
-            kept[name] = row if is_tensor(kept[name]) else to_numpy(row)
+            kept[name] = as_declared(row) if is_tensor(kept[name]) else to_numpy(row)
         update, h = feedback.receive(h, decoded, jobs)
         if h is not None:
-            kept[SENT] = h if h_on_device else to_numpy(h)
-        return losses, update if returns_tensor else to_numpy(update), message
+            kept[SENT] = as_declared(h) if h_on_device else to_numpy(h)
+        return losses, as_declared(update) if returns_tensor else to_numpy(update), message
 
     def _make_generators(self, jobs: Jobs) -> list[np.random.Generator]:
         address = zip(jobs.shard.tolist(), jobs.draw.tolist(), strict=True)
@@ -244,8 +246,8 @@ class Compressed(Work):
         jobs = Jobs(
             x[None], np.array([shard]), np.array([draw]), self.seed, self.compressor, c.size
         )
-        update, h = self.feedback.receive(h[None], c[None], jobs)
-        return update[0], h
+        update, new_h = self.feedback.receive(h[None], c[None], jobs)
+        return as_declared(update[0]), as_declared(new_h)
 
 
 class RoundedInTransit(Compressed):

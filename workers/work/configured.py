@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import concatenate, is_tensor, to_numpy
 from offbeat.workers.run_progress import find_progress
@@ -300,7 +300,7 @@ class JobExtras:
             with use_job_buffers(JobBuffers(rows, worker.copy(), draw.copy())):
                 yield view
         finally:
-            kept[BUFFERS] = stored.new_tensor(rows) if is_tensor(stored) else rows
+            kept[BUFFERS] = as_declared(stored.new_tensor(rows)) if is_tensor(stored) else rows
 
 
 class WorkWithExtras(WorkWrapper):

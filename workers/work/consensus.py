@@ -3,7 +3,6 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.tasks.contract import PROX, Task
@@ -41,7 +40,7 @@ class ConsensusSteps(Corrected):
         previous_sum = to_numpy(kept["sum"])
         dual = previous_sum - x
         u = PROX.find(task)(np.zeros_like(x), x - dual, self.rho, worker)
-        total: Array = (u + dual).astype(x.dtype)
+        total: NDArray = (u + dual).astype(x.dtype)
         kept["sum"] = total
         return task.full(u, worker)[0], x - total
 

@@ -11,11 +11,11 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from copy import copy
-from typing import Any
+from typing import Any, cast
 
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PositiveInt, Registry, Spec
@@ -257,22 +257,24 @@ width = get_update_size
 def updated(
     work: Work,
     task: Task,
-    x: Array,
+    x: ArrayT,
     worker: NDArray,
     draw: NDArray,
     steps: NDArray,
     kept: WorkerState,
-) -> tuple[Array, Array]:
+) -> tuple[ArrayT, ArrayT]:
     """Call ``work.update`` with these arguments, and return its losses and updates.
 
     A custom work is passed a copy of ``x``, and its updates are copied, so it may modify or reuse
     both arrays.
     """
     if as_work(work).is_plain_gradient or is_builtin(work):
-        return work.update(task, x, worker, draw, steps, kept)
-    x_copy = get_namespace(x).asarray(x, copy=True)
-    losses, updates = work.update(task, x_copy, worker, draw, steps, kept)
-    return losses, get_namespace(updates).asarray(updates, copy=True)
+        losses, updates = work.update(task, as_declared(x), worker, draw, steps, kept)
+    else:
+        x_copy = get_namespace(x).asarray(x, copy=True)
+        losses, updates = work.update(task, x_copy, worker, draw, steps, kept)
+        updates = get_namespace(updates).asarray(updates, copy=True)
+    return cast("tuple[ArrayT, ArrayT]", (losses, updates))
 
 
 class Gradient(Work):

@@ -6,13 +6,13 @@ update. If the task computes on a device, only its gradients are computed there.
 
 from collections.abc import Callable
 from copy import copy
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.tamuna import owned
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.deadline import check_deadline
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
@@ -35,13 +35,13 @@ __all__ = [
     "walked",
 ]
 
-Move = Callable[[Array, Array, NDArray, int], Array]
+Move = Callable[[ArrayT, ArrayT, NDArray, int], Array]
 """One local step: (models, gradients, indices of their jobs, step number from 0) -> new models."""
 
 
 def walked(
-    task: Task, x: Array, worker: NDArray, draw: NDArray, steps: NDArray, move: Move
-) -> tuple[NDArray, Array]:
+    task: Task, x: ArrayT, worker: NDArray, draw: NDArray, steps: NDArray, move: "Move[ArrayT]"
+) -> tuple[NDArray, ArrayT]:
     """Run local steps for k jobs, each of which may have a different number of steps.
 
     Args:
@@ -67,21 +67,22 @@ def walked(
     return total / steps, y
 
 
-def slope(task: Task, y: Array, worker: NDArray, draw: NDArray) -> tuple[NDArray, Array]:
+def slope(task: Task, y: ArrayT, worker: NDArray, draw: NDArray) -> tuple[NDArray, ArrayT]:
     """Return the losses on the host, and the gradients on the host or device where ``y`` is."""
     if ON_DEVICE.find(task) and not is_tensor(y):
-        losses, g = task.gradient(task.load(y), worker, draw)
-        return to_numpy(losses), to_numpy(g)
-    losses, g = task.gradient(y, worker, draw)
-    return to_numpy(losses), g
+        losses, g = task.gradient(as_declared(task.load(y)), worker, draw)
+        g = to_numpy(g)
+    else:
+        losses, g = task.gradient(as_declared(y), worker, draw)
+    return to_numpy(losses), cast(ArrayT, g)
 
 
-def per_row(values: NDArray, like: Array) -> Array:
+def per_row(values: NDArray, like: ArrayT) -> ArrayT:
     """Return ``values [k]`` as a column ``[k, 1]`` with the dtype and device of ``like``."""
     column = values.astype(np.float64)[:, None]
     if is_tensor(like):
         return get_namespace(like).asarray(column, dtype=like.dtype, device=like.device)
-    return column.astype(like.dtype)
+    return cast(ArrayT, column.astype(like.dtype))
 
 
 class Corrected(Work):
@@ -287,7 +288,7 @@ class TamunaSteps(Corrected):
             mask[j, indices] = 1
             updates[j, : len(indices)] = (x - y)[j, indices]
         for name, row in (("h", h), ("mine", y), ("mask", mask)):
-            kept[name] = task.load(row) if is_tensor(kept[name]) else row
+            kept[name] = as_declared(task.load(row)) if is_tensor(kept[name]) else row
         return losses, updates
 
 

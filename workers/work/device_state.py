@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import as_declared
 from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.work.adaptive import DeltaSteps
@@ -68,8 +68,7 @@ def move_worker_state(work: Work, state: WorkerState, device: "torch.device") ->
     moved: WorkerState = dict(state)
     for name in _list_device_names(work):
         if name in state and not is_tensor(state[name]):
-            rows: Array = torch.tensor(state[name], device=device)
-            moved[name] = rows
+            moved[name] = as_declared(torch.tensor(state[name], device=device))
     return moved
 
 

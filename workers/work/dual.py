@@ -9,7 +9,6 @@ from offbeat.algorithms.compression import Compressor, Message
 from offbeat.algorithms.compression.blocks import Blockwise
 from offbeat.algorithms.compression.contract import Stack, made
 from offbeat.algorithms.manifolds import MANIFOLDS, SUBTRACT_GRADIENTS, Manifold
-from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Positive, Seed
@@ -118,7 +117,7 @@ class TwoPoints(Answering):
     ) -> tuple[NDArray, NDArray, Message]:
         """Compute the jobs and compress their updates."""
         d = x.shape[1]
-        h: Array = to_numpy(kept["own"])
+        h = to_numpy(kept["own"])
         losses, g = slope(task, x, worker, draw)
         anchored = slope(task, kept["anchor"], worker, draw)[1]
         v = np.concatenate([to_numpy(g) - h, to_numpy(anchored) - h], axis=1)

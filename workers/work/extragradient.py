@@ -42,17 +42,17 @@ class Extragradient(Corrected):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
-        momentum: Array = beside(kept["moved"], x) if self.beta else None
+        momentum = beside(kept["moved"], x) if self.beta else None
 
         def take_step(z: Array, g: Array, active: NDArray, step: int) -> Array:
             move = -self.lr * slope(task, z - self.lr * g, worker[active], draw[active] + step)[1]
-            if self.beta:
+            if momentum is not None:
                 move = self.beta * momentum[active] + move
                 momentum[active] = move
             return z + move
 
         losses, z = walked(task, x, worker, draw, steps, take_step)
-        if self.beta and momentum is not kept["moved"]:
+        if momentum is not None and momentum is not kept["moved"]:
             kept["moved"][:] = beside(momentum, kept["moved"])
         return losses, x - z
 

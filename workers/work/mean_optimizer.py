@@ -1,6 +1,8 @@
 """A run's torch optimiser, applied to the nodes' mean gradient. Importing this imports torch."""
 
-from offbeat.core.array_types import Array
+from typing import cast
+
+from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.run_progress import RunProgress
@@ -51,14 +53,14 @@ class MeanOptimizer:
         state = copy_rows(state)
         return self.step_in_place(x, gradient, state, index), state
 
-    def step_in_place(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
+    def step_in_place(self, x: ArrayT, gradient: ArrayT, state: WorkerState, index: int) -> ArrayT:
         """Return the model after step number ``index``, and update ``state``.
 
         ``x`` and ``gradient`` are unchanged. Entries of ``state`` that are read-only, or on the
         host while ``x`` is a tensor, are replaced; the others are modified.
         """
         if is_tensor(x) and TENSORS in state and not is_tensor(state[TENSORS]):
-            state[TENSORS] = x.new_tensor(state[TENSORS])
+            state[TENSORS] = as_declared(x.new_tensor(state[TENSORS]))
         for name, values in state.items():
             if not is_tensor(values) and not values.flags.writeable:
                 state[name] = values.copy()
@@ -66,7 +68,9 @@ class MeanOptimizer:
         stepped = self.steps.apply_gradient(
             _select_first(x), _select_first(gradient), rows, index, self.progress
         )
-        return stepped if x.ndim == 1 else get_namespace(x).tile(stepped, (len(x), 1))
+        if x.ndim > 1:
+            stepped = get_namespace(x).tile(stepped, (len(x), 1))
+        return cast(ArrayT, stepped)
 
 
 def _select_first(x: Array) -> Array:

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegativeInt, Positive, Seed
@@ -107,7 +107,7 @@ class Personal(Work):
         is_gradient = as_work(self.work).is_plain_gradient
         fit_steps = steps - 1 if is_gradient else np.minimum(self.fit, steps - 1)
 
-        def take_fit_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
+        def take_fit_step(y: NDArray, g: NDArray, active: NDArray, step: int) -> NDArray:
             y[:, indices] -= self.lr * to_numpy(g)[:, indices]
             return y
 
@@ -132,7 +132,7 @@ class Personal(Work):
             y[:, indices] -= updates[:, indices]
         updates[:, indices] = 0
         kept[OWN] = task.load(y) if is_tensor(own) else y
-        return losses, task.load(updates) if is_tensor(x) else updates
+        return losses, as_declared(task.load(updates)) if is_tensor(x) else updates
 
 
 def best(task: Task, y: NDArray, worker: int, mine: NDArray[np.intp]) -> NDArray:

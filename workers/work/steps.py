@@ -8,7 +8,7 @@ from typing import Self
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import as_declared
 from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt
@@ -98,8 +98,8 @@ class LocalSteps(Work):
         return draw_in_epochs(None if self.local_epochs is None else self.local_epochs.batches)
 
     def _compute_gradients(
-        self, task: Task, y: Array, worker: NDArray, draw: NDArray
-    ) -> tuple[Array, Array]:
+        self, task: Task, y: NDArray, worker: NDArray, draw: NDArray
+    ) -> tuple[NDArray, NDArray]:
         """Return ``task.gradient``. One call takes only minibatches of equal size."""
         if self.local_epochs is None:
             return task.gradient(y, worker, draw)
@@ -184,15 +184,17 @@ class LocalSteps(Work):
             inverse = np.argsort(order)
             return results[0][inverse], results[1][inverse]
         if ON_DEVICE.find(task) and not is_tensor(x):
-            losses, updates = self.update(task, task.load(x), worker, draw, steps, kept)
+            losses, updates = self.update(
+                task, as_declared(task.load(x)), worker, draw, steps, kept
+            )
             return losses, to_numpy(updates)
-        state: dict[str, Array] = self._blank(len(x), x[0]) if self.fresh else kept
+        state = self._blank(len(x), x[0]) if self.fresh else kept
         y = get_namespace(x).asarray(x, copy=True)
-        host_moments = []  # moved to the device for this job, and copied back afterwards
+        host_moments: list[str] = []  # moved to the device for this job, and then copied back
         if is_tensor(x):
             host_moments = [name for name in self.inner.moments if not is_tensor(state[name])]
             state = state | {name: to_device(state[name], y.device) for name in host_moments}
-        step_losses: list[Array] = []  # read only at the end, to avoid waiting for a GPU
+        step_losses: list[NDArray] = []  # read only at the end, to avoid waiting for a GPU
         active = len(x)
         counts = steps.tolist()
         rules = self._list_job_rules(worker, draw)
@@ -228,7 +230,7 @@ class LocalSteps(Work):
         if "steps" in state:
             state["steps"] += 1
             t = state["steps"].tolist()
-        rate = column(rates, y)
+        rate = as_declared(column(rates, y))
         moments = [state[name] for name in self.inner.moments]
         if custom_inner.is_builtin(self.inner):
             self.inner.rows(task, y, g, rate, t, *moments)

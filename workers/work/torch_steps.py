@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.deadline import check_deadline, get_deadline_s
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
@@ -243,7 +243,7 @@ class TorchSteps(LocalSteps):
         if model not in self._optimizers:
             self._optimizers[model] = SharedOptimizer(self._build(model), parameters, self._layout)
         shared = self._optimizers[model]
-        rows: Array = state.get(TENSORS)
+        rows: Array | None = state.get(TENSORS)
         stored = parameters[0].detach().new_empty(0) if rows is None else _as_tensor(rows[row])
         in_place = self._can_step_on(stored, parameters[0].device)
         tensors = stored if in_place else _copy_vector(stored, parameters[0].device)
@@ -253,7 +253,7 @@ class TorchSteps(LocalSteps):
         shared.attach(tensors, to_numpy(scalars), reuse_views)
         yield shared.optimizer
         after = shared.detach()
-        scalars[:] = torch.from_numpy(after) if is_tensor(scalars) else after
+        scalars[:] = torch.from_numpy(after) if is_tensor(scalars) else after  # type: ignore[assignment]
         if not in_place:
             stored.copy_(tensors)
 
@@ -289,14 +289,20 @@ class TorchSteps(LocalSteps):
         tensors = x.new_zeros(shape) if is_tensor(x) else np.zeros(shape, x.dtype)
         initial = self._initial_tensors
         if initial is not None:
-            tensors[:] = to_device(initial, x.device) if is_tensor(x) else initial
-        state = {TENSORS: tensors, SCALARS: np.tile(self._initial_scalars, (n, 1))}
+            tensors[:] = to_device(initial, x.device) if is_tensor(x) else initial  # type: ignore[assignment]
+        state = {TENSORS: as_declared(tensors), SCALARS: np.tile(self._initial_scalars, (n, 1))}
         return {name: state[name] for name in self.optimizer_state_names}
 
     @synchronized
     def update(
-        self, task: Any, x: Array, worker: NDArray, draw: NDArray, steps: NDArray, kept: WorkerState
-    ) -> tuple[NDArray, Array]:
+        self,
+        task: Any,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
+    ) -> tuple[NDArray, NDArray]:
         self._follow_model()
         state = self._select_state(kept)
         total = int(steps.sum())
@@ -499,7 +505,7 @@ class TorchSteps(LocalSteps):
         shard, draw = (part[step : step + 1] for part in job)
         y = model.read_parameters()[None]
         losses, gradients = self._compute_gradients(
-            task, y if ON_DEVICE.find(task) else y.numpy(), shard, draw
+            task, as_declared(y) if ON_DEVICE.find(task) else y.numpy(), shard, draw
         )
         weight = 1.0 if task.worker_weights is None else float(task.worker_weights[shard[0]])
         gradient = torch.as_tensor(gradients[0], dtype=y.dtype) / weight

@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
-from offbeat.core.tensors import to_numpy
+from offbeat.core.tensors import get_device, to_numpy
 from offbeat.runtime.gossip.node.effects import Send
-from offbeat.runtime.gossip.node.items import Item, decode_items, get_device, load_vector
+from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
 from offbeat.topologies.all_reduce import AllReduceSchedule
 
 PIECES = "pieces"  # the kind of its messages
@@ -162,7 +162,7 @@ class AllReduceProtocol(Stateful):
     def restore(self, state: Mapping[str, object]) -> None:
         super().restore(state)
         if self.vectors is not None:
-            self.vectors = [vector.copy() for vector in self.vectors]
+            self.vectors = [to_numpy(vector).copy() for vector in self.vectors]
 
     def _make_number(self, segment: int) -> int:
         """Return the number of the messages of the segment's current step."""
@@ -199,7 +199,7 @@ class AllReduceProtocol(Stateful):
             if self._schedule.is_adding(step):
                 target += load_vector(piece, get_device(vector))
             else:
-                target[:] = load_vector(piece, get_device(vector))
+                target[:] = load_vector(piece, get_device(vector))  # type: ignore[assignment]
         return True
 
     def _send_step(self, segment: int) -> list[Send]:

@@ -36,11 +36,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.gossip import Points
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
 from offbeat.core.state import check_keys, dump_state, load_state, move_arrays
-from offbeat.core.tensors import dtype_of, get_namespace
+from offbeat.core.tensors import dtype_of, get_namespace, to_numpy
 from offbeat.runtime.gossip.node.effects import Effect, Send
 from offbeat.runtime.gossip.node.items import (
     ChannelValues,
@@ -56,7 +56,7 @@ from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode
 from offbeat.runtime.gossip.node.synchronous import GOT
-from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
+from offbeat.runtime.gossip.node.vectors import NOTHING, Vectors, copy_vector
 
 if TYPE_CHECKING:
     import torch
@@ -102,7 +102,7 @@ class LinkCopies(NamedTuple):
 
 
 # The decoded values, the items to send, and their size in bytes.
-MessageContent = tuple[ChannelValues, list[Item | CodedVector], int]
+MessageContent = tuple[ChannelValues, list[Item | Array | CodedVector], int]
 
 
 class PairChannels(MethodNode):
@@ -120,23 +120,23 @@ class PairChannels(MethodNode):
 
     def __init__(
         self,
-        x: NDArray,
+        x: Array,
         names: Sequence[str],
-        encode: Callable[[str, NDArray], CodedVector | None],
+        encode: Callable[[str, Array], CodedVector | None],
     ) -> None:
         super().__init__(x, {}, common=False)
         self._encode = encode
-        self._values: dict[str, NDArray] = {}  # the last publication
+        self._values: dict[str, Array] = {}  # the last publication
         self._coded: dict[str, CodedVector | None] = {}  # its compressed message
-        self._got: dict[str, NDArray] = {}  # received since the last ``mix``
+        self._got: dict[str, Array] = {}  # received since the last ``mix``
         # By channel and neighbour: the reference copies or totals sent and received.
-        self._out: dict[str, dict[int, NDArray]] = {name: {} for name in names}
-        self._back: dict[str, dict[int, NDArray]] = {name: {} for name in names}
+        self._out: dict[str, dict[int, Array]] = {name: {} for name in names}
+        self._back: dict[str, dict[int, Array]] = {name: {} for name in names}
         self._cached_content: MessageContent | None = (
             None  # reused for all neighbours until a value changes
         )
 
-    def mix(self, channel: str) -> NDArray:
+    def mix(self, channel: str) -> Array:
         self._cached_content = None
         received = self._got.pop(channel, None)
         if received is not None:
@@ -144,22 +144,22 @@ class PairChannels(MethodNode):
         value = self._values.get(channel)
         return NOTHING if value is None else get_namespace(value).zeros_like(value)
 
-    def _get_published(self, channel: str) -> NDArray:
+    def _get_published(self, channel: str) -> Array:
         return self._values[channel]
 
-    def publish(self, channel: str, value: NDArray) -> NDArray:
+    def publish(self, channel: str, value: Array) -> Array:
         coded = self._coded[channel] = self._encode(channel, value)
         self._values[channel] = value if coded is None else coded.value
         self._cached_content = None
         return self._values[channel]
 
-    def average(self, channel: str) -> NDArray:
+    def average(self, channel: str) -> Array:
         return self._values[channel] + self.mix(channel)
 
     push = publish
     pushed = mix
 
-    def add_received(self, channel: str, moved: NDArray) -> None:
+    def add_received(self, channel: str, moved: Array) -> None:
         """Add ``moved`` to what the next ``mix`` of ``channel`` returns."""
         received = self._got.get(channel)
         self._got[channel] = moved if received is None else received + moved
@@ -177,13 +177,13 @@ class PairChannels(MethodNode):
         """Return the last published value of each channel."""
         return self._values
 
-    def export_channels(self, names: Sequence[str]) -> list[NDArray]:
+    def export_channels(self, names: Sequence[str]) -> list[Array]:
         """Return the published value of each channel, followed by what each has received."""
-        zero = np.zeros(self.x.shape, self.x.dtype)
+        zero = np.zeros(self.x.shape, dtype_of(self.x))
         published = [self._values[name] for name in names]
         return published + [self._got.get(name, zero) for name in names]
 
-    def import_channels(self, names: Sequence[str], vectors: Sequence[NDArray]) -> None:
+    def import_channels(self, names: Sequence[str], vectors: Sequence[Array]) -> None:
         """Load vectors in the order of ``export_channels``."""
         self._values = dict(zip(names, vectors[: len(names)], strict=True))
         self._got = dict(zip(names, vectors[len(names) :], strict=True))
@@ -249,7 +249,7 @@ class AsynchronousNode(GossipNode):
         self.exchanges: defaultdict[int, Exchange] = defaultdict(lambda: Exchange(0))
         channels = self.method.channels
         # By conserved channel and neighbour: the net amount taken, to give back if the link closes.
-        self.flow: dict[str, dict[int, NDArray]] = {
+        self.flow: dict[str, dict[int, Array]] = {
             name: {}
             for name, channel in channels.items()
             if channel.conserved and self.tolerates_failures
@@ -261,7 +261,7 @@ class AsynchronousNode(GossipNode):
         self.unmixed: dict[int, tuple[float, NDArray]] = {}  # neighbour -> weight, its buffers
         self._starts_differently = self.joining
 
-    def _create_node(self, x: NDArray, *, common: bool) -> None:
+    def _create_node(self, x: Array, *, common: bool) -> None:
         self._starts_differently |= not common
         self.node = PairChannels(x, tuple(self.method.channels), self._encode_published)
 
@@ -276,7 +276,7 @@ class AsynchronousNode(GossipNode):
         offers = self._make_offers() if self._starts_differently or self.method.pushes else []
         return offers + self._advance()
 
-    def _on_gradient(self, gradient: Points) -> list[Effect]:
+    def _on_gradient(self, gradient: Vectors) -> list[Effect]:
         if self.is_initialized:
             self._tell(gradient)
         else:
@@ -418,7 +418,7 @@ class AsynchronousNode(GossipNode):
             if theirs is None:
                 continue
             if name == SENDERS_BUFFERS:
-                self.unmixed[j] = exchange.weight, theirs
+                self.unmixed[j] = exchange.weight, to_numpy(theirs)
                 continue
             if self.device is not None:  # after a restore they are arrays
                 mine = load_vector(mine, self.device)
@@ -443,7 +443,7 @@ class AsynchronousNode(GossipNode):
         if node._cached_content is not None:
             return node._cached_content
         values = {}
-        items: list[Item | CodedVector] = []
+        items: list[Item | Array | CodedVector] = []
         for name, channel in self.method.channels.items():
             if name not in node._values:
                 items.append(None)
@@ -479,7 +479,7 @@ class AsynchronousNode(GossipNode):
 
     def _decode(self, j: int, items: Sequence[Item]) -> ChannelValues:
         names = self.method.channels
-        model: NDArray = self.node.x
+        model = self.node.x
         sizes = [len(self.node._values.get(name, model)) for name in names]
         items, buffers = self._unpack_buffers(items)
         decoded = decode_items(items, sizes, dtype_of(self.node.x))
@@ -494,13 +494,13 @@ class AsynchronousNode(GossipNode):
                 values[name] = load_vector(value, self.device)
         return values if buffers is None else values | {SENDERS_BUFFERS: buffers}
 
-    def _encode_published(self, name: str, value: NDArray) -> CodedVector | None:
+    def _encode_published(self, name: str, value: Array) -> CodedVector | None:
         """Compress a published value if its channel is compressed without memory."""
         if self.exact or name in self.channels_with_memory:
             return None
         return self._compress(name, value, self.i)
 
-    def _compress(self, name: str, x: NDArray, j: int) -> CodedVector:
+    def _compress(self, name: str, x: Array, j: int) -> CodedVector:
         index = self.count
         self.count += 1
         link = self.i * self.n + j
@@ -558,7 +558,8 @@ class AsynchronousNode(GossipNode):
             self.seen[j] = number
             for name, given in totals.items():
                 if name == SENDERS_BUFFERS:
-                    self.unmixed[j] = 0.5, given  # a receiver does not know the sender's weights
+                    # A receiver does not know the sender's weights.
+                    self.unmixed[j] = 0.5, to_numpy(given)
                     continue
                 given = load_vector(given, self.device)
                 back = node._back[name]

@@ -22,7 +22,7 @@ import numpy as np
 from offbeat.algorithms.gossip import Channel, NeighbourChannel
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
-from offbeat.core.tensors import dtype_of, get_namespace, is_tensor
+from offbeat.core.tensors import dtype_of, get_device, get_namespace, is_tensor
 from offbeat.runtime.gossip.node.items import (
     DecodedItem,
     Item,
@@ -30,7 +30,6 @@ from offbeat.runtime.gossip.node.items import (
     add_vector,
     compress_message,
     decode_items,
-    get_device,
     load_vector,
 )
 from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
@@ -192,7 +191,9 @@ class PublicCopyChannel(ChannelEnd):
             self.h = get_namespace(value).zeros_like(value)
         self.q, self.frame = self._compress(value - self.h, self.count)
         self.count += 1
-        return self.h + self._load(self.q) if self._returns_copy else None
+        if not self._returns_copy:  # the method does not read it
+            return None  # type: ignore[return-value]
+        return self.h + self._load(self.q)
 
     def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
         sent: Outgoing = dict.fromkeys(view.shares, self.frame)
@@ -359,8 +360,11 @@ class NeighbourEnd(ChannelEnd):
         composed = self._compose(receiver)
         if composed is None:
             return None
-        is_on_device = is_tensor(composed) and self._device is not None
-        message = copy_vector(composed) if is_on_device else np.array(composed, self._dtype)
+        message: Array
+        if is_tensor(composed) and self._device is not None:
+            message = copy_vector(composed)
+        else:
+            message = np.array(composed, self._dtype)
         if not self.accepts(message):
             raise ConfigError(
                 f'compose_message returned shape {list(message.shape)} on channel "{self._name}". '

@@ -1,7 +1,7 @@
 """The items of gossip messages, one per channel: how they are compressed, sent and validated."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,7 +12,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
 from offbeat.core.state import Packed
-from offbeat.core.tensors import is_finite, is_tensor, to_device, to_numpy
+from offbeat.core.tensors import get_device, is_finite, is_tensor, to_device, to_numpy
 
 if TYPE_CHECKING:
     import torch
@@ -73,11 +73,10 @@ class DecodedItem(NamedTuple):
 EMPTY_ITEM = DecodedItem(None, False)
 
 
-def get_device(x: Array) -> "torch.device | None":
-    """Return the device of a tensor, or None for an array."""
-    return x.device if is_tensor(x) else None
-
-
+@overload
+def load_vector(value: Array | PackedVector, device: None) -> NDArray: ...
+@overload
+def load_vector(value: Array | PackedVector, device: "torch.device") -> "torch.Tensor": ...
 def load_vector(value: Array | PackedVector, device: "torch.device | None") -> Array:
     """Return ``value`` as a dense tensor on ``device``, or as an array if that is None."""
     if isinstance(value, PackedVector):
@@ -131,7 +130,7 @@ def decode_items(items: Sequence[Item], sizes: Sequence[int], dtype: np.dtype) -
     return decoded
 
 
-def count_item_bytes(item: Array | CodedVector) -> int:
+def count_item_bytes(item: Item | Array | CodedVector) -> int:
     """Return the size of an item in bytes."""
     if item is None or isinstance(item, bytes):
         return len(item or b"")

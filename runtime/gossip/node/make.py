@@ -1,5 +1,6 @@
 """Creates the nodes of a gossip run under the real clock."""
 
+from offbeat.core.array_types import as_declared
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.checks import find_real_clock_errors, raise_first
 from offbeat.runtime.experiment.experiment import Experiment
@@ -35,5 +36,5 @@ def make_node(
 def make_loop_job(i: int, request: Compute, steps: int) -> Job:
     """Convert a request of node ``i`` into a job for a user's training loop."""
     (x,) = request.points
-    job = Job(request.number, i, request.number, x, request.number)
+    job = Job(request.number, i, request.number, as_declared(x), request.number)
     return job.set_input(i, steps * request.number, steps)

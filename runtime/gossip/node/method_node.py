@@ -10,8 +10,7 @@ import numpy as np
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Stateful, check_keys, move_arrays
-from offbeat.core.tensors import is_tensor
-from offbeat.runtime.gossip.node.items import get_device
+from offbeat.core.tensors import get_device, is_tensor
 
 if TYPE_CHECKING:
     import torch

@@ -18,6 +18,7 @@ from offbeat.core.capabilities import get_declared
 from offbeat.core.instances import copy_instance
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.state import Stateful
+from offbeat.core.tensors import get_device
 from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
@@ -314,8 +315,7 @@ class Network:
             task.computes_on_device and self.is_builtin and accepts_tensors(self.experiment.work)
         ):
             return None
-        device: torch.device = task.load(np.zeros(1, np.float32)).device
-        return device
+        return get_device(task.load(np.zeros(1, np.float32)))
 
     def release_start(self) -> None:
         """Free the initial model. It is built again if it is needed."""

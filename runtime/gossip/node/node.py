@@ -40,7 +40,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.gossip import Points
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError, make_divergence_error
 from offbeat.core.state import Stateful, check_keys
@@ -53,7 +52,7 @@ from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
 from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.slices import call_in_slices
-from offbeat.runtime.gossip.node.vectors import is_sliced
+from offbeat.runtime.gossip.node.vectors import Vectors, is_sliced
 from offbeat.workers.fleet.balance import BatchPlan
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.isolation import guarded
@@ -210,7 +209,7 @@ class GossipNode(ABC, Stateful):
             return self._drop_message("closed")
         return self._on_message(sender, kind, number, items)
 
-    def computed(self, number: int, losses: Sequence[float], result: Points) -> list[Effect]:
+    def computed(self, number: int, losses: Sequence[float], result: Vectors) -> list[Effect]:
         """Take the result of job ``number``: a gradient for each of its points.
 
         Raises:
@@ -309,7 +308,7 @@ class GossipNode(ABC, Stateful):
             return hellos
         return [*hellos, *self._unacknowledged()]
 
-    def compute_job(self, job: Compute, in_place: bool = False) -> tuple[list[float], Points]:
+    def compute_job(self, job: Compute, in_place: bool = False) -> tuple[list[float], Vectors]:
         """Compute ``job`` here, and return the losses and gradients to pass to ``computed``.
 
         Args:
@@ -388,7 +387,7 @@ class GossipNode(ABC, Stateful):
         """Handle a message that is not a handshake."""
 
     @abstractmethod
-    def _on_gradient(self, gradient: Points) -> list[Effect]:
+    def _on_gradient(self, gradient: Vectors) -> list[Effect]:
         """Handle the result of the current job."""
 
     @abstractmethod
@@ -442,7 +441,7 @@ class GossipNode(ABC, Stateful):
             work = self.network.experiment.work
             self.worker_state = move_worker_state(work, self.worker_state, self.device)
 
-    def _call_method(self, hook: Callable[..., Any], *arguments: Points) -> Any:
+    def _call_method(self, hook: Callable[..., Any], *arguments: Vectors) -> Any:
         """Return the result of the method's ``ask`` or ``tell``."""
         self.network.set_learning_rate(self.round, self.progress)
         if self.network.is_elementwise and is_sliced(self.node.x):
@@ -452,14 +451,14 @@ class GossipNode(ABC, Stateful):
     def _ask(self) -> Compute:
         return self._request_job(self._call_method(self.method.ask))
 
-    def _tell(self, gradient: Points) -> None:
+    def _tell(self, gradient: Vectors) -> None:
         self._call_method(self.method.tell, self._load_gradient(gradient))
 
-    def _tell_first(self, gradient: Points) -> None:
+    def _tell_first(self, gradient: Vectors) -> None:
         self.network.set_learning_rate(self.round, self.progress)
         self.method.begin(self.node, self._load_gradient(gradient))
 
-    def _load_gradient(self, gradient: Points) -> Points:
+    def _load_gradient(self, gradient: Vectors) -> Vectors:
         """Return the gradient, or several, where the node's vectors are."""
         if isinstance(gradient, tuple):
             return tuple(map(self._load_gradient, gradient))  # type: ignore[arg-type]
@@ -493,7 +492,7 @@ class GossipNode(ABC, Stateful):
         wanted = self.method.init(self.node)
         return self._on_initialized() if wanted is None else [self._request_job(wanted)]
 
-    def _request_job(self, points: Points) -> Compute:
+    def _request_job(self, points: Vectors) -> Compute:
         self.job = Compute(self.jobs, points if isinstance(points, tuple) else (points,))
         self.jobs += 1
         if self.followed is not None:

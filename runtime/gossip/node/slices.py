@@ -11,9 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.gossip import Points
 from offbeat.runtime.gossip.node.method_node import MethodNode
-from offbeat.runtime.gossip.node.vectors import iter_slices, take_slice
+from offbeat.runtime.gossip.node.vectors import Vectors, iter_slices, take_slice
 
 Place = tuple[str, str | int]  # where a method put a value: its kind, and a name or an index
 FIELD = "field"
@@ -84,7 +83,7 @@ class NodeSlice:
     pushed = mix
 
 
-def call_in_slices(hook: Callable[..., Any], node: MethodNode, *arguments: Points) -> Any:
+def call_in_slices(hook: Callable[..., Any], node: MethodNode, *arguments: Vectors) -> Any:
     """Return ``hook(node, *arguments)``, and apply its assignments and publications to ``node``."""
     outputs, is_tuple = _compute_outputs(hook, node, arguments)
     for (kind, name), value in outputs.items():
@@ -102,7 +101,7 @@ def call_in_slices(hook: Callable[..., Any], node: MethodNode, *arguments: Point
 
 
 def _compute_outputs(
-    hook: Callable[..., Any], node: MethodNode, arguments: tuple[Points, ...]
+    hook: Callable[..., Any], node: MethodNode, arguments: tuple[Vectors, ...]
 ) -> tuple[dict[Place, Any], bool]:
     """Return the whole value of each output of ``hook``, and whether it returns a tuple."""
     mixes: dict[str, Any] = {}

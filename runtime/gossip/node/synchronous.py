@@ -19,9 +19,6 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
-from numpy.typing import NDArray
-
-from offbeat.algorithms.gossip import Points
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.runtime.gossip.node.all_reduce import PIECES, AllReduceProtocol
@@ -38,7 +35,7 @@ from offbeat.runtime.gossip.node.items import (
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode
 from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
-from offbeat.runtime.gossip.node.vectors import copy_vector
+from offbeat.runtime.gossip.node.vectors import Vectors, copy_vector
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 
 MAX_EARLY = 2  # stored messages per neighbour: those of this round and the next; and an early part
@@ -69,7 +66,7 @@ class SynchronousNode(GossipNode):
         self.full = False  # whether all of that round's messages are mixed in
         self._has_asked = False  # whether the method has asked for that round's gradient
         self.is_initialized = False  # whether the method's initialisation is complete
-        self.gradient: tuple[Points] | None = None  # held if it is ready before the messages
+        self.gradient: tuple[Vectors] | None = None  # held if it is ready before the messages
         # A message has a place for each channel and for the buffers, which one of its parts fills.
         names = list(self.method.channels)
         self._width = len(names) + bool(network.mixed_buffers)
@@ -118,7 +115,7 @@ class SynchronousNode(GossipNode):
         self.jobs = self.round + 1
         return self._advance()
 
-    def _on_gradient(self, gradient: Points) -> list[Effect]:
+    def _on_gradient(self, gradient: Vectors) -> list[Effect]:
         if not self.is_initialized:
             self.node.end_start_phase()
             self._tell_first(gradient)
@@ -271,7 +268,7 @@ class SynchronousNode(GossipNode):
         assert self._all_reduce is not None
         return self._count_sent(self._all_reduce.start(self.round, vectors))
 
-    def _apply_means(self, mean: Array, buffers: NDArray | None = None) -> None:
+    def _apply_means(self, mean: Array, buffers: Array | None = None) -> None:
         if buffers is not None:
             self.worker_state[BUFFERS][0, : len(buffers)] = buffers
         self.network.set_learning_rate(self.round, self.progress)

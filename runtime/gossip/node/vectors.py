@@ -5,24 +5,27 @@ memory is read once per operand instead of once per operator.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.tensors import get_namespace, is_tensor
+
+Vectors = Array | tuple[Array, ...]
+"""A method's ``Points`` or their gradients, as a node holds them on the host or on a device."""
 
 NOTHING: Any = 0.0  # stands for a vector of zeros before anything is published
 WHOLE = slice(None)
 SLICE_SIZE = 2**17  # entries; smaller slices fit a faster cache, but lose more time in Python
 
 
-def copy_vector(x: Array) -> Array:
+def copy_vector(x: ArrayT) -> ArrayT:
     """Return a writable copy of an array or a tensor."""
-    return x.clone() if is_tensor(x) else x.copy()
+    return cast(ArrayT, x.clone() if is_tensor(x) else x.copy())
 
 
-def stack_vectors(vectors: Sequence[Array]) -> Array:
+def stack_vectors(vectors: Sequence[ArrayT]) -> ArrayT:
     """Stack arrays, or tensors, along a new first axis."""
     return get_namespace(vectors[0]).stack(list(vectors))
 

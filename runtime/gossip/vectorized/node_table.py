@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array
 from offbeat.runtime.gossip.node.asynchronous import AsynchronousNode, PairChannels
 from offbeat.runtime.gossip.node.effects import Compute
 
@@ -62,7 +63,7 @@ class NodeTable:
             points = self._set_vectors(node.node, [row[:width] for row, width in rows])
             node.job = Compute(node.jobs - 1, points)
 
-    def _list_vectors(self, node: PairChannels, points: tuple[NDArray, ...]) -> list[NDArray]:
+    def _list_vectors(self, node: PairChannels, points: tuple[Array, ...]) -> list[Array]:
         fields = [vars(node)[name] for name in self._fields]
         return [*node.export_channels(self.channels), *fields, *points]
 

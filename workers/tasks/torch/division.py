@@ -6,7 +6,6 @@ from functools import partial
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams
 from offbeat.workers.data.partition import divided, held, held_out
@@ -70,7 +69,7 @@ class Division:
         """Each worker's weight in the objective, ``[n]``; None if all count alike."""
         return factors(self.draws.sizes, self.options.mean)
 
-    def select_rows(self, worker: NDArray, draw: NDArray) -> Array:
+    def select_rows(self, worker: NDArray, draw: NDArray) -> NDArray | list[NDArray]:
         """Return the data set's rows ``[k, B]`` that each job trains on."""
         if self.draws.batch == "full":
             return [self.shards[shard] for shard in worker.tolist()]

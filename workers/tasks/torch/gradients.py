@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, cast
 
 import torch
 from numpy.typing import NDArray
@@ -43,7 +43,7 @@ class Minibatches(NamedTuple):
         load_batches: Returns a job's batches, given its rows, its seed and ``Seeded``.
     """
 
-    rows: NDArray
+    rows: NDArray | list[NDArray]
     numbers: list[int]
     buffers: list[NDArray | None]
     load_batches: Callable[[NDArray, int, Seeded], list[Batch]]
@@ -146,7 +146,8 @@ class Gradients:
         with generators(self.model.device) as seed:
             try:
                 call = _compile_vmap_gradients() if compiled else None
-                losses, gradients = self.compute_vmapped(x, jobs.rows, jobs.numbers, seed, call)
+                rows = cast(NDArray, jobs.rows)  # vmap needs minibatches of one size
+                losses, gradients = self.compute_vmapped(x, rows, jobs.numbers, seed, call)
             except Exception as error:  # torch's compilation errors share no base class
                 reason = str(error).strip().partition("\n")[0]
                 if is_out_of_memory(error):  # a loop would fit, but would round differently

@@ -15,12 +15,12 @@ import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, PositiveInt, Seed, validated
@@ -548,7 +548,7 @@ class TorchTask(Task):
         """Return ``[n, C]``: how many samples of each class each worker has."""
         return self.data_division.count_classes()
 
-    def rows(self, worker: NDArray, draw: NDArray) -> Array:
+    def rows(self, worker: NDArray, draw: NDArray) -> NDArray | list[NDArray]:
         """Return the data set's rows ``[k, B]`` that each job trains on."""
         return self.data_division.select_rows(worker, draw)
 
@@ -582,7 +582,7 @@ class TorchTask(Task):
     # -- Gradients -----------------------------------------------------------------------------
 
     @synchronized
-    def gradient(self, x: Array, worker: NDArray, draw: NDArray) -> tuple[Array, Array]:
+    def gradient(self, x: ArrayT, worker: NDArray, draw: NDArray) -> tuple[ArrayT, ArrayT]:
         """Return the losses ``[k]`` and gradients ``[k, d]`` of k minibatches.
 
         Args:
@@ -595,7 +595,7 @@ class TorchTask(Task):
         return losses, gradients
 
     @synchronized
-    def full(self, x: Array, worker: NDArray) -> tuple[Array, Array]:
+    def full(self, x: ArrayT, worker: NDArray) -> tuple[ArrayT, ArrayT]:
         """Return the losses ``[k]`` and exact gradients ``[k, d]`` over each job's whole shard.
 
         Dropout is off. Within a job, BatchNorm uses batch statistics and updates its buffers.
@@ -609,7 +609,7 @@ class TorchTask(Task):
         return losses, gradients
 
     @synchronized
-    def hessian(self, x: Array, v: Array, worker: NDArray, draw: NDArray) -> Array:
+    def hessian(self, x: ArrayT, v: ArrayT, worker: NDArray, draw: NDArray) -> ArrayT:
         """Return the minibatch Hessian-vector products ``[k, d]``, by double backpropagation."""
         jobs = self._select_jobs(worker, draw)
         products = self._gradients.multiply_hessians(self._as_tensor(x), self._as_tensor(v), jobs)
@@ -626,12 +626,13 @@ class TorchTask(Task):
         rows = self.rows(worker, draw)
         return Minibatches(rows, self.numbers(worker, draw), buffers, self.load_batches)
 
-    def _weight_results(self, x: Array, worker: NDArray, *parts: "Tensor") -> tuple[Array, ...]:
+    def _weight_results(self, x: ArrayT, worker: NDArray, *parts: "Tensor") -> tuple[ArrayT, ...]:
         """Return tensors ``[k, ...]`` times the workers' weights; as arrays if ``x`` is one."""
         weights = self.worker_weights
         if weights is not None:
             parts = scaled(self.load(weights[worker].astype(dtype_of(parts[0]))), *parts)
-        return tuple(map(to_numpy, parts)) if isinstance(x, np.ndarray) else parts
+        results = tuple(map(to_numpy, parts)) if isinstance(x, np.ndarray) else parts
+        return cast("tuple[ArrayT, ...]", results)
 
     def find_job_buffers(self, worker: NDArray, draw: NDArray) -> list[NDArray | None]:
         """Return each job's buffers; None outside a run, where all jobs have the initial ones."""

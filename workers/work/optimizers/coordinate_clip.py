@@ -42,8 +42,9 @@ class CoordinateClip(InnerOptimizer):
         before = lib.asarray(y, copy=True)
         self.inner.rows(task, y, g, rate, t, *m)
         u: Array = before - y
-        limit = threshold(abs(u), round(self.share * u.shape[1]))
-        y[:] = lib.where(abs(u) > limit, before - lib.clip(u, -limit, limit), y)
+        magnitudes: Array = lib.abs(u)
+        limit = threshold(magnitudes, round(self.share * u.shape[1]))
+        y[:] = lib.where(magnitudes > limit, before - lib.clip(u, -limit, limit), y)
 
     def step(self, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray) -> None:
         """Take the inner step without clipping, which needs whole models."""

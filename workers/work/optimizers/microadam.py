@@ -40,6 +40,10 @@ BLOCK = 2**15  # positions within a block fit in 16 bits
 BUCKET = 64  # entries of the error that share one scale
 
 
+def _find_largest(x: Array, k: int) -> Array:
+    return largest_there(x, k) if is_tensor(x) else largest(x, k)
+
+
 class MicroAdam(InnerOptimizer):
     """Memory-efficient Adam over a window of sparse gradients; built by ``microadam``."""
 
@@ -109,13 +113,12 @@ class MicroAdam(InnerOptimizer):
         lib = get_namespace(y)
         num_blocks, size = self._plan_blocks(d)
         a = read(rest, scales).reshape(k, -1)
-        a[:, :d] += g
+        a[:, :d] += g  # type: ignore[assignment]
         blocks = a.reshape(k * num_blocks, size)
-        find_largest = largest_there if is_tensor(a) else largest
-        top = find_largest(blocks, values.shape[3]).reshape(k, num_blocks, -1)
+        top = _find_largest(blocks, values.shape[3]).reshape(k, num_blocks, -1)
         for block, quotas in divide_places(tensors, size, values.shape[3]).items():
             entries = a[:, block * size : (block + 1) * size]
-            found = [first + find_largest(entries[:, first:end], n) for first, end, n in quotas]
+            found = [first + _find_largest(entries[:, first:end], n) for first, end, n in quotas]
             top[:, block] = lib.concatenate(found, 1)
         starts = lib.arange(0, k * num_blocks * size, size, device=y.device).reshape(
             k, num_blocks, 1
