@@ -15,7 +15,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, Diverged
 from offbeat.core.randomness import rng
 from offbeat.runtime.api import api
-from offbeat.runtime.api.callbacks import StopTraining
+from offbeat.runtime.api.callbacks import Callback, StopTraining
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.method_costs import is_compressed
 from offbeat.runtime.run.evaluations import Evaluations
@@ -66,7 +66,7 @@ class Measurement:
         return [seconds[order][workers == i] for i in range(self.experiment.fleet.workers)]
 
 
-class _Stopwatch:
+class _Stopwatch(Callback):
     """A callback that ends a run ``seconds`` after its warm-up, once it has enough jobs."""
 
     def __init__(self, workers: int, seconds: float, progress: Callable[[float], None]) -> None:
