@@ -62,7 +62,8 @@ def _simulate_stand_in(experiment: Experiment, gradients: int, **fleet: Any) -> 
     """Simulate the experiment's method on the small model, until so many gradients are done."""
     method = experiment.algorithm
     table: dict[str, Any] = {
-        "task": f"quadratic({STAND_IN_PARAMETERS}, spread=1e-6)",
+        # It starts at its optimum, so no learning rate can make it diverge.
+        "task": f"quadratic({STAND_IN_PARAMETERS}, spread=0)",
         "algorithm": [method],
         "fleet": {"workers": experiment.fleet.workers, **fleet},
         "seed": experiment.seed,
@@ -99,7 +100,8 @@ class _Replay:
         self._jobs = len(measured.trace)
         recorded = measured.list_job_times()
         typical = np.concatenate(recorded)
-        times = [(own if len(own) else typical).tolist() for own in recorded]
+        first = int(get_column(measured.trace, "job").min())  # 1 in most gossip methods
+        times = [np.roll(own if len(own) else typical, first).tolist() for own in recorded]
         self._speeds = Law(1.0, lambda means, seed: _WholeJobs(times))
         self._gradients = self._jobs
         free = self._run()
@@ -172,7 +174,8 @@ def fit_costs(measured: Measurement, link: LinkTimes) -> Fit:
     if timed_s > (1 + TOLERANCE) * replay.real_s:  # as when a GPU does what the host was timed for
         costs = reduce(_bisect(lambda share: replay.simulate(reduce(share)), replay.real_s, 1.0))
     elif timed_s < replay.real_s:
-        costs = add(_bisect(lambda s: replay.simulate(add(s)), replay.real_s, replay.real_s))
+        most_s = replay.real_s / (1 if is_gossip else 4)  # a job has two messages with two ends
+        costs = add(_bisect(lambda s: replay.simulate(add(s)), replay.real_s, most_s))
     else:
         costs = timed
     simulated_s = replay.simulate(costs)

@@ -134,6 +134,10 @@ def predict(
         name = table["algorithm"]["name"].removeprefix(PYTHON_OBJECT_PREFIX)
         factor = fleet.costs.for_method(name).compute_factor
         times = [[seconds / factor for seconds in own] for own in times]
+        # A prediction evaluates more often than the run did, and must not lose more time to that.
+        share = (len(rows) - 1) / _count_evaluations(table, rows)
+        costs = replace(fleet.costs, evaluation_s=share * fleet.costs.evaluation_s)
+        fleet = replace(fleet, costs=costs)
     predictions = []
     for method, topology, size in dict.fromkeys(candidates):
         settings = _build_candidate(table, method, topology, size, goal, rows)
@@ -259,12 +263,16 @@ def _build_candidate(
         changed["topology"] = {k: v for k, v in table["topology"].items() if k != "n"}
     length_s = rows[-1]["time_s"]
     changed["stop"] = {"seconds": MAX_DURATION_FACTOR * length_s, goal.metric: goal.level}
-    # A network is evaluated on the recorded subset and no more often than it was: it is expensive.
     subset = {key: value for key, value in table.get("evaluate", {}).items() if key == "samples"}
-    evaluations = min(EVALUATIONS, len(rows)) if subset else EVALUATIONS
-    changed["evaluate"] = {"seconds": length_s / evaluations, **subset}
+    changed["evaluate"] = {"seconds": length_s / _count_evaluations(table, rows), **subset}
     changed["record"] = {"trace": False, "nodes": bool(metrics.parse_name(goal.metric)[2])}
     return changed
+
+
+def _count_evaluations(table: Settings, rows: Sequence[Row]) -> int:
+    """Return how often a prediction evaluates within the duration of the recorded run."""
+    # A network is evaluated on the recorded subset and no more often than it was: it is expensive.
+    return min(EVALUATIONS, len(rows)) if "samples" in table.get("evaluate", {}) else EVALUATIONS
 
 
 def _remove_pauses(folder: Path, pauses: Absences, workers: int) -> list[list[float]]:

@@ -234,6 +234,7 @@ def _scale_byte_costs(costs: Table, factor: float) -> Table:
     """Return a table of ``Costs`` in which each byte takes ``factor`` times as long."""
     scaled = {**costs, "byte_s": costs["byte_s"] * factor} if "byte_s" in costs else dict(costs)
     scaled.pop("parameters", None)  # which the stand-in does not have
+    scaled.pop("evaluation_s", None)  # a plan does not know how often the run will evaluate
     if "methods" in costs:
         methods = costs["methods"].items()
         scaled["methods"] = {name: _scale_byte_costs(one, factor) for name, one in methods}

@@ -1,9 +1,12 @@
 """A calibration recovers the fleet of a simulated run, and predicts other fleets from it."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
 import offbeat
+from offbeat.algorithms.server import ALGORITHMS
 from offbeat.runtime.calibration import fit
 from offbeat.runtime.calibration.calibrate import summarize
 from offbeat.runtime.calibration.measure import Measurement
@@ -54,7 +57,7 @@ def test_the_costs_are_recovered_and_predict_more_workers_on_another_link(method
     costs = GOSSIP_COSTS if is_gossip else SERVER_COSTS
     found = summarize([measure(method, costs)], [LINK])
     (fitted,) = found.fits.values()
-    assert {key: fitted.costs[key] for key in costs} == pytest.approx(costs, rel=0.1)
+    assert {key: fitted.costs[key] for key in costs} == pytest.approx(costs, rel=0.03)
     assert [note for note in found.notes if "cores" not in note] == []
 
     larger = {"workers": 6, "links": describe_links(1e5)}
@@ -79,6 +82,13 @@ def test_times_are_split_into_the_workers_and_the_methods():
     assert speeds.mean == pytest.approx([1, 1, 2], rel=0.05)  # those of the median method
     assert speeds.sigma == pytest.approx([0.05, 0.05, 0.2], rel=0.15)
     assert speeds.factors == pytest.approx([0.5, 1, 2], rel=0.01)  # dsgt draws one more job
+
+
+def test_a_learning_rate_that_suits_only_the_real_model_can_be_fitted():
+    real = measure(METHODS[0], GOSSIP_COSTS, gradients=30)
+    large = replace(real.experiment, algorithm=ALGORITHMS.parse("allreduce(lr=1e100)"))
+    fitted = fit.fit_costs(replace(real, experiment=large), LINK)
+    assert fitted.costs["step_s"] == pytest.approx(GOSSIP_COSTS["step_s"], rel=0.01)
 
 
 def test_costs_that_were_timed_on_the_host_shrink_to_what_the_run_took(monkeypatch):

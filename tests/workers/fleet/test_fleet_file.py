@@ -19,6 +19,7 @@ links = { name = "direct", bandwidth = 8000.0, shared = { server = 8000.0 } }
 
 [fleet.costs]
 parameters = 1000
+evaluation_s = 50.0
 methods.allreduce = { step_s = 0.25, compute_factor = 1.5 }
 methods.dsgd = { step_s = 0.5 }
 methods.diloco = { step_s = 10.0, encode_s = 1000.0 }
@@ -136,6 +137,16 @@ def test_a_plan_takes_the_model_and_the_costs_from_the_file():
     # The server needs 10 s for each of four results, the first of which arrives after 1 s.
     (row,) = [line for line in done.output.splitlines() if line.startswith("diloco")]
     assert row.split()[-3] == "4.1"
+
+
+def test_what_if_loses_as_much_time_to_evaluations_as_the_recorded_run():
+    fleet = {"workers": 1, "costs": {"evaluation_s": 0.5}}
+    options = {"stop": {"steps": 20}, "evaluate": {"steps": 10}, "folder": "run"}
+    recorded = offbeat.run(TASK, "pure", fleet | {"speeds": 0.6}, **options)
+    slow = offbeat.Fleet(costs={"evaluation_s": 5.0})
+    target = {"loss": recorded.final["loss"] * (1 + 1e-9)}
+    _, recorded_s, (same,) = predict(recorded.folder, target=target, seeds=1, calibrated=slow)
+    assert recorded_s <= same.middle <= recorded_s + 2 * 5.0
 
 
 def test_what_if_charges_each_method_its_own_costs():
