@@ -36,6 +36,10 @@ CASES = {
     "motef-vr": {"algorithm": "motef-vr(compressor='topk(0.5)')", "topology": "path"},
     "asynchronous": {"algorithm": "dsgt", "topology": "path", "mode": "asynchronous"},
 }
+ENGINES = [
+    pytest.param("zmq", marks=pytest.mark.quick),
+    pytest.param("ray", marks=pytest.mark.soak),
+]
 
 
 @pytest.fixture
@@ -51,7 +55,7 @@ def count_mean_batches(result):
 
 @pytest.mark.parametrize("balance", ["batch", "deadline"])
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("engine", ["zmq", pytest.param("ray", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("engine", ENGINES)
 def test_a_slow_process_computes_less_and_the_run_replays(engine, case, balance, task, tmp_path):
     folder = tmp_path / "run"
     options = CASES[case] | {"engine": engine, "balance": balance, "folder": folder}

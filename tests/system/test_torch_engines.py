@@ -28,7 +28,10 @@ ASYNCHRONOUS = {
     "gossip": GOSSIP | {"algorithm": "ad-psgd", "buffers": "average"},
     "push": GOSSIP | {"algorithm": "gradient-push", "mode": "asynchronous", "buffers": "average"},
 }
-ENGINES = ["zmq", pytest.param("ray", marks=pytest.mark.soak)]
+ENGINES = [
+    pytest.param("zmq", marks=pytest.mark.quick),
+    pytest.param("ray", marks=pytest.mark.soak),
+]
 
 
 @pytest.fixture(scope="module")
