@@ -1,4 +1,7 @@
-"""Keeps the names in ``compat.py`` working, each with a ``DeprecationWarning``."""
+"""Keeps the names in ``compat.py`` working, each with a ``DeprecationWarning``.
+
+Importing this module installs ``OldModuleFinder``, so that old module paths can be imported too.
+"""
 
 import functools
 import inspect
@@ -66,6 +69,7 @@ def _import_target(target: str) -> Any:
 
 
 def _find_key(definition: Callable[..., Any]) -> str:
+    """Return "module:name", under which the tables of ``compat`` list a function or class."""
     return f"{definition.__module__.removeprefix(PACKAGE)}:{definition.__qualname__}"
 
 
@@ -124,6 +128,8 @@ def accepts_old_arguments(function: Function) -> Function:
             kwargs[new] = kwargs.pop(old)
         return function(*args, **kwargs)
 
+    # Make the signature accept an old call too: it has extra keywords, and may lack the renamed
+    # arguments. Those that follow them need a default as well, or the signature would be invalid.
     signature = inspect.signature(function)
     parameters = list(signature.parameters.values())
     first = min(at for at, one in enumerate(parameters) if one.name in new_names.values())
@@ -136,7 +142,10 @@ def accepts_old_arguments(function: Function) -> Function:
 
 
 def warns_of_ambiguous_position(cls: Class) -> Class:
-    """Warn when a class is given the position that ``compat.AMBIGUOUS_POSITIONS`` lists for it."""
+    """Warn when a call's last positional argument is one whose meaning changed between releases.
+
+    ``compat.AMBIGUOUS_POSITIONS`` has the class's position, counted from 1, and both meanings.
+    """
     position, earlier, present = compat.AMBIGUOUS_POSITIONS[_find_key(cls)]
     initialize = vars(cls)["__init__"]
 
@@ -158,7 +167,11 @@ def warns_of_ambiguous_position(cls: Class) -> Class:
 
 
 def old_private_names(old: str) -> Callable[[str], Any]:
-    """Return the ``__getattr__`` of what was the module ``offbeat.runtime.<old>``."""
+    """Return the ``__getattr__`` of what was the module ``offbeat.runtime.<old>``.
+
+    It resolves a name that ``compat.NAMES`` lists as usual. It looks up any other in the module
+    that replaced this one, under its new name if ``compat.PRIVATE_NAMES`` has one.
+    """
     new = compat.PRIVATE_MODULES[old]
 
     def get_attribute(name: str) -> Any:
@@ -210,7 +223,8 @@ class OldModuleFinder(MetaPathFinder, Loader):
         if fullname not in self._packages and fullname not in self._modules:
             return None
         real = PathFinder.find_spec(fullname, path)
-        if path is None or (real is not None and real.origin is not None):
+        exists_as_file = real is not None and real.origin is not None  # a bare folder has no origin
+        if path is None or exists_as_file:
             return None
         return ModuleSpec(fullname, self, is_package=fullname in self._packages)
 

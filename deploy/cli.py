@@ -62,6 +62,7 @@ Overrides = Annotated[
 ]
 Storage = Annotated[str, typer.Option(help="The size of the volume for the run folder.")]
 IMAGE = "offbeat:latest"
+# Where a container finds the experiment file, and the user's files that are shipped with it.
 IN_CONTAINERS: dict[str, Any] = {"experiment": "/config/experiment.toml", "place": f"/{SHIPPED}"}
 PUSHED = "docker build --target offbeat-{device} --tag {image} . && docker push {image}"
 NEXT = {  # the commands that a user runs next, in the recipe's folder
@@ -116,15 +117,15 @@ class LauncherOptions(OutputOptions, ScriptOptions, ExperimentOptions):
 
 
 class ServiceOptions(LauncherOptions, NodeMemoryOption, ServerMemoryOption):
-    """Those and the memory limits."""
+    """The options of Slurm, systemd and Compose, which also limit memory."""
 
 
 class KubernetesOptions(LauncherOptions, ServerMemoryOption):
-    """The same without ``memory``, which stands beside a pod's other resources."""
+    """The options of Kubernetes. The command declares ``memory`` itself, next to ``cpus``."""
 
 
 class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption):
-    """The same without a script."""
+    """The options of KubeRay, which cannot run a script."""
 
 
 def _add_recipe(command: Command) -> Command:
@@ -217,9 +218,9 @@ def kubernetes(
         memory=memory,
         **IN_CONTAINERS,
     )
-    every_pod = "" if options["server_memory"] else memory
+    common_memory = _get_common_memory(memory, options["server_memory"])
     files = render.kubernetes(
-        deployment, image=image(image_), cpus=cpus, memory=every_pod, storage=storage
+        deployment, image=image(image_), cpus=cpus, memory=common_memory, storage=storage
     )
     _write_recipe(deployment, "kubernetes", files, options, image_)
 
@@ -239,9 +240,9 @@ def kuberay(
     deployment = _plan(
         file, options, nodes=nodes, engine="ray", device=device, memory=memory, **IN_CONTAINERS
     )
-    every_pod = "" if options["server_memory"] else memory
+    common_memory = _get_common_memory(memory, options["server_memory"])
     files = render.kuberay(
-        deployment, image=image(image_), cpus=cpus, memory=every_pod, storage=storage
+        deployment, image=image(image_), cpus=cpus, memory=common_memory, storage=storage
     )
     _write_recipe(deployment, "kuberay", files, options, image_)
 
@@ -313,22 +314,28 @@ def doctor(
     table = Table(box=None, header_style="bold", pad_edge=False)
     for title in ("from", "check", "", "found", "fix"):
         table.add_column(title, overflow="fold")
-    for one in notes:
-        table.add_row(one.host, one.check, Text(one.state, COLOURS[one.state]), one.said, one.mend)
+    for note in notes:
+        state = Text(note.state, COLOURS[note.state])
+        table.add_row(note.host, note.check, state, note.said, note.mend)
     console.print(table)
-    wrong = sum(one.state == "wrong" for one in notes)
+    wrong = sum(note.state == "wrong" for note in notes)
     console.print(f"{wrong} of {len(notes)} checks found something wrong")
     if wrong:
         raise typer.Exit(ConfigError.exit_code)
 
 
+def _get_common_memory(memory: str, server_memory: str) -> str:
+    """Return the memory of every pod, or "" to use the deployment's size for each role."""
+    return "" if server_memory else memory
+
+
 def _describe_memory(deployment: Deployment) -> str:
     role = "peer" if deployment.peers else "worker"
     server = "" if deployment.peers else f" and the server {deployment.server_mb:,} MiB"
-    unknown = ", counting no frozen weights" if deployment.script else ""
+    caveat = ", counting no frozen weights" if deployment.script else ""
     return (
         f"each {role} may use {deployment.memory_mb:,} MiB{server}; the default is an estimate"
-        f"{unknown}, which --memory overrides"
+        f"{caveat}, which --memory overrides"
     )
 
 
@@ -339,6 +346,7 @@ def _write_recipe(
     output: OutputOptions,
     image: str = IMAGE,
 ) -> None:
+    """Write a recipe's files, and print the notes and the command that the user runs next."""
     folder = output["out"] or Path(f"{deployment.name}-{recipe}")
     files = {**files, **deployment.files}
     render.write(files, folder, overwrite=output["overwrite"])
@@ -356,8 +364,8 @@ def _write_recipe(
         console.print("note: to push the image, name a registry: --image REGISTRY/offbeat:TAG")
     console.print(f"{deployment.about}: {len(files)} files in {folder}", soft_wrap=True)
     next_step = NEXT[recipe].format(device=deployment.device, image=image)
-    if not deployment.keyed:
-        next_step = next_step.partition(" && ")[2]  # a mailbox needs no keys
+    if not deployment.keyed:  # nodes that meet in a folder or bucket need no keys
+        next_step = next_step.partition(" && ")[2]  # drop the command that creates them
     if deployment.relay:
         port = deployment.through.rpartition(":")[2]
         console.print(

@@ -26,14 +26,15 @@ __all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write
 CPU_BASE = "python:3.11-slim-bookworm"
 CUDA_BASE = "nvidia/cuda:12.6.3-base-ubuntu24.04"
 CUDA_BUILD = "cu126"  # torch's build for that image
-# Slurm jobs choose their ports from this range, which lies below the ephemeral ports.
+# Slurm jobs choose among PORTS ports from FIRST_PORT on, which lie below the ephemeral ports.
 FIRST_PORT = 20000
 PORTS = 12000
 MAX_TASKS_PER_MACHINE = 100
 SLURM_GRACE_S = 180  # before a job's time limit, to save and requeue
 SHORT_JOB_S = 300  # a job with a lower limit has a quarter of it for that
 LINGER_S = 120  # for a server to exit after its workers, or the other way round
-HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")  # from sandboxed systemd units
+# The folders that a sandboxed systemd unit cannot see.
+HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")
 GRACE_S = 90  # from SIGTERM to SIGKILL: to finish a job and save
 UID = 10001  # of the image's user
 MAX_PODS = 1000  # whose keys fit into one secret of 1 MiB
@@ -208,6 +209,7 @@ def systemd(plan: Deployment, *, user: str = "offbeat") -> Files:
     etc = f"/etc/offbeat/{plan.name}"
     values: dict[str, Any] = {"plan": plan, "user": user, "hosts": hosts, "nodes_of": nodes_of}
     values["shared"] = shared
+    # unit name -> (description, command, environment file, whether it needs a GPU)
     roles: dict[str, tuple[str, list[str], str | None, bool]]
     device = "${OFFBEAT_DEVICE}"
     # %i is the node that an instance of a template unit stands for.
@@ -249,7 +251,7 @@ def systemd(plan: Deployment, *, user: str = "offbeat") -> Files:
 def compose(plan: Deployment, *, image: str) -> Files:
     """Return a Compose file, the Dockerfile of ``image``, and a script that prepares the keys."""
     files = {"hosts.toml": plan.counted_hosts(lambda node: node)} if plan.peers else {}
-    document = _render("compose/compose.yaml", **_list_container_values(plan, image))
+    document = _render("compose/compose.yaml", **_make_container_values(plan, image))
     prepare = _render("compose/prepare.sh")
     files |= {"compose.yaml": document, "prepare.sh": prepare}
     return _render_common_files(plan) | _render_dockerfile(plan, image) | files
@@ -267,7 +269,7 @@ def kubernetes(
         memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
         storage: The size of each run folder's volume.
     """
-    values = _list_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
+    values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     hosts = plan.counted_hosts(lambda node: f"{node}.{plan.name}") if plan.peers else None
     document = _render("kubernetes/offbeat.yaml", **values, hosts=hosts, done="/tmp/done")
     files = {"offbeat.yaml": document, "apply.sh": _render("kubernetes/apply.sh", plan=plan)}
@@ -286,12 +288,12 @@ def kuberay(
         memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
         storage: The size of the run folder's volume.
     """
-    values = _list_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
+    values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     document = _render("kuberay/rayjob.yaml", **values, ray=version("ray"))
     return _render_dockerfile(plan, image) | {"rayjob.yaml": document}
 
 
-def _list_container_values(plan: Deployment, image: str) -> dict[str, Any]:
+def _make_container_values(plan: Deployment, image: str) -> dict[str, Any]:
     """Return the values that all container templates need."""
     listening = f"socket.create_connection(('127.0.0.1', {plan.port}), timeout=3).close()"
     connected = (
@@ -330,12 +332,13 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
             else:
                 server = server_endpoint(machines)
                 commands[node.name] = plan.join(server, node.name, keys, node.device)
-    live: list[str] = []
+    status_arguments: list[str] = []  # for ``launch.sh live``, which asks the server
     if not plan.peers:
         port = machines.serving().port
         keys = f"keys/{SERVER}"
         commands[SERVER] = plan.serve(port, keys, "run")
-        live = ["status", plan.through or f"tcp://127.0.0.1:{port}", *plan.known(keys)]
+        address = plan.through or f"tcp://127.0.0.1:{port}"
+        status_arguments = ["status", address, *plan.known(keys)]
     return _render_common_files(plan) | {
         "hosts.toml": machines.toml(),
         "keep.sh": _render("shared/keep.sh"),
@@ -345,7 +348,7 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
             dir=folder or f"offbeat-{plan.name}",
             remotes=remotes,
             commands={node: shlex.join(words) for node, words in commands.items()},
-            live=shlex.join(live),
+            live=shlex.join(status_arguments),
         ),
     }
 
@@ -387,7 +390,7 @@ def _group_by_host(plan: Deployment) -> tuple[Hosts, list[Host], dict[str, list[
         raise ConfigError("this recipe needs the machines: pass --nodes hosts.toml")
     server = None if plan.peers else plan.hosts.serving()
     nodes_of = {
-        host.name: [SERVER] * (host is server) + [node.name for node in host.nodes()]
+        host.name: ([SERVER] if host is server else []) + [node.name for node in host.nodes()]
         for host in plan.hosts.hosts
     }
     busy = [host for host in plan.hosts.hosts if nodes_of[host.name]]
@@ -399,7 +402,7 @@ def _any_cuda(hosts: list[Host]) -> bool:
 
 
 def _check_resources(plan: Deployment, cpus: float, memory: str, storage: str) -> dict[str, str]:
-    """Validate and return a pod's resources."""
+    """Validate and return a pod's resources. A given ``memory`` applies to the server too."""
     server_memory = memory or f"{plan.server_mb}Mi"
     memory = memory or f"{plan.memory_mb}Mi"
     if not 0 < cpus <= 1024:

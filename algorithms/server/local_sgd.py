@@ -165,7 +165,7 @@ class LocalUpdates:
         """
         seconds = self._step_seconds().values()
         job_s = server.steps * min(seconds)
-        if first and len(seconds) < server.n:
+        if first and len(seconds) < server.n:  # wait for any worker that could still keep pace
             return job_s
         return max(step_s for step_s in seconds if step_s <= job_s)
 
@@ -182,7 +182,7 @@ class ShardSampling:
     """
 
     learned: list[int] = field(default_factory=list)  # n_i
-    index: int = 0
+    index: int = 0  # number of draws so far, which selects the next random stream
 
     def next(self, server: Server, steps: int) -> int:
         """Draw the shard for a job of ``steps`` local steps, and count those steps towards it."""
@@ -266,6 +266,7 @@ class Windows(Plan):
             self._close(server, None)
 
     def timer(self, server: Server, token: int) -> None:
+        # The token is the number of the window that set the timer, which may have closed since.
         if token == self.opened and self.done:
             self._close(server, None if self.charged else self.last_s)
 
@@ -284,10 +285,12 @@ class Windows(Plan):
         return 0.0 if self.local is None else self.local.find_window_s(server, self.opened == 1)
 
     def _close(self, server: Server, since_s: float | None) -> None:
+        """Restart the window's workers: now, or backdated to ``since_s``."""
         done = self.done
         self.done = []
         if not server.outstanding:
-            # A worker that stood in for another appears twice. Return the extra job to an idle one.
+            # A worker that took over another's job during an outage appears twice. Give its
+            # second job to a worker that would otherwise have none.
             idle = [worker for worker in range(server.n) if worker not in done]
             repeats = [index for index, worker in enumerate(done) if worker in done[:index]]
             for index, worker in zip(repeats, idle, strict=False):
@@ -486,9 +489,10 @@ class Delayed(Method):
         super().check(n)
         rule = self.rules[0]
         assert isinstance(rule, DelayedNesterov)
-        if rule.c > 1 / (rule.n or n):
+        buffer = rule.n or n
+        if rule.c > 1 / buffer:
             raise ConfigError(
-                f"delayed-nesterov: c={rule.c} exceeds 1/{rule.n or n}, the share of the momentum "
+                f"delayed-nesterov: c={rule.c} exceeds 1/{buffer}, the share of the momentum "
                 "available to each update of a buffer. Lower c or buffer."
             )
 

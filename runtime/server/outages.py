@@ -46,8 +46,11 @@ class Outages:
         pauses: Outages that only delay jobs (``on_outage = "pause"``).
         reassigns: Whether the jobs of a worker that leaves go to other workers.
         unavailable: The workers that are in an outage now.
-        spares: Workers that rejoined and found nothing to do, in order of return.
-        loads: Finds the worker with the fewest jobs.
+        spares: Workers that rejoined and found nothing to do, in order of return. The scheduler
+            adds to this list, and checkpoints it.
+        is_random: Whether absences are drawn at random, instead of listed in advance.
+        loads: Finds the worker with the fewest jobs. A worker added to ``loads.changed`` is
+            considered again in the next search.
     """
 
     def __init__(self, fleet: Fleet, seed: int, list_jobs: Callable[[int], Sequence[Job]]) -> None:
@@ -70,7 +73,7 @@ class Outages:
         self._replaying = False
         if not self.is_random:
             for worker in self.absences.outages:
-                self._schedule_transition(worker, -1.0)
+                self._schedule_transition(worker, after_s=-1.0)  # includes an outage at time 0
 
     @property
     def next_transition_s(self) -> float:
@@ -90,7 +93,8 @@ class Outages:
 
     def is_in_outage(self, worker: int, time_s: float) -> bool:
         """Return whether the availability model has ``worker`` unavailable at ``time_s``."""
-        return self.absences[worker].back_s(time_s) > time_s
+        available_from_s = self.absences[worker].back_s(time_s)
+        return available_from_s > time_s
 
     def track(self, worker: int, now_s: float) -> None:
         """Start sampling the random availability of ``worker``, unless that has begun."""
@@ -140,6 +144,7 @@ class Outages:
         return taken
 
     def _schedule_transition(self, worker: int, after_s: float) -> None:
+        """Queue the worker's first transition after ``after_s``: a return if it is away then."""
         if self._replaying:
             return
         next_s = self.absences[worker].next_s(after_s)

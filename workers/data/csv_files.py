@@ -41,12 +41,12 @@ MISSING = (
     "-1.#QNAN",
 )
 DECIMAL_COMMA = r"[+-]?\d*,\d+(?:[eE][+-]?\d+)?"
-THOUSANDS = r"[+-]?[1-9]\d{0,2},\d{3}"
+THOUSANDS = r"[+-]?[1-9]\d{0,2},\d{3}"  # such as 1,234, whose comma is ambiguous
 FLAGS = {"true": True, "false": False}
 
 
 def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd.DataFrame":
-    """Read a table with a header. Columns of numbers or flags have these types, others are text.
+    """Read a table with a header. Each column becomes numbers, booleans or text.
 
     Titles above the header, empty rows and columns, and spaces around cells are left out. Missing
     values are NaN.
@@ -59,13 +59,15 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
     pandas = import_optional("pandas", "data", f"{path}")
     text = read_text(path).replace("\r\n", "\n").replace("\r", "\n")
     lines = text.split("\n", MAX_TITLE_LINES)[:MAX_TITLE_LINES]
-    at = _find_header(lines, separators, target)
-    if len(used := [one for one in separators if len(_split(lines[at], one)) > 1]) > 1:
+    header_line = _find_header(lines, separators, target)
+    used = [one for one in separators if len(_split(lines[header_line], one)) > 1]
+    if len(used) > 1:
         marks = " and ".join(used).replace("\t", "tab")
         raise ConfigError(f"{path}: its header has both {marks}; keep one")
     separator = (used or separators)[0]
-    # Emptied lines are skipped, and still count in pandas' error messages.
-    text = "\n" * at + text.split("\n", at)[-1]
+    # Blank the titles, and then the rows of empty cells. pandas skips blank lines but counts them,
+    # so its error messages have the file's line numbers.
+    text = "\n" * header_line + text.split("\n", header_line)[-1]
     text = re.sub(rf'(?m)^(?:[{separator} \t]|"")+$', "", text)
 
     def read(**options: object) -> "pd.DataFrame":
@@ -89,7 +91,7 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
     filled = [at for at, name in enumerate(names) if name or frame.iloc[:, at].notna().any()]
     frame = frame.iloc[:, filled]
     frame.columns = pandas.Index([names[at] for at in filled])
-    if not is_legacy():
+    if not is_legacy():  # a run stored under the first input rules keeps pandas' own types
         _convert_text(path, frame, separator)
     return frame
 
@@ -102,7 +104,11 @@ def _split(line: str, separator: str) -> list[str]:
 
 
 def _find_header(lines: Sequence[str], separators: Sequence[str], target: str | None) -> int:
-    """Return the index of the line that names ``target``, else of the first with several cells."""
+    """Return the index of the line that names ``target``, else of the first with several cells.
+
+    A row of data may contain ``target`` as a value. It is recognised by having a number, and as
+    many cells as an earlier line, which is then the header.
+    """
     first = None
     for at, line in enumerate(lines):
         if first is not None and lines[at - 1].count('"') % 2:
@@ -112,21 +118,26 @@ def _find_header(lines: Sequence[str], separators: Sequence[str], target: str | 
             if len(cells) < 2:
                 continue
             first = at if first is None else first
-            above = (sum(map(bool, _split(title, separator))) for title in lines[:at])
-            is_data = any(map(NUMBER.fullmatch, cells)) and len(cells) in above
+            widths_above = (sum(map(bool, _split(above, separator))) for above in lines[:at])
+            is_data = any(map(NUMBER.fullmatch, cells)) and len(cells) in widths_above
             if target in cells and not is_data:
                 return at
     return first or 0
 
 
 def _convert_text(path: Path, frame: "pd.DataFrame", separator: str) -> None:
-    """Strip the text columns of ``frame``, and convert those that hold numbers or flags."""
+    """Strip the text columns of ``frame``, and convert those that hold numbers or booleans.
+
+    Raises:
+        ConfigError: It is unclear whether the file's commas are decimal marks.
+    """
     pandas = import_optional("pandas", "data", f"{path}")
     kinds = [dtype.kind for dtype in frame.dtypes]
     fractional = (frame.iloc[:, at].dropna() % 1 for at, kind in enumerate(kinds) if kind == "f")
     has_points = any(column.any() for column in fractional)
-    commas: list[str] = []
-    for at in (at for at, kind in enumerate(kinds) if kind not in "biuf"):
+    commas: list[str] = []  # the numbers that were written with a comma
+    text_columns = [at for at, kind in enumerate(kinds) if kind not in "biuf"]  # not bool or number
+    for at in text_columns:
         cells = frame.iloc[:, at].dropna().astype(str).str.strip()
         cells = cells[~cells.isin(MISSING)]
         with_comma = cells.str.fullmatch(DECIMAL_COMMA)

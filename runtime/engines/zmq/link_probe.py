@@ -26,7 +26,7 @@ def measure_loopback(max_bytes: int) -> LinkTimes:
             socket.linger = 0
             socket.rcvtimeo = socket.sndtimeo = TIMEOUT_MS
 
-        def send(nbytes: int) -> None:
+        def send_and_await_reply(nbytes: int) -> None:
             sender.send(payload[:nbytes].data, copy=False)
             receiver.recv(copy=False)
             receiver.send(b"")
@@ -35,6 +35,7 @@ def measure_loopback(max_bytes: int) -> LinkTimes:
         try:
             receiver.bind("tcp://127.0.0.1:*")
             sender.connect(receiver.getsockopt_string(zmq.LAST_ENDPOINT))
-            return measure_link(send, max_bytes, ends=2)
+            # This process's CPU time includes that of both ends of the link.
+            return measure_link(send_and_await_reply, max_bytes, ends=2)
         except zmq.ZMQError as error:
             raise ComputeError(f"cannot measure the loopback link: {error}") from None

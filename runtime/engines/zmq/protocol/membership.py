@@ -1,6 +1,10 @@
 """The server's membership table and job table.
 
 They have no socket and no clock. Together they ensure that at most one result of a job counts.
+
+A node is a worker's name, and a member is the process that has that name now. A process identifies
+itself by a random nonce. Each time that one is admitted, it gets the node's next incarnation
+number, by which messages from before that are recognised. Its slot is its index as a worker.
 """
 
 import math
@@ -16,8 +20,10 @@ from offbeat.runtime.experiment.engines import Liveness
 
 T = TypeVar("T")
 MAX_OFFENCES = 10  # invalid messages before a node is disconnected
-MAX_INVALID = 2 * WINDOW  # consecutive stale messages, which an honest node can have in flight
-GRAVE = MAX_INVALID // MAX_OFFENCES  # an invalid message counts as this many stale ones
+# A connection is closed when the penalties of consecutive rejected messages reach MAX_INVALID. A
+# stale message costs 1, since an honest node can have many in flight. An invalid one costs GRAVE.
+MAX_INVALID = 2 * WINDOW
+GRAVE = MAX_INVALID // MAX_OFFENCES
 MAX_STRIKES = 3  # consecutive non-finite results before a worker is banned
 BUILD_S = 60.0  # silence allowed while a task is built, since imports block other threads
 MAX_NONCES = 32  # remembered processes per node
@@ -58,12 +64,12 @@ class MembershipTable:
         self.slots = slots
         self.members: dict[str, Member] = {}
         self.quarantined: dict[str, str] = {}  # banned node -> reason
-        # All by node, including former members.
-        self._incarnations: dict[str, int] = {}  # the highest
-        self._nonces: dict[str, deque[int]] = {}  # of its processes, oldest first
-        self._slots: dict[str, int] = {}  # the last
-        self._joins: dict[str, deque[float]] = {}  # recent times
-        self._checked_s = math.inf
+        # The history of each node, which outlasts its membership.
+        self._incarnations: dict[str, int] = {}  # its latest incarnation
+        self._nonces: dict[str, deque[int]] = {}  # the nonces of its processes, oldest first
+        self._slots: dict[str, int] = {}  # its latest slot
+        self._joins: dict[str, deque[float]] = {}  # when its recent processes joined
+        self._checked_s = math.inf  # when ``silent`` was last called
 
     def hello(self, node: str, nonce: int, now_s: float) -> Member:
         """Admit the process ``nonce`` of ``node``, and return its membership.
@@ -77,7 +83,8 @@ class MembershipTable:
         if why := self.quarantined.get(node):
             raise RetryLater(why, None)
         member = self.members.get(node)
-        if nonce in list(self._nonces.get(node, ()))[:-1]:  # a late message, or a revived process
+        replaced_nonces = list(self._nonces.get(node, ()))[:-1]  # all but the latest process's
+        if nonce in replaced_nonces:  # a late message, or a revived process
             raise RetryLater(f"another process joined as {node}", None, replaced=True)
         if member is not None:
             if member.nonce != nonce:

@@ -3,7 +3,7 @@
 Each end is a thread with one connection to the relay. ``Caller`` is the connecting end, and listens
 locally while the remote process is reachable. ``Callee`` is the listening end, and opens one local
 connection for each remote one. The handshake, the keys and the connection limits are therefore
-the same as on a direct connection.
+the same as on a direct connection. ``relay.py`` defines the kinds of message.
 """
 
 import asyncio
@@ -64,14 +64,15 @@ class Stream:
         self.incoming: asyncio.Queue[bytes] = asyncio.Queue()  # received data; b"" marks the end
         self.sent = 0  # bytes
         self.taken = 0  # bytes acknowledged by the other end
-        self.room = asyncio.Event()
-        self.window = WINDOW_BYTES[0]
+        self.room = asyncio.Event()  # set by each acknowledgement, to wake a waiting sender
+        self.window = WINDOW_BYTES[0]  # the limit on unacknowledged bytes
         self._min_round_trip_s = math.inf  # the shortest round trip seen
         self._mark = 0, 0.0  # the offset and send time of the byte being timed
 
     def send(self, nbytes: int) -> None:
-        """Record that ``nbytes`` were sent."""
-        if self._mark[0] <= self.taken:
+        """Record that ``nbytes`` were sent, and time their round trip unless one is being timed."""
+        timed_offset, _ = self._mark
+        if timed_offset <= self.taken:
             self._mark = self.sent + nbytes, time.monotonic()
         self.sent += nbytes
 
@@ -79,8 +80,9 @@ class Stream:
         """Record an acknowledgement, and grow the window unless the round trip shows queueing."""
         before = self.taken
         self.taken = self.taken + nbytes
-        if before < self._mark[0] <= self.taken:
-            took_s = time.monotonic() - self._mark[1]
+        timed_offset, sent_s = self._mark
+        if before < timed_offset <= self.taken:
+            took_s = time.monotonic() - sent_s
             self._min_round_trip_s = min(self._min_round_trip_s, took_s)
             smallest, largest = WINDOW_BYTES
             if took_s < CONGESTION_FACTOR * self._min_round_trip_s:
@@ -176,9 +178,10 @@ class _TunnelEnd(TransportRoute, ABC):
             stream.incoming.put_nowait(b"")
 
     async def _post(self, *frames: bytes) -> None:
+        """Send the relay a message: recipient, connection id, kind and data."""
         await self._link.send_multipart(frames)
 
-    async def _ping(self, *frames: bytes) -> None:
+    async def _post_or_drop(self, *frames: bytes) -> None:
         """Send a message, or drop it if the relay is unreachable."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self._post(*frames), HOLD_S)
@@ -195,7 +198,7 @@ class _TunnelEnd(TransportRoute, ABC):
                 stream.take(int.from_bytes(data, "big"))
             elif kind == CLOSE and stream is not None:
                 stream.incoming.put_nowait(b"")
-            elif kind == DATA:
+            elif kind == DATA:  # for a stream that this end has closed
                 await self._post(peer, number, CLOSE, b"")
             else:
                 await self._on_control(peer, number, kind, data)
@@ -243,7 +246,7 @@ class _TunnelEnd(TransportRoute, ABC):
             writer.write(data)
             await writer.drain()
             taken += len(data)
-            if taken >= WINDOW_BYTES[0] // 4:
+            if taken >= WINDOW_BYTES[0] // 4:  # acknowledge well before the sender's window fills
                 await self._post(stream.peer, stream.number, TAKEN, taken.to_bytes(4, "big"))
                 taken = 0
 
@@ -268,7 +271,7 @@ class Caller(LocalRoute, _TunnelEnd):
 
     async def _heartbeat_loop(self) -> None:
         while True:
-            await self._ping(self._name, b"", ASK, b"")
+            await self._post_or_drop(self._name, b"", ASK, b"")
             await asyncio.sleep(HOLD_S)
             if self._server is not None and time.monotonic() > self._seen_s + GONE_S:
                 await self._hang_up()
@@ -325,18 +328,18 @@ class Callee(_TunnelEnd):
     async def _heartbeat_loop(self) -> None:
         lost = False
         while True:
-            await self._ping(b"", b"", HOLD, b"")
+            await self._post_or_drop(b"", b"", HOLD, b"")
             await asyncio.sleep(HOLD_S)
-            before = lost
+            was_lost = lost
             lost = time.monotonic() > self._held_s + GONE_S
-            if lost and not before:
+            if lost and not was_lost:
                 why = self.why or "the relay does not answer; is it running?"
                 log.warning("%s: this process is unreachable: %s", self.address, why)
 
     async def _on_control(self, peer: bytes, number: bytes, kind: bytes, data: bytes) -> None:
         if kind == HELD:
             now_s = time.monotonic()
-            if not data:
+            if not data:  # the relay granted the name; otherwise another process has it
                 self._held_s = now_s
             elif now_s > self._held_s + 3 * GONE_S:  # our own lost connection has expired by now
                 why = "another process is using this address; stop it first"
@@ -344,11 +347,12 @@ class Callee(_TunnelEnd):
         elif kind == OPEN:
             # Register the stream now, because data can arrive before the local connection is up.
             stream = self._streams[number] = Stream(peer, number)
-            task = asyncio.create_task(self._answer(stream))
+            task = asyncio.create_task(self._connect_locally(stream))
             self._answers.add(task)
             task.add_done_callback(self._answers.discard)
 
-    async def _answer(self, stream: Stream) -> None:
+    async def _connect_locally(self, stream: Stream) -> None:
+        """Connect a new stream to this process's own socket, and tunnel it until it ends."""
         try:
             reader, writer = await asyncio.open_connection(self._target.hostname, self._target.port)
         except OSError:
