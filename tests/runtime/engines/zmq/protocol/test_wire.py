@@ -54,7 +54,7 @@ def reader():
 
 SPOKEN = {**KINDS, **say.make_peer_kinds(X)}
 VALUES = {"IntType": 3, "FloatType": 0.5, "StrType": "é", "BoolType": True, "UnionType": None}
-VALUES["ListType"] = [3]
+VALUES |= {"ListType": [3], "EnumType": 3}
 
 
 @pytest.mark.parametrize("kind", SPOKEN)
