@@ -1,7 +1,7 @@
 """The error of the simulator's predicted times, after `offbeat.calibrate`, against real processes.
 
 Each row calibrates on other settings than it predicts, simulates, and then runs on ZeroMQ. Two
-workers compute a torch MLP with batches of 128. Eight workers sleep 0.1 s per gradient in place of
+workers compute a torch MLP with batches of 128. Eight workers sleep 0.2 s per gradient in place of
 a GPU. A straggler waits so that its gradients take three times as long. The slow links are switches
 that the kernel shapes in a network namespace, of which the prediction knows only the nominal rate.
 
@@ -10,9 +10,9 @@ that the kernel shapes in a network namespace, of which the prediction knows onl
     2 workers, loopback             2 workers, 1 Gbit/s; only the link is measured on loopback
     8 workers, all links            4 workers, loopback
 
-All five methods run in half of the 24 combinations of link, model, workers and straggler: each link
-has both models with both numbers of workers, and two of those four have the straggler. It needs
-Linux with `unshare`, `ip` and `tc`, and a quiet machine.
+All five methods run in 8 of the 24 combinations of link, model, workers and straggler, chosen so
+that every pair of values of any two of these occurs. It needs Linux with `unshare`, `ip` and `tc`,
+and a quiet machine. Sleeping workers still share its cores for their methods' own steps.
 """
 
 import json
@@ -30,7 +30,7 @@ os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 import numpy as np
 import torch
 from common import arguments, finish, where
-from shaped_links import SERVER_PORT, run_in_namespace, shape_switch
+from shaped_links import SERVER_PORT, connect_peers_by_tcp, run_in_namespace, shape_switch
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -40,7 +40,7 @@ from offbeat.runtime.run.records import get_column
 
 LINKS = {"loopback": None, "1 Gbit/s": 1e9, "100 Mbit/s": 1e8}  # bits per second
 WIDTHS = {"0.27M": 256, "1.1M": 1024}  # of the first hidden layer, by the number of parameters
-LOCAL_STEPS = 4
+LOCAL_STEPS = 3
 METHODS: dict[str, dict[str, str]] = {
     "allreduce": {"algorithm": "allreduce(lr=0.001)"},
     "dsgd": {"algorithm": "dsgd(lr=0.001)", "topology": "ring"},
@@ -53,9 +53,9 @@ METHODS: dict[str, dict[str, str]] = {
 }
 ENGINE = f"zmq(bind='tcp://127.0.0.1:{SERVER_PORT}')"
 BATCH = 128
-SLEEP_S = 0.1
+SLEEP_S = 0.2
 SLOWDOWN = 3
-TIMED_S = 3.0  # of each calibration, and by the prediction of each real run
+TIMED_S = 2.5  # of each calibration, and by the prediction of each real run
 WARM_UP_JOBS = 3  # per worker
 SERVER_WARM_UP_JOBS = 8  # its workers start together, and drift apart
 MIN_JOBS = 6
@@ -87,10 +87,15 @@ class Source(NamedTuple):
 def list_settings(quick: bool) -> list[Setting]:
     if quick:
         return [Setting("1 Gbit/s", "1.1M", 2, False), Setting("100 Mbit/s", "1.1M", 2, True)]
-    levels = product(enumerate(LINKS), enumerate(WIDTHS), enumerate((2, 8)))
     return [
-        Setting(link, model, workers, (i + j + k) % 2 == 1)
-        for (i, link), (j, model), (k, workers) in levels
+        Setting("loopback", "1.1M", 2, True),
+        Setting("loopback", "0.27M", 8, True),
+        Setting("loopback", "1.1M", 8, False),
+        Setting("1 Gbit/s", "0.27M", 2, False),
+        Setting("1 Gbit/s", "1.1M", 8, True),
+        Setting("100 Mbit/s", "0.27M", 2, True),
+        Setting("100 Mbit/s", "1.1M", 2, False),
+        Setting("100 Mbit/s", "0.27M", 8, False),
     ]
 
 
@@ -261,6 +266,7 @@ def main() -> None:
     sources = list(dict.fromkeys(map(find_source, settings)))
     if args.part:
         part, link = args.part
+        connect_peers_by_tcp()
         if part == "rows":
             measure_rows([one for one in settings if one.link == link], args.out)
         for source in sources if part == "calibrate" else ():

@@ -7,10 +7,12 @@ namespace. Rates are in bits per second.
 import json
 import subprocess
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 PORTS = range(40000, 40256)  # on a switch, the kernel gives out only these
 SERVER_PORT = 39999
+PEER_PORTS = range(39900, 39932)
 
 
 def shape_shared_link(rate: float) -> str:
@@ -25,7 +27,7 @@ def shape_switch(rate: float) -> str:
     sends at that rate, to all its workers together.
     """
     matches = [f"{end} {SERVER_PORT}" for end in ("sport", "dport")]
-    matches += [f"dport {port}" for port in PORTS]
+    matches += [f"dport {port}" for port in (*PEER_PORTS, *PORTS)]
     limit = f"rate {rate:.0f}bit burst 128k cburst 128k quantum 65536"
     rules = ["qdisc add dev lo root handle 1: htb"]
     for index, match in enumerate(matches, 1):
@@ -42,6 +44,20 @@ def shape_switch(rate: float) -> str:
             "END",
         ]
     )
+
+
+def connect_peers_by_tcp() -> None:
+    """Make the gossip peers that this process starts with ``engine="zmq"`` use the shaped link.
+
+    They otherwise use Unix sockets, which bypass it. Call this only inside a namespace, since the
+    peers have no keys.
+    """
+    from offbeat.runtime.engines.zmq import gossip
+
+    def choose_port(folder: Path, name: str) -> str:
+        return f"tcp://127.0.0.1:{PEER_PORTS[int(name.removeprefix('node-'))]}"
+
+    gossip.choose_endpoint = choose_port
 
 
 def run_in_namespace(command: Sequence[str], shaping: str = "") -> Any:

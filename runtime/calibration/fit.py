@@ -17,12 +17,17 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.api import api
 from offbeat.runtime.api.result import Result
-from offbeat.runtime.calibration.measure import WARM_UP_JOBS, Measurement, measure_compression
+from offbeat.runtime.calibration.measure import (
+    WARM_UP_JOBS,
+    Measurement,
+    measure_compression,
+    measure_mean_step,
+)
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.run.records import get_column
-from offbeat.workers.fleet.speeds import Law, Recorded
+from offbeat.workers.fleet.speeds import Clock, Law
 
 STAND_IN_PARAMETERS = 1024
 BISECTIONS = 10
@@ -50,12 +55,21 @@ class Fit(NamedTuple):
     transfers_s: float
 
 
-class _WholeJobs(Recorded):
-    """Recorded times of whole jobs, whatever their number of local steps."""
+class _RecordedJobs(Clock):
+    """The times of a run's jobs, whatever their local steps. Further ones take the median."""
+
+    def __init__(self, measured: Measurement) -> None:
+        recorded = measured.list_job_times()
+        everyone = np.concatenate(recorded)
+        self._times = [own.tolist() for own in recorded]
+        self._medians = [float(np.median(own if len(own) else everyone)) for own in recorded]
+        self._first = int(get_column(measured.trace, "job").min())  # 1 in most gossip methods
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
         """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
-        return super().finish(worker, number, start_s)
+        times: list[float] = self._times[worker]
+        at = number - self._first
+        return start_s + (times[at] if 0 <= at < len(times) else self._medians[worker])
 
 
 def _simulate_stand_in(experiment: Experiment, gradients: int, **fleet: Any) -> Result:
@@ -98,11 +112,8 @@ class _Replay:
     def __init__(self, measured: Measurement, link: LinkTimes) -> None:
         self._experiment = measured.experiment
         self._jobs = len(measured.trace)
-        recorded = measured.list_job_times()
-        typical = np.concatenate(recorded)
-        first = int(get_column(measured.trace, "job").min())  # 1 in most gossip methods
-        times = [np.roll(own if len(own) else typical, first).tolist() for own in recorded]
-        self._speeds = Law(1.0, lambda means, seed: _WholeJobs(times))
+        clock = _RecordedJobs(measured)
+        self._speeds = Law(1.0, lambda means, seed: clock)
         self._gradients = self._jobs
         free = self._run()
         for _ in range(MAX_EXTENSIONS):  # a method may choose the steps of its jobs itself
@@ -115,6 +126,7 @@ class _Replay:
         self.jobs_s = self._count_seconds(free.trace)
         real_bytes = _count_job_bytes(self._experiment, measured.final, self._jobs)
         small_bytes = _count_job_bytes(free.experiment, free.final, len(free.trace))
+        self.job_bytes = round(real_bytes[0])
         self._scale, down_scale = real_bytes / small_bytes
         up = link.bandwidth / float(self._scale)
         down = link.bandwidth / float(down_scale)
@@ -162,19 +174,29 @@ def fit_costs(measured: Measurement, link: LinkTimes) -> Fit:
         decode_s = min(decode_s, measured.server_s)
         timed = {"step_s": measured.server_s - decode_s}
     timed["decode_s"] = decode_s
-    remainder = "step_s" if is_gossip else "message_s"
+    linked_s = replay.simulate({})
+    transfers_s = linked_s - replay.jobs_s
+    # What is still missing goes to one cost, which a job pays at least ``uses`` times.
+    remainder, uses = ("step_s", 1) if is_gossip else ("message_s", 4)
+    method = measured.experiment.algorithm
+    only_reduces = isinstance(method, Gossip) and not method.channels
+    if only_reduces and replay.real_s - linked_s > transfers_s:
+        # An all-reduce handles each piece while the next one travels, so a slower link will hide
+        # that time. If this link hides it already, only the rest can be seen.
+        timed["step_s"] = measure_mean_step(measured.experiment)
+        remainder, uses = "byte_s", replay.job_bytes
 
     def reduce(share: float) -> CostTable:
         return {key: share * value for key, value in timed.items()}
 
     def add(seconds: float) -> CostTable:
-        return timed | {remainder: seconds}
+        return timed | {remainder: timed.get(remainder, 0.0) + seconds}
 
     timed_s = replay.simulate(timed)
     if timed_s > (1 + TOLERANCE) * replay.real_s:  # as when a GPU does what the host was timed for
         costs = reduce(_bisect(lambda share: replay.simulate(reduce(share)), replay.real_s, 1.0))
     elif timed_s < replay.real_s:
-        most_s = replay.real_s / (1 if is_gossip else 4)  # a job has two messages with two ends
+        most_s = replay.real_s / uses
         costs = add(_bisect(lambda s: replay.simulate(add(s)), replay.real_s, most_s))
     else:
         costs = timed
@@ -182,9 +204,7 @@ def fit_costs(measured: Measurement, link: LinkTimes) -> Fit:
     if not is_gossip:  # a worker's recorded jobs include it; ``estimate_speeds`` takes it out
         shortest_s = min(own.min() for own in measured.list_job_times() if len(own))
         costs = costs | {"encode_s": min(encode_s, float(shortest_s) / 2)}
-    return Fit(
-        costs, replay.real_s, simulated_s, replay.jobs_s, replay.simulate({}) - replay.jobs_s
-    )
+    return Fit(costs, replay.real_s, simulated_s, replay.jobs_s, transfers_s)
 
 
 def _bisect(simulate: Callable[[float], float], wanted_s: float, high: float) -> float:

@@ -142,6 +142,17 @@ def measure_compression(experiment: Experiment) -> tuple[float, float]:
     return vectors * encode_s * size / length, decode_s * size / length
 
 
+def measure_mean_step(experiment: Experiment) -> float:
+    """Return the seconds of the step that follows an all-reduce, on this host."""
+    x = np.array(experiment.task.initial(experiment.seed))
+    mean = np.full_like(x, 1e-3)
+    optimizer = experiment.mean_optimizer
+    if optimizer is None:
+        return _time_fastest(lambda: x - 0.1 * mean)
+    optimizer.warm_up(x)
+    return _time_fastest(partial(optimizer.step_in_place, x, mean, optimizer.init_state(x), 0))
+
+
 def measure_evaluation(experiment: Experiment) -> float:
     """Return the seconds of one of a run's regular evaluations in this process."""
     task = guarded(experiment.task)

@@ -62,6 +62,11 @@ WATCHER = "watcher"
 Event = NodeReport | ProcessLost | ProcessReady
 
 
+def choose_endpoint(folder: Path, name: str) -> str:
+    """Return where a peer listens: at a Unix socket in the run's private folder."""
+    return f"ipc://{folder}/{name}.ipc"
+
+
 def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[str], object]]:
     """Return the names of the peers in ``folder``'s plan, and a function that runs one.
 
@@ -162,7 +167,7 @@ class ZmqGossip(GossipBackend):
         self._context = zmq.Context()
         try:
             names = [f"node-{i}" for i in range(n)]
-            peers = [PeerAddress(name, f"ipc://{self._folder}/{name}.ipc") for name in names]
+            peers = [PeerAddress(name, choose_endpoint(self._folder, name)) for name in names]
             needs_objects = has_python_objects(experiment, PEER_PARTS)
             task_device = devices.get_task_device(experiment.task)
             self._objects = dump_objects(experiment, task_device) if needs_objects else b""

@@ -10,6 +10,7 @@ import offbeat
 from offbeat.core.errors import ConfigError, Diverged
 from offbeat.runtime.calibration.calibrate import HEADER
 from offbeat.runtime.calibration.experiments import build_experiments, read_experiment
+from offbeat.runtime.calibration.measure import measure_mean_step
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.engines.torch.launcher import VARIABLES
 
@@ -126,3 +127,22 @@ def test_a_method_that_diverges_is_named_and_nothing_is_written(experiment):
     with pytest.raises(Diverged, match="pure diverged before it was measured"):
         offbeat.calibrate(TASK, "pure(lr=1000)", 2, out="fleet.toml")
     assert not experiment.with_name("fleet.toml").exists()
+
+
+@pytest.mark.wide
+def test_the_step_after_an_all_reduce_is_that_of_the_users_optimizer():
+    steps = []
+
+    class Counting(torch.optim.SGD):
+        def step(self):
+            steps.append(None)
+            super().step()
+
+    task = offbeat.TorchTask(torch.nn.Linear(1, 1), torch.nn.MSELoss(), [(torch.ones(1),) * 2] * 4)
+    table = {"task": task, "algorithm": "allreduce", "optimizer": Counting}
+    ((run,), _) = build_experiments(table, workers=2)
+    initial = run.task.initial(0).copy()
+    steps.clear()
+    assert measure_mean_step(run) > 0
+    assert steps
+    assert (run.task.initial(0) == initial).all()

@@ -12,11 +12,13 @@ from offbeat.runtime.calibration.calibrate import summarize
 from offbeat.runtime.calibration.measure import Measurement
 from offbeat.runtime.engines import link_probe
 from offbeat.runtime.engines.link_probe import LinkTimes
+from offbeat.workers.fleet.speeds import Law, Recorded
 
 TASK = "quadratic(5000)"  # 40 kB, and so another size than the stand-in's
 LINK = LinkTimes(latency_s=0.01, bandwidth=4e5, message_s=0.0, byte_s=0.0)
 SPEEDS = "calibrated(mean=[0.5, 0.5, 1.0], sigma=[0.05, 0.05, 0.2])"
 GOSSIP_COSTS = {"step_s": 0.3}
+ALL_REDUCE_COSTS = {"step_s": 0.1, "byte_s": 5e-6}
 SERVER_COSTS = {"step_s": 0.1, "message_s": 0.05}
 METHODS = [
     {"algorithm": "allreduce"},
@@ -46,15 +48,16 @@ def measure(method, costs, speeds=SPEEDS, bandwidth=LINK.bandwidth, gradients=90
 
 
 @pytest.fixture(autouse=True)
-def untimed_compression(monkeypatch):
+def replace_timers(monkeypatch):
     monkeypatch.setattr(fit, "measure_compression", lambda experiment: (0.0, 0.0))
+    monkeypatch.setattr(fit, "measure_mean_step", lambda experiment: ALL_REDUCE_COSTS["step_s"])
 
 
 @pytest.mark.each(2)
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method["algorithm"])
 def test_the_costs_are_recovered_and_predict_more_workers_on_another_link(method):
-    is_gossip = "topology" in method or method["algorithm"] == "allreduce"
-    costs = GOSSIP_COSTS if is_gossip else SERVER_COSTS
+    costs = GOSSIP_COSTS if "topology" in method else SERVER_COSTS
+    costs = ALL_REDUCE_COSTS if method["algorithm"] == "allreduce" else costs
     found = summarize([measure(method, costs)], [LINK])
     (fitted,) = found.fits.values()
     assert {key: fitted.costs[key] for key in costs} == pytest.approx(costs, rel=0.03)
@@ -85,10 +88,18 @@ def test_times_are_split_into_the_workers_and_the_methods():
 
 
 def test_a_learning_rate_that_suits_only_the_real_model_can_be_fitted():
-    real = measure(METHODS[0], GOSSIP_COSTS, gradients=30)
-    large = replace(real.experiment, algorithm=ALGORITHMS.parse("allreduce(lr=1e100)"))
+    real = measure(METHODS[2], GOSSIP_COSTS, gradients=30)
+    large = replace(real.experiment, algorithm=ALGORITHMS.parse("dsgd(lr=1e100)"))
     fitted = fit.fit_costs(replace(real, experiment=large), LINK)
     assert fitted.costs["step_s"] == pytest.approx(GOSSIP_COSTS["step_s"], rel=0.01)
+
+
+def test_slow_first_jobs_do_not_change_the_costs():
+    times = [[100.0] + [seconds] * 99 for seconds in (0.1, 0.5, 2.0)]
+    speeds = Law(1.0, lambda means, seed: Recorded(times))
+    fitted = fit.fit_costs(measure({"algorithm": "pure"}, SERVER_COSTS, speeds), LINK)
+    assert fitted.costs["message_s"] == pytest.approx(SERVER_COSTS["message_s"], rel=0.1)
+    assert fitted.jobs_s == pytest.approx(3 / (1 / 0.1 + 1 / 0.5 + 1 / 2.0), rel=0.05)
 
 
 def test_costs_that_were_timed_on_the_host_shrink_to_what_the_run_took(monkeypatch):
