@@ -181,8 +181,8 @@ def fit_costs(measured: Measurement, link: LinkTimes) -> Fit:
     method = measured.experiment.algorithm
     only_reduces = isinstance(method, Gossip) and not method.channels
     if only_reduces and replay.real_s - linked_s > transfers_s:
-        # An all-reduce handles each piece while the next one travels, so a slower link will hide
-        # that time. If this link hides it already, only the rest can be seen.
+        # An all-reduce handles each segment while the next one travels, so a slower link will hide
+        # some of that time. If this link hides it already, only the rest can be seen.
         timed["step_s"] = measure_mean_step(measured.experiment)
         remainder, uses = "byte_s", replay.job_bytes
 

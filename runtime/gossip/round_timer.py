@@ -119,10 +119,14 @@ class RoundTimer:
         overlap_s = costs.backward_share * (done_s - self.clock.start_s) / self._steps
         end_s = self._all_reduce_timing.compute_end_times(done_s - overlap_s, nbytes, k)
         if self.costs is not None:
-            # A node's processor handles its share of the messages while the links carry them.
-            handling_s = costs.count_sending_s(schedule.messages, 2 * (self.n - 1) * nbytes)
-            last_s = (done_s - overlap_s).max() + 2 * handling_s / self.n
-            end_s = np.maximum(end_s, max(last_s, done_s.max()))
+            # A node's processor handles one segment while the links carry the next. So the slower
+            # of the two counts in full, and the other for one segment.
+            all_nodes_s = costs.count_sending_s(schedule.messages, 2 * (self.n - 1) * nbytes)
+            handling_s = 2 * all_nodes_s / self.n
+            begin_s = (done_s - overlap_s).max()
+            faster_s = np.clip(end_s - begin_s, 0, handling_s)
+            end_s = np.maximum(end_s, begin_s + handling_s)
+            end_s = np.maximum(end_s + faster_s / schedule.count_segments(nbytes), done_s.max())
         self.clock.delay(end_s)
 
     def add_step(self, present: NDArray | None) -> None:

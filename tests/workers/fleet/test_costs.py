@@ -6,6 +6,7 @@ import pytest
 import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.studies.plan import plan
+from offbeat.topologies.all_reduce import TRANSFER_BYTES
 
 TASK = "quadratic(1000)"
 MODEL_BYTES = 8000
@@ -51,6 +52,14 @@ def test_an_all_reduce_may_overlap_the_backward_pass(share, step_s):
 def test_an_all_reduce_pays_for_the_bytes_that_each_node_sends_and_receives():
     step_s = 1 + 2 * 1.5 * MODEL_BYTES * 1e-5 + 0.1
     assert measure_step_s("allreduce", {"byte_s": 1e-5, "step_s": 0.1}) == pytest.approx(step_s)
+
+
+@pytest.mark.parametrize("segments", [1, 2])
+def test_a_link_hides_the_handling_of_all_but_one_segment_of_an_all_reduce(segments):
+    nbytes = 2 * segments * TRANSFER_BYTES  # each of two nodes sends and receives that much
+    fleet = {"workers": 2, "bandwidth": nbytes, "costs": {"byte_s": 0.25 / nbytes}}
+    result = offbeat.run(f"quadratic({nbytes // 8})", "allreduce", fleet, stop={"steps": 1})
+    assert result.final["time_s"] == pytest.approx(1 + 1 + 0.5 / segments)
 
 
 @pytest.mark.parametrize("fleet", [{}, LINKS])
