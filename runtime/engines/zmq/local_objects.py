@@ -23,7 +23,7 @@ from offbeat.workers.tasks.torch import device as devices
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.experiment import Experiment
 
-PEER_PARTS = (*WORKER_PARTS, "algorithm")
+PEER_PARTS = (*WORKER_PARTS, "algorithm", "engine")
 
 
 def has_python_objects(experiment: "Experiment", parts: tuple[str, ...]) -> bool:

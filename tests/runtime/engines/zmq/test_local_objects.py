@@ -13,6 +13,7 @@ from torch import nn
 import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.engines.zmq.local_objects import dump_objects, load_objects
+from offbeat.runtime.experiment.engines import Zmq
 
 MODEL_FILE = """
 import torch
@@ -79,6 +80,13 @@ def test_synchronous_gossip_of_a_python_model_matches_the_simulator():
     engine = "zmq(suspect_after_s=10)"
     real = offbeat.run(make_task(), "dsgd(lr=0.1)", 3, engine=engine, pace=0.01, **settings)
     np.testing.assert_allclose(real.x, simulated.x, atol=1e-5)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(("method", "topology"), [("minibatch", None), ("dsgd", "ring")])
+def test_an_engine_that_was_built_in_python_runs(method, topology):
+    run = partial(offbeat.run, "quadratic(5)", method, "3 0.01", topology, stop={"steps": 6})
+    np.testing.assert_allclose(run(engine=Zmq()).x, run().x, rtol=1e-12)
 
 
 @pytest.mark.wide
