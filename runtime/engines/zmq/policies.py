@@ -42,7 +42,6 @@ from offbeat.workers.tasks.torch.scope import use_scope
 LEAVE_S = 10.0  # to get the node's state once the process is asked to exit
 FAREWELL_S = 0.5  # to send the last messages
 DRIVER_WAIT_S = 18.0  # after SIGTERM, for the driver to fetch the state and stop the peer
-MAX_DRIVERS = 16  # drivers whose last report is cached
 
 # Identifiers of the two queries for the node's state.
 PERIODIC_SAVE = 0
@@ -68,7 +67,8 @@ class DrivenPolicy:
             seed=self.experiment.seed,
         )
         self.limit: float = 0  # the node may begin rounds below it
-        self._replies: dict[bytes, tuple[int, list[NDArray]]] = {}  # last question and report
+        self._question = -1  # the number of the driver's latest request
+        self._reply: list[NDArray] = []  # the pieces of the report that answers it
         self._zero_s: float | None = None  # the monotonic clock at the start of the run
 
     @staticmethod
@@ -117,17 +117,20 @@ class DrivenPolicy:
                 self.peer.node_loop.execute(command)
 
     def on_driver_request(self, address: bytes, node: str, body: messages.ReportRequest) -> None:
-        """Handle a driver's request, and queue the report. A repeated request gets the same one."""
+        """Handle the driver's request, and queue the report. A repeated request gets the same one.
+
+        Requests are known by their number alone, because ``address`` changes with each connection.
+        """
         peer = self.peer
-        last = self._replies.get(address)
-        if last is None or last[0] != body.question:
+        if body.question < self._question:  # a late copy; the driver has its report
+            return
+        if body.question > self._question:
             self._execute(*json.loads(body.commands))
-            if len(self._replies) >= MAX_DRIVERS:
-                self._replies.clear()
-            last = self._replies[address] = body.question, encode_report(self._report())
+            self._question = body.question
+            self._reply = encode_report(self._report())
         offset = 0
-        for part in last[1]:
-            piece = messages.ReportChunk(body.question, offset, part is last[1][-1])
+        for part in self._reply:
+            piece = messages.ReportChunk(body.question, offset, part is self._reply[-1])
             peer.parts.append((address, peer.pack_reply("told", piece, {"part": part})))
             offset += len(part)
 

@@ -1,10 +1,17 @@
 """A report reaches the driver unchanged, and its large arrays are not copied on the way out."""
 
+import json
+from types import SimpleNamespace
+
 import numpy as np
 
 from offbeat.core.state import dump_state, hash_tree
+from offbeat.runtime.engines.zmq.policies import DrivenPolicy
+from offbeat.runtime.engines.zmq.protocol.messages import ReportRequest
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.engines.zmq.reports import decode_report, encode_report
+from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.gossip.messages import NodeReport, Notify, encode_command
 
 
 def test_arrays_of_any_shape_survive():
@@ -17,3 +24,24 @@ def test_arrays_of_any_shape_survive():
     decoded = decode_report(bytearray(np.concatenate(pieces)))
     assert hash_tree(dump_state(decoded)) == hash_tree(dump_state(fields))
     assert decoded["answers"][1][1].flags.aligned
+
+
+def test_a_request_that_is_repeated_on_a_new_connection_loses_no_report():
+    reports = iter(NodeReport(inputs={0: [["done", job]]}) for job in (1, 2, 3))
+    executed = []
+    peer = SimpleNamespace(
+        experiment=from_table({"task": "quadratic", "algorithm": "dsgd", "stop": {"steps": 3}}),
+        me=0,
+        protocol=SimpleNamespace(incarnation=1, round=0),
+        node_loop=SimpleNamespace(report=lambda wait_s: next(reports), execute=executed.append),
+        parts=[],
+        pack_reply=lambda kind, piece, arrays: decode_report(bytearray(arrays["part"]))["inputs"],
+    )
+    policy = DrivenPolicy(peer)
+    for address, question in [(b"old", 1), (b"new", 1), (b"new", 2), (b"old", 1), (b"new", 2)]:
+        commands = json.dumps([1, [encode_command(Notify("extend", question))]])
+        policy.on_driver_request(address, "watcher", ReportRequest(question, commands))
+    policy.close()
+    assert executed == [Notify("extend", 1), Notify("extend", 2)]
+    first, second = {0: [["done", 1]]}, {0: [["done", 2]]}
+    assert peer.parts == [(b"old", first), (b"new", first), (b"new", second), (b"new", second)]
