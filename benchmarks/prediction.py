@@ -176,11 +176,17 @@ def time_run(task: Any, method: str, fleet: Any, jobs: int, engine: str = "virtu
     steps = LOCAL_STEPS if "work" in settings else 1
     has_server = method in ("shuffled", "delayed-nesterov")
     warm_up = SERVER_WARM_UP_JOBS if has_server else WARM_UP_JOBS
-    stop = {"gradients": (warm_up + jobs) * workers * steps}
+    count = warm_up + jobs
+    stop = {"gradients": count * workers * steps} if has_server else {"steps": count}
     options: dict[str, Any] = {"engine": engine, "evaluate": {}, "progress": False}
     result = offbeat.run(task, fleet=fleet, stop=stop, **options, **settings)
-    marks_s = np.sort(get_column(result.trace, "time_s"))[workers - 1 :: workers]
-    marks_s = marks_s[warm_up - 1 : warm_up + jobs]
+    times_s = get_column(result.trace, "time_s")
+    if has_server:
+        marks_s = np.sort(times_s)[workers - 1 :: workers]
+    else:  # a round ends with its last node; the others may be several rounds ahead
+        owners = get_column(result.trace, "worker")
+        marks_s = np.max([np.sort(times_s[owners == i])[:count] for i in range(workers)], axis=0)
+    marks_s = marks_s[warm_up - 1 : count]
     return float(marks_s[-1] - marks_s[0]) / (len(marks_s) - 1)
 
 
