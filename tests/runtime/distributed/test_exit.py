@@ -71,6 +71,7 @@ def launch(folder, launcher, *arguments):
         for process in processes:
             process.terminate()
             process.wait()
+            process.stdout.close()
     return [process.returncode for process in processes], outputs
 
 

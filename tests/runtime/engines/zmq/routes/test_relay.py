@@ -227,10 +227,9 @@ def test_a_slow_link_is_not_mistaken_for_a_dead_one(slow, tmp_path, monkeypatch)
         try:
             callee.open(f"tcp://127.0.0.1:{server.getsockname()[1]}", None, 1.0)
             path, end_s = caller.endpoint.removeprefix("ipc://"), time.monotonic() + 10
-            while not Path(path).exists():
+            while one.connect_ex(path):  # the file exists a moment before anything listens
                 assert time.monotonic() < end_s
                 time.sleep(0.01)
-            one.connect(path)
             other = server.accept()[0]
             speaks, hears = (one, other) if slow == "server" else (other, one)
             threading.Thread(target=speaks.sendall, args=(sent,), daemon=True).start()
