@@ -40,9 +40,11 @@ NAMES = {
         "runtime.compat.evaluation:compute_chunk_loss"
     ),
     "workers.tasks.torch.metrics:summarise_metrics": "runtime.compat.evaluation:summarise_metrics",
-    "workers.tasks.torch.task_base:TorchTaskBase": "workers.tasks.torch.task:TorchTask",
-    "workers.tasks.torch.task_evaluation:EvaluationMethods": "workers.tasks.torch.task:TorchTask",
-    "workers.tasks.torch.task_gradients:GradientMethods": "workers.tasks.torch.task:TorchTask",
+    "workers.tasks.torch.task_base:TorchTaskBase": "runtime.compat.torch_task:TorchTaskBase",
+    "workers.tasks.torch.task_evaluation:EvaluationMethods": (
+        "runtime.compat.torch_task:TorchTaskBase"
+    ),
+    "workers.tasks.torch.task_gradients:GradientMethods": "runtime.compat.torch_task:TorchTaskBase",
     "workers.tasks.torch.validation:Findings": "runtime.compat.evaluation:Findings",
     "workers.tasks.torch.validation:check_batch": "runtime.compat.evaluation:check_batch",
     "workers.tasks.torch.task:torch_file": "workers.tasks.torch.task_file:torch_file",

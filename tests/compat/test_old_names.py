@@ -351,3 +351,25 @@ def test_scheduled_rates_take_a_function_of_the_step():
     from offbeat.workers.schedules import ScheduledRates
 
     assert ScheduledRates(lambda step: 1 / (step + 1)).settings(3, [2.0]) == [{"lr": 0.5}]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_base_classes_of_a_torch_task_still_recognise_and_extend_it():
+    import torch
+
+    from offbeat.workers.tasks.torch.task_base import TorchTaskBase
+    from offbeat.workers.tasks.torch.task_gradients import GradientMethods
+
+    class Zeros(GradientMethods):
+        def initial(self, seed):
+            return 0 * super().initial(seed)
+
+    class Mine(Zeros, offbeat.TorchTask):
+        pass
+
+    data = torch.utils.data.TensorDataset(torch.ones(8, 2), torch.ones(8, 1))
+    arguments = torch.nn.Linear(2, 1), torch.nn.MSELoss(), data
+    plain = offbeat.TorchTask(*arguments, workers=1)
+    assert isinstance(plain, TorchTaskBase)
+    assert not isinstance(plain, Zeros)
+    assert Mine(*arguments, workers=1).initial(0).tolist() == [0, 0, 0]

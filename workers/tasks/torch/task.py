@@ -146,6 +146,16 @@ class TorchTask(Task):
         ConfigError: A setting is invalid, or the trial on a few samples fails.
     """
 
+    module: "nn.Module"
+    """The model that was passed."""
+    batch: BatchSize
+    """The samples in a minibatch."""
+    seed: int
+    """The seed of its partition and minibatches."""
+    recompute_buffers: bool
+    """Whether an evaluation recomputes the buffers."""
+    execution: Execution
+    """How a run computes its gradients."""
     device: "torch.device"
     """Where it computes."""
     evaluates_subsets = True
