@@ -1,5 +1,6 @@
 """A report reaches the driver unchanged, and its large arrays are not copied on the way out."""
 
+import itertools
 import json
 from types import SimpleNamespace
 
@@ -27,13 +28,20 @@ def test_arrays_of_any_shape_survive():
 
 
 def test_a_request_that_is_repeated_on_a_new_connection_loses_no_report():
-    reports = iter(NodeReport(inputs={0: [["done", job]]}) for job in (1, 2, 3))
+    jobs = itertools.count(1)
+
+    def make_report(wait_s):
+        report = NodeReport()
+        report.inputs = {0: [["done", next(jobs)]]}
+        return report
+
     executed = []
+    table = {"task": "quadratic", "algorithm": "dsgd", "topology": "ring", "stop": {"steps": 3}}
     peer = SimpleNamespace(
-        experiment=from_table({"task": "quadratic", "algorithm": "dsgd", "stop": {"steps": 3}}),
+        experiment=from_table(table)[0],
         me=0,
         protocol=SimpleNamespace(incarnation=1, round=0),
-        node_loop=SimpleNamespace(report=lambda wait_s: next(reports), execute=executed.append),
+        node_loop=SimpleNamespace(report=make_report, execute=executed.append),
         parts=[],
         pack_reply=lambda kind, piece, arrays: decode_report(bytearray(arrays["part"]))["inputs"],
     )
