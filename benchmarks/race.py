@@ -150,28 +150,27 @@ def print_table(case: str, results: dict[str, Any], tuned: Tuned) -> None:
 
 def draw_race(cases: dict[str, Any], target: float, path: Path) -> None:
     """Draw a bar for each contender's mean time, with its seeds and its prediction."""
-    figure = Figure(figsize=(10, 3.4), layout="constrained")
+    figure = Figure(figsize=(10.5, 3.7), layout="constrained")
     baselines = {contender.name for contender in BASELINES}
     for axes, (case, results) in zip(figure.subplots(1, len(cases)), cases.items(), strict=True):
         for row, (name, result) in enumerate(results.items()):
             mean_s = compute_mean_s(result)
             times_s = [Point(*curve[-1]).seconds for curve in result["curves"]]
-            axes.barh(row, mean_s, 0.7, color="#b0b0b0" if name in baselines else "#3b8bd0")
+            axes.barh(row, mean_s, 0.7, color="#c4c4c4" if name in baselines else "#7ab8eb")
             axes.plot(times_s, [row] * len(times_s), "k.", markersize=4, label="one seed")
             if result["predicted_s"]:
-                times_s.append(statistics.mean(result["predicted_s"]))
+                predicted_s = statistics.mean(result["predicted_s"])
                 style: dict[str, Any] = {"color": "#d95f02", "markersize": 15, "markeredgewidth": 2}
-                axes.plot(times_s[-1], row, "|", label="predicted", **style)
-            place: dict[str, Any] = {"xytext": (6, 0), "textcoords": "offset points"}
-            axes.annotate(f"{mean_s:.1f} s", (max(times_s), row), va="center", **place)
+                axes.plot(predicted_s, row, "|", label="predicted", **style)
+            place: dict[str, Any] = {"xytext": (3, 0), "textcoords": "offset points"}
+            axes.annotate(f"{mean_s:.1f}", (0, row), va="center", **place)
         labels = [name if name in baselines else f"offbeat: {name}" for name in results]
         axes.set_yticks(range(len(results)), labels)
         axes.set(title=TITLES[case], xlabel=f"seconds to {target:.0%} test accuracy")
-        axes.set_xlim(0, 1.15 * axes.get_xlim()[1])
         axes.invert_yaxis()
         axes.spines[["top", "right"]].set_visible(False)
     handles, names = figure.axes[0].get_legend_handles_labels()
-    figure.axes[0].legend(handles[:2], names[:2], loc="lower right", frameon=False)
+    figure.legend(handles[:2], names[:2], loc="outside lower center", ncols=2, frameon=False)
     figure.savefig(path, dpi=110)
 
 
