@@ -29,6 +29,7 @@ DASHES: tuple[Dash, ...] = (
 WIDTHS = (1.6, 3.0, 0.8)  # line widths, used once all dashes are taken
 MARKS = "os^Dvx+*"
 MAX_INSIDE_LEGEND = 4  # entries; a longer legend goes beside the figure
+MAX_INSIDE_NAME = 45  # characters; a longer name is wider than a panel
 # A log axis has evenly spaced ticks up to the first ratio of its ends, ticks at 1, 2 and 5 up to
 # the second, and beyond that only at powers of ten.
 EVEN_TICKS_RATIO = 6.0
@@ -105,7 +106,7 @@ def save_figure(figure: "Figure", path: Path, dpi: int = 130) -> Path:
 def add_legend(figure: "FigureBase", axes: "Axes") -> None:
     """Put a short legend inside ``axes``, and a long one beside ``figure``, which is widened."""
     handles, names = axes.get_legend_handles_labels()
-    if len(names) <= MAX_INSIDE_LEGEND:
+    if len(names) <= MAX_INSIDE_LEGEND and all(len(name) <= MAX_INSIDE_NAME for name in names):
         axes.legend(frameon=False)
         return
     root = axes.get_figure(root=True)
