@@ -140,7 +140,7 @@ class StallingRun:
         self.table = {
             "task": f"{folder / 'stalling_task.py'}:Stalling",
             "fleet": {"workers": WORKERS, "speeds": "real"},
-            "stop": {"steps": 200},
+            "stop": {"steps": 67 * WORKERS},  # a server then ends with a whole round, in any order
             "evaluate": {"steps": 50},
             **KINDS[kind],
             **settings,
