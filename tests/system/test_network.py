@@ -200,7 +200,7 @@ def test_a_run_without_workers_times_out(tmp_path, stack):
 @pytest.mark.wide
 def test_an_idle_server_uses_little_cpu(tmp_path, stack):
     site = Site(tmp_path, stack)
-    server = site.serve()
+    server = site.serve("--set", "record.save_every_s=300")  # a site saves ten times a second
     site.until(lambda s: True, server)
     process = psutil.Process(server.pid)
     spent_s = []
