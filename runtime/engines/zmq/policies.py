@@ -68,7 +68,7 @@ class DrivenPolicy:
         )
         self.limit: float = 0  # the node may begin rounds below it
         self._question = -1  # the number of the driver's latest request
-        self._reply: list[NDArray] = []  # the pieces of the report that answers it
+        self._reply: list[NDArray] = []  # the encoded report for that request
         self._zero_s: float | None = None  # the monotonic clock at the start of the run
 
     @staticmethod

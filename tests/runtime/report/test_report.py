@@ -645,3 +645,13 @@ def test_graph_scenes_use_node_names():
     made = describe_graph(cities, [], trace)
     assert list(made["names"]) == ["oslo", "bern", "rome"]
     assert made["frames"][0]["caption"] == "2 s: node bern finishes job 0"
+
+
+@pytest.mark.parametrize(("length", "is_inside"), [(10, True), (60, False)])
+def test_a_legend_with_a_long_name_goes_beside_the_figure(length, is_inside):
+    figure = figure_style.new_figure((4, 3))
+    axes = figure.subplots()
+    axes.plot([0, 1], label="a" * length)
+    figure_style.add_legend(figure, axes)
+    assert (axes.get_legend() is not None) == is_inside
+    assert bool(figure.legends) != is_inside
