@@ -345,11 +345,14 @@ def test_an_exception_is_reported_with_its_traceback(tmp_path, caplog):
     task = Faulty(tmp_path, {(3, 2): ("raise", 2)})
     result = run("pure", Borrowed(), task=task, clock="virtual")
     assert task.happened("raise") == 2
-    (told,) = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
+    told, *replaced = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
     assert "job 2 of worker 3 (shard 3, draw 2, model of step" in told
     assert "failed and will be retried:" in told
     assert "ZeroDivisionError: division at (3, 2)" in told
-    assert result.facts["failures"] in (1, 2)  # each job of the batch is retried alone
+    # If the job came in a batch, the actor retries it alone and reports only that failure. If it
+    # came alone, it is reported twice, and an actor on which a job fails twice is replaced.
+    assert (result.facts["failures"], len(replaced)) in [(1, 0), (2, 1)]
+    assert all("is replaced: its job failed with ZeroDivisionError" in text for text in replaced)
     same(result, run("pure", "virtual"))
     task = Faulty(tmp_path, {(3, 3): ("raise", 9)})
     said = r"job 3 of worker 3 .* failed 3 times\. (.|\n)*ZeroDivisionError: division at \(3, 3\)"
