@@ -76,6 +76,8 @@ class GossipActor(SupervisedActor):
         retain_memory_of_threads()
         super().__init__()
         devices.adopt_task(experiment.task, device)
+        if experiment.mean_optimizer is not None:  # or each node's imports would delay the next
+            experiment.mean_optimizer.warm_up(experiment.task.initial(experiment.seed))
         self._ray = load()
         self._posts: dict[int, Any] = {}  # node -> its actor's deliver method
         self._loops: ActorLoops | None = None
