@@ -231,9 +231,13 @@ class PublicCopyChannel(ChannelEnd):
         self, key: Hashable, h: Array, q: Array | PackedVector
     ) -> tuple[Array, Array]:
         """Return h + q, and the new copy h + damping q. Without damping they are one vector."""
-        if self._damping == 1 and not isinstance(h, float):
-            h = self._make_private(key, h, h)
-            add_vector(h, q)
+        if self._damping == 1:
+            if isinstance(h, float):  # the first message
+                self._private.add(key)
+                h = h + self._load(q)
+            else:
+                h = self._make_private(key, h, h)
+                add_vector(h, q)
             return h, h
         dense = self._load(q)
         return h + dense, h + self._damping * dense
