@@ -94,7 +94,7 @@ def test_sigterm_leaves_a_run_that_continues(kind, engine, fault, tmp_path):
             victim.suspend()
         else:
             (tmp_path / fault).touch()
-            run.wait_for((tmp_path / f"stuck-{victim.pid}").exists)
+            run.wait_for(lambda: any(tmp_path.glob("stuck-*")))  # the others may then wait for it
         started = run.list_processes()
         for process in run.processes if engine.startswith("ray") else started:
             process.terminate()
