@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from offbeat.algorithms.gossip import Gossip
 from offbeat.core.state import Stateful
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.fleet.balance import BalancedClock, Balancer, BatchPlan
@@ -41,6 +42,8 @@ class JobBalancer(Stateful):
         self.recorded: dict[int, list[int]] = {}  # by worker, the last recorded samples and micro
         self._is_measured = experiment.real and fleet.law().measured
         self._time_scale = experiment.pace
+        method = experiment.algorithm
+        self._gradients_per_job = method.points if isinstance(method, Gossip) else 1
         self._replayed: dict[int, list[tuple[int, int, int]]] | None = None
 
     def replay(self, events: Iterable[Event]) -> None:
@@ -59,7 +62,9 @@ class JobBalancer(Stateful):
             plan = BatchPlan(*changes[index - 1][1:]) if index else BatchPlan(batch, batch)
         elif self._is_measured:
             plan = self.speeds.plan(worker)
-            plan = plan._replace(deadline_s=plan.deadline_s * self._time_scale)
+            # Only a job's first gradient is timed. The others repeat its samples.
+            deadline_s = plan.deadline_s * self._time_scale / self._gradients_per_job
+            plan = plan._replace(deadline_s=deadline_s)
         else:
             plan = self.clock.begin(worker, number, start_s, self.speeds.plan(worker))
         self.micro[worker] = plan.micro
