@@ -76,6 +76,7 @@ class RankPool:
         self.size = size
         self._launcher = None
         self._connections = []
+        self._call_count = 0
 
     def _start(self):
         context = mp.get_context("spawn")
@@ -92,6 +93,7 @@ class RankPool:
         """Return ``function(rank, *arguments)`` of each rank. Its module is pickled by value."""
         if not self._connections:
             self._start()
+        self._call_count += 1
         module = sys.modules[function.__module__]
         cloudpickle.register_pickle_by_value(module)
         request = cloudpickle.dumps((function, arguments))
@@ -107,9 +109,19 @@ class RankPool:
                     succeeded, results[connection] = cloudpickle.loads(connection.recv_bytes())
                     assert succeeded, results[connection]
         except BaseException:
-            self._connections = []
+            self.restart()
             raise
         return [results[connection] for connection in self._connections]
+
+    def restart(self):
+        """End the ranks. The next call starts new ones."""
+        self._connections = []
+        self._call_count = 0
+
+    def restart_after(self, calls):
+        """End the ranks if they have served that many ``calls``."""
+        if self._call_count >= calls:
+            self.restart()
 
     def close(self):
         if self._launcher is not None:
