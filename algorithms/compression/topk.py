@@ -47,6 +47,7 @@ __all__ = ["TopK", "largest", "largest_of_many", "largest_there", "topk"]
 LARGE = 2**15  # longer rows are searched one by one, with a threshold estimated from a sample
 SAMPLE = 2**13
 SHORT = 2**12  # up to this length, 64-bit keys are cheaper than resolving ties separately
+_COUNTDOWN = np.arange(SHORT - 1, -1, -1)
 
 
 def largest(x: NDArray, k: int) -> NDArray:
@@ -61,7 +62,7 @@ def largest(x: NDArray, k: int) -> NDArray:
         if keys.itemsize == 4 and d <= SHORT:  # append the position, which makes all keys distinct
             keys = keys.astype(np.int64)
             keys <<= 32
-            keys |= np.arange(d - 1, -1, -1)
+            keys |= _COUNTDOWN[SHORT - d :]
             keys.partition(d - k, axis=-1)
             selected = np.subtract(
                 d - 1, keys[:, d - k :] & 0xFFFFFFFF, out=index[first : first + step]
@@ -192,6 +193,8 @@ class TopK(Sparsifier):
 
     def kept(self, d: int) -> int:
         """Return the maximum number of entries that it keeps out of ``d``."""
+        if self.chunk is None:
+            return count(self.k, d)
         return sum(num_chunks * count(self.k, size) for _, num_chunks, size in self._list_chunks(d))
 
     def alpha(self, d: int) -> float:

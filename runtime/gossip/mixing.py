@@ -1,6 +1,7 @@
 """Weighted sums of the rows of stacked nodes, for arrays and for tensors on a device."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 MAX_DENSE_NODES = 16  # up to this many, a dense product is faster than a sparse one
 MAX_DENSE_NODES_ON_DEVICE = 2**12
 FLOAT64_ENTRIES = 2**24  # of the rows that are converted to float64 at a time
+_CSR_KERNEL: Any = getattr(getattr(sparse, "_sparsetools", None), "csr_matvecs", None)
 
 
 class MixingProduct:
@@ -37,11 +39,20 @@ class MixingProduct:
                 self._multiply = _TensorProduct(w, x.device)
                 return self._multiply(x)
             if matrix.shape[0] <= MAX_DENSE_NODES:
-                w = w.toarray()
-            self._multiply = w.__matmul__
-            if x.shape[:-1] == w.shape[1:]:  # skip scipy's checks, a quarter of a small product
-                self._multiply = getattr(w, "_matmul_multivector", self._multiply)
+                self._multiply = w.toarray().__matmul__
+            elif _CSR_KERNEL is not None and x.shape[:-1] == w.shape[1:]:
+                self._multiply = partial(_multiply_unchecked, w.indptr, w.indices, w.data)
+            else:
+                self._multiply = w.__matmul__
         return self._multiply(x)
+
+
+def _multiply_unchecked(indptr: NDArray, indices: NDArray, data: NDArray, x: NDArray) -> NDArray:
+    """Return W x for a square CSR matrix, without SciPy's checks, which slow a small one."""
+    n, d = x.shape
+    product = np.zeros((n, d), x.dtype)
+    _CSR_KERNEL(n, n, d, indptr, indices, data, x.ravel(), product.ravel())
+    return product
 
 
 class _TensorProduct:

@@ -97,6 +97,7 @@ class RoundArithmetic:
         self.node = StackedNodes(load_vector(x, device), wires, initial is None)
         self.separate = SeparateNodes(method, self.node) if needs_separate_nodes(network) else None
         self._steps = np.full(self.n, work.steps)
+        self._is_plain_gradient = work.is_plain_gradient
         self._all = np.arange(self.n)
         self._draws = np.zeros(self.n, np.int64)
 
@@ -220,8 +221,10 @@ class RoundArithmetic:
 
     def prefetch(self, first: int, rounds: int) -> None:
         """Name the minibatches of ``rounds`` rounds from round ``first`` to the task."""
-        draws = self.network.find_first_draw(first + 1) + self.work.steps * np.arange(rounds)
-        PREFETCH.find(self.task)(np.tile(self._all, rounds), draws.repeat(self.n))
+        prefetch = PREFETCH.find(self.task)
+        if getattr(prefetch, "__func__", None) is not Task.prefetch:  # which ignores them
+            draws = self.network.find_first_draw(first + 1) + self.work.steps * np.arange(rounds)
+            prefetch(np.tile(self._all, rounds), draws.repeat(self.n))
 
     def _compute_gradients(
         self, points: Points, number: int, progress: RunProgress | None
@@ -229,7 +232,7 @@ class RoundArithmetic:
         """Return the gradients of job ``number`` of all nodes."""
         draw = self.network.find_first_draw(number)
         self._draws.fill(draw)
-        if self.work.is_plain_gradient and not isinstance(points, tuple):  # no losses are needed
+        if self._is_plain_gradient and not isinstance(points, tuple):  # no losses are needed
             return self._check_finite(number, *self.task.slopes(points, self._all, self._draws))
         job = (self._all, self._draws, self._steps, self.worker_state)
         starts = [] if progress is None else [(draw, progress)]

@@ -68,7 +68,9 @@ class RoundBlocks:
         self._job_s = arithmetic.work.steps * speeds.means  # [n]
         self._slowest = speeds.means.argmax()
         self.is_compressed = not arithmetic.method.exact
-        self._spans = np.zeros((4, 0, arithmetic.n))  # of this block; see ``RoundClock.plan``
+        # The times of this block; see ``RoundClock.plan``.
+        self._spans = np.zeros((3, 0, arithmetic.n))
+        self._uplink_s = np.zeros((0, 1))
         self._messages: list[Message] = []  # of this block, if they are compressed
 
     def count_rounds(self, rounds_left: float, gradients_left: float, mark_s: float) -> int:
@@ -94,7 +96,8 @@ class RoundBlocks:
         self._arithmetic.prefetch(first, rounds)
         spans = self._clock.plan(graph, self._job_s, rounds)
         late = np.flatnonzero(spans[2].max(axis=1) >= mark_s)
-        self._spans = spans.repeat(self._arithmetic.n // spans.shape[2], axis=2)
+        self._spans = spans[:3].repeat(self._arithmetic.n // spans.shape[2], axis=2)
+        self._uplink_s = spans[3]
         ends_s: NDArray = self._spans[2]
         return ends_s[: late[0] + 1] if len(late) else ends_s
 
@@ -108,9 +111,10 @@ class RoundBlocks:
         Returns:
             The messages and the bytes of all rounds but the first, which sent ``round_bytes``.
         """
-        start_s, done_s, ends_s, uplink_s = self._spans
+        start_s, done_s, ends_s = self._spans
         if done:
-            self._clock.skip_to(start_s[done - 1], ends_s[done - 1], uplink_s[done - 1])
+            uplink_s = np.full(self._arithmetic.n, self._uplink_s[done - 1])
+            self._clock.skip_to(start_s[done - 1], ends_s[done - 1], uplink_s)
         self._records.rounds(first, start_s[:done], done_s[:done])
         later = max(done - 1, 0)
         nbytes = later * round_bytes

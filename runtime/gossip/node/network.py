@@ -267,7 +267,7 @@ class Network:
 
     def find_first_draw(self, number: int) -> int:
         """Return the index of the first minibatch of a node's job ``number``."""
-        return max(0, number - self._unused_jobs) * self._job_steps
+        return (number - self._unused_jobs) * self._job_steps if number else 0
 
     def set_learning_rate(self, k: int, progress: RunProgress | None = None) -> None:
         """Give the method the scheduled learning rate of round ``k``, before it is called.
