@@ -94,7 +94,6 @@ class Task(ABC):
 
     def prefetch(self, worker: NDArray, draw: NDArray) -> None:  # noqa: B027 - optional hook
         """Hint that these shards and minibatch indices will be requested next, in this order."""
-        """These jobs are asked for next, in this order, some at a time: models follow."""
 
     @abstractmethod
     def evaluate(self, x: NDArray) -> dict[str, float]:

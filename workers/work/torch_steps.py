@@ -529,7 +529,9 @@ def _clear_gradients(optimizer: Optimizer, parameters: list[Tensor]) -> None:
     """Start a step as a training loop does. Some optimisers clear more than ``.grad``."""
     for parameter in parameters:  # first, since a gradient may be a view of the caller's memory
         parameter.grad = None
-    optimizer.zero_grad()
+    # The inherited method does only the same, and takes a twentieth of a small model's step.
+    if getattr(optimizer.zero_grad, "__func__", None) is not Optimizer.zero_grad:
+        optimizer.zero_grad()
 
 
 def _as_tensor(row: Array) -> Tensor:

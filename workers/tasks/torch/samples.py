@@ -97,11 +97,8 @@ class Samples:
         if self.direct:
             index = to_device(rows, self.device)
             index = index if self._chosen is None else self._chosen[index]
-            inputs, targets = (  # several times as fast as indexing
-                tensor.index_select(0, index.reshape(-1)).unflatten(0, index.shape)
-                for tensor in self._tensors
-            )
-            return inputs, targets
+            inputs, targets = self._tensors
+            return _select_rows(inputs, index), _select_rows(targets, index)
         return self.place(self.collate(rows))
 
     def collate(self, rows: NDArray) -> Any:
@@ -404,6 +401,14 @@ def classes(targets: NDArray) -> NDArray | None:
 def _get_job_generator() -> np.random.MT19937:
     """Return the bit generator that temporarily replaces NumPy's global one during a job."""
     return np.random.MT19937(0)
+
+
+def _select_rows(tensor: Tensor, index: Tensor) -> Tensor:
+    """Return ``tensor[index]``, several times as fast."""
+    if index.ndim == 1:
+        return tensor.index_select(0, index)
+    selected: Tensor = tensor.index_select(0, index.reshape(-1)).unflatten(0, index.shape)
+    return selected
 
 
 class _BackendGenerator:
