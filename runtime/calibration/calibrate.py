@@ -20,6 +20,7 @@ from offbeat.runtime.api.ranks import is_follower
 from offbeat.runtime.api.shown import open_progress
 from offbeat.runtime.calibration.experiments import build_experiments, read_experiment
 from offbeat.runtime.calibration.fit import Fit, check_stand_in, estimate_speeds, fit_costs
+from offbeat.runtime.calibration.fixed_cost import measure_fixed_cost
 from offbeat.runtime.calibration.links import measure_links
 from offbeat.runtime.calibration.measure import Measurement, measure_evaluation, measure_method
 from offbeat.runtime.engines.link_probe import LinkTimes
@@ -200,6 +201,8 @@ def summarize(measurements: Sequence[Measurement], links: Sequence[LinkTimes]) -
         },
         "costs": costs | {"methods": methods},
     }
+    if (fixed_cost := measure_fixed_cost(first)) is not None:
+        fleet["fixed_cost"] = round(fixed_cost, 3)
     notes = _describe_machines(first, links, speeds.unmeasured)
     for measured in measurements:
         notes += _describe_fit(measured, fits[measured.name])

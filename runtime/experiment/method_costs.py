@@ -70,12 +70,18 @@ def describe_calibration_gaps(
 def describe_fleet_use(experiment: Experiment) -> list[str]:
     """Return notes on a calibrated fleet that does not suit the run."""
     costs = experiment.fleet.costs
+    if costs is None or costs.parameters is None:
+        return []
     if not experiment.real:
         name = get_method_name(experiment.algorithm)
         parameters = experiment.task.dim
-        return describe_calibration_gaps(costs, name, parameters, is_compressed(experiment))
-    if costs is None or costs.parameters is None:
-        return []
+        notes = describe_calibration_gaps(costs, name, parameters, is_compressed(experiment))
+        if experiment.balance is not None and experiment.fleet.fixed_cost is None:
+            notes.append(
+                "The fleet has no fixed_cost, so the simulation overrates the gain from balance. "
+                "Set it to the share of a gradient's time that a tiny batch takes too."
+            )
+        return notes
     return [
         "This real run emulates the calibrated fleet on top of its own speeds and links. To run "
         f'at full speed, use the fleet "{experiment.fleet.workers} real".'

@@ -95,6 +95,7 @@ def test_the_command_writes_a_fleet_that_its_experiment_then_uses(experiment):
     assert list(costs.methods) == ["shuffled", "choco", "allreduce"]
     assert costs.for_method("choco").encode_s > 0
     assert costs.evaluation_s > 0
+    assert offbeat.Fleet.parse("fleet.toml").fixed_cost is not None
     options = ["--fleet", "fleet.toml", "--workers", "5", "--set", "algorithm=shuffled"]
     done = CliRunner().invoke(app, ["run", "run.toml", *options, "--set", "record.track=[]"])
     assert done.exit_code == 0, done.output

@@ -91,6 +91,8 @@ def test_a_run_that_was_not_calibrated_gets_a_note():
     assert "no costs for dsgt" in list_notes(algorithm="dsgt")
     assert "1,000 parameters, and this one has 7" in list_notes("quadratic(7)")
     assert 'use the fleet "2 real"' in list_notes(engine="zmq")
+    assert "no fixed_cost" in list_notes(balance="batch")
+    assert list_notes(balance="batch", fleet="fleet.toml fixed_cost=0") == ""
     server = {"task": TASK, "algorithm": "pure", "work": "compressed(topk(0.1))"}
     costs = {"parameters": 1000, "methods": {"pure": {"step_s": 1.0}}}
     (note,) = from_table(server | {"fleet": {"costs": costs}})[0].notes
