@@ -10,7 +10,7 @@ import numpy as np
 from offbeat.core.registry import Unset
 from offbeat.runtime.experiment.engines import Ray, Torch
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.workers.fleet.balance import MIN_SAMPLES
+from offbeat.workers.fleet.fixed_cost import MIN_SAMPLES, solve_fixed_cost
 from offbeat.workers.tasks.batch_window import use_window
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.device import get_task_device
@@ -39,8 +39,7 @@ def measure_fixed_cost(experiment: Experiment) -> float | None:
                 one_core = replace(task.execution, threads=1)
                 stack.enter_context(use_cores(task.torch_model, one_core, workers=1))
         time_ratio = _compare_batches(experiment, small, whole)
-    size_ratio = small / whole
-    return float(np.clip((time_ratio - size_ratio) / (1 - size_ratio), 0, 1))
+    return solve_fixed_cost(time_ratio, small / whole)
 
 
 def _has_workers_device(experiment: Experiment) -> bool:

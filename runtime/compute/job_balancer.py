@@ -35,12 +35,14 @@ class JobBalancer(Stateful):
         batch = experiment.resizable_batch
         assert rules is not None
         fleet = experiment.fleet
-        self.speeds = Balancer(rules, fleet.workers, batch)
-        self.clock = BalancedClock(clock, fleet.workers, batch, fleet.fixed_cost or 0.0)
+        self._is_measured = experiment.real and fleet.law().measured
+        emulated_cost = fleet.fixed_cost or 0.0
+        known_cost = fleet.fixed_cost if self._is_measured else emulated_cost
+        self.speeds = Balancer(rules, fleet.workers, batch, known_cost)
+        self.clock = BalancedClock(clock, fleet.workers, batch, emulated_cost)
         self.record: Callable[[dict[str, Any]], None] = lambda event: None
         self.micro: dict[int, int] = {}  # by worker, the micro-batch of its current job
         self.recorded: dict[int, list[int]] = {}  # by worker, the last recorded samples and micro
-        self._is_measured = experiment.real and fleet.law().measured
         self._time_scale = experiment.pace
         method = experiment.algorithm
         self._gradients_per_job = method.points if isinstance(method, Gossip) else 1

@@ -67,7 +67,8 @@ class BalancedBatchSampler(Sampler[list[int]]):
         self._transport = optimizer._transport
         self._transport.counts_stream_waits = True
         self._batches_per_step = batches_per_step
-        self._balancer = Balancer(Balance.parse("batch"), len(self._transport.ranks), whole)
+        ranks = len(self._transport.ranks)
+        self._balancer = Balancer(Balance.parse("batch"), ranks, whole, fixed_cost=None)
         self._epoch = 0
         self._steps = 0
         self._given: deque[int] = deque()  # the sizes of batches that no step has used yet
@@ -95,7 +96,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
             yield shortened
 
     def _after_step(self, *_: object) -> None:
-        """Measure the step that has ended, and now and then choose a new batch size."""
+        """Measure the step that has ended, and choose the next batch size."""
         node = self._transport.index
         balancer = self._balancer
         count = min(self._batches_per_step, len(self._given))
@@ -109,4 +110,4 @@ class BalancedBatchSampler(Sampler[list[int]]):
         if self._steps <= EARLY_STEPS or self._steps % READ_STEPS == 0:
             speeds = enumerate(self._progress.read_speeds())
             balancer.adopt_estimates({i: Estimate._make(speed) for i, speed in speeds if speed})
-            self.batch_size = balancer.plan(node).size
+        self.batch_size = balancer.plan(node).size

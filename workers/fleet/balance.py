@@ -19,6 +19,7 @@ from pydantic import Field
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import AtLeastOne, Registry, Spec
 from offbeat.core.state import Stateful
+from offbeat.workers.fleet.fixed_cost import MIN_SAMPLES, FixedCostProbe, find_smallest_batch
 from offbeat.workers.fleet.fleet import outside
 from offbeat.workers.fleet.speeds import Clock
 
@@ -26,8 +27,6 @@ __all__: list[str] = []
 
 BALANCE = Registry("balance rule")
 
-MIN_SAMPLES = 2  # in one forward pass; BatchNorm cannot normalise one
-MAX_SHRINKAGE = 16  # of a batch; a smaller one adds more noise than it saves time
 HISTORY = 15  # jobs of each worker whose median is its speed
 MIN_HISTORY = 2  # the lower median of two ignores a first job's start-up costs
 MIN_TOLERANCE = 0.1  # by how much a job may outlast the fastest worker's
@@ -141,12 +140,14 @@ class Balancer(Stateful):
     """Follows the workers' speeds, and chooses the size and the deadline of each job.
 
     It knows only how long jobs took. It assumes time in proportion to the samples. Where that is
-    wrong, the next measurements correct the size.
+    wrong, the next measurements correct the size, down to a limit that the fixed cost sets.
 
     Args:
         rules: What it may do.
         workers: The number of workers.
         batch: The samples of a whole minibatch.
+        fixed_cost: The share of a whole batch's time that a smaller one takes too. If it is None,
+            each worker's is measured before its batch falls below a half.
 
     Attributes:
         samples: How many each worker has computed, ``[n]``.
@@ -155,10 +156,15 @@ class Balancer(Stateful):
     # These attribute names are checkpoint keys.
     _STATE = ("samples", "jobs", "history", "seconds", "errors")
 
-    def __init__(self, rules: Balance, workers: int, batch: int) -> None:
+    def __init__(
+        self, rules: Balance, workers: int, batch: int, fixed_cost: float | None = 0.0
+    ) -> None:
         self.rules = rules
         self.batch = batch
-        self._smallest = min(batch, max(MIN_SAMPLES, batch // MAX_SHRINKAGE))
+        self._smallest = np.full(workers, find_smallest_batch(batch, fixed_cost or 0.0))
+        # These are not in a checkpoint, so a resumed run measures again.
+        self._needs_probe = np.full(workers, fixed_cost is None and batch // 2 > MIN_SAMPLES)
+        self._probes: dict[int, FixedCostProbe] = {}  # by worker, those under way
         self.samples = np.zeros(workers, np.int64)
         self.jobs = np.zeros(workers, np.int64)
         self.history: dict[int, list[float]] = {}  # by worker, the latest seconds per whole batch
@@ -178,6 +184,11 @@ class Balancer(Stateful):
         if not 0 < seconds < math.inf:
             return
         self._choice = None
+        if worker in self._probes:
+            fixed_cost = self._probes[worker].observe(seconds / steps, samples)
+            if fixed_cost is not None:
+                self._smallest[worker] = find_smallest_batch(self.batch, fixed_cost)
+                del self._probes[worker]
         history = self.history.setdefault(worker, [])
         history.append(seconds / steps * self.batch / samples)
         del history[:-HISTORY]
@@ -207,6 +218,12 @@ class Balancer(Stateful):
             self._choice = sizes, self._choose_deadline_s(sizes)
         sizes, deadline_s = self._choice
         size = sizes.item(worker)
+        if self._needs_probe[worker] and size < self.batch // 2:
+            self._needs_probe[worker] = False
+            self._probes[worker] = FixedCostProbe(self.batch)
+        if worker in self._probes:
+            size = self._probes[worker].choose_size()
+            return BatchPlan(size, size)
         if self.rules.deadline is None:
             return BatchPlan(size, size)
         micro = max(MIN_SAMPLES, math.ceil(size / self.rules.deadline.micro_batches))
@@ -227,9 +244,10 @@ class Balancer(Stateful):
         seconds = self.seconds[known]
         tolerance = max(MIN_TOLERANCE, TOLERANCE_ERRORS * self.errors[known].mean())
         # Nobody needs to be done before the slowest worker is with the smallest batch.
-        target_s = max(seconds.min() * (1 + tolerance), seconds.max() * self._smallest / self.batch)
+        smallest = self._smallest[known]
+        target_s = max(seconds.min() * (1 + tolerance), (seconds * smallest).max() / self.batch)
         fitting = np.floor(self.batch * target_s / seconds + 1e-9)
-        sizes[known] = fitting.clip(self._smallest, self.batch)
+        sizes[known] = fitting.clip(smallest, self.batch)
         return sizes
 
 

@@ -168,6 +168,39 @@ def test_a_fixed_cost_does_not_shrink_and_is_paid_for_each_micro_batch():
     assert list_times("4 1.0 fixed_cost=0.25", "deadline")[-1] == 4 * 0.25 + 0.75
 
 
+@pytest.mark.parametrize(("fixed_cost", "samples"), [(0.25, 5), (0.4, 10), (0.9, 16)])
+def test_a_batch_stops_shrinking_where_the_fixed_cost_takes_most_of_the_time(fixed_cost, samples):
+    options = {"balance": "batch", "stop": {"steps": 80}, "evaluate": {"steps": 1}}
+    result = offbeat.run("quadratic(5)", "allreduce", f"{SLOW} fixed_cost={fixed_cost}", **options)
+    assert np.diff(result.column("samples"))[-1] == 3 * 32 + samples
+
+
+@pytest.mark.parametrize("rules", ["batch", BOTH])
+@pytest.mark.parametrize("lag", [0, 3])
+@pytest.mark.parametrize(("fixed_cost", "samples"), [(0.0, 35), (0.25, 21), (0.9, 64)])
+def test_a_measured_fixed_cost_sets_the_same_limit(fixed_cost, samples, lag, rules):
+    """Plans may be made ``lag`` jobs ahead, as by a loader. Each new size is slow at first."""
+    balancer = Balancer(Balance.parse(rules), 2, 128, fixed_cost=None)
+    planned = [[128] * lag, [128] * lag]
+    seen = set()
+    for _ in range(100):
+        for worker, slowdown in enumerate([1, 4]):
+            planned[worker].append(balancer.plan(worker).size)
+            size = planned[worker].pop(0)
+            compiling_s = 0 if (worker, size) in seen else 10
+            seen.add((worker, size))
+            seconds = slowdown * (fixed_cost + (1 - fixed_cost) * size / 128)
+            balancer.observe(worker, seconds + compiling_s, size)
+    assert [balancer.plan(worker).size for worker in range(2)] == [128, samples]
+
+
+def test_equal_workers_are_not_given_small_batches_to_measure_their_fixed_cost():
+    balancer = Balancer(Balance.parse("batch"), 2, 128, fixed_cost=None)
+    for worker in [0, 1] * 20:
+        balancer.observe(worker, 1.0, balancer.plan(worker).size)
+    assert balancer.samples.tolist() == [20 * 128] * 2
+
+
 def test_batches_follow_speeds_that_change(tmp_path):
     fleet = "2 periodic(period_s=200, slowdown=4)"
     options = {"balance": "batch", "stop": {"steps": 170}, "folder": tmp_path / "run"}
