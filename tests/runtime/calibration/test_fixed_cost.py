@@ -1,5 +1,6 @@
 """The calibration of ``fleet.fixed_cost``, on a clock that the model advances."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -22,7 +23,9 @@ def build_run(model, batch=BATCH, engine=None):
 
 
 @pytest.mark.parametrize("share", [0.0, 0.3, 1.0])
-def test_the_share_that_does_not_shrink_is_recovered(monkeypatch, share):
+def test_the_share_that_does_not_shrink_is_recovered(monkeypatch, request, share):
+    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(2)
     passes_s = []
     threads = set()
 
