@@ -254,20 +254,31 @@ class RunRates(ScheduledRates):
 
 
 class JobRates(ScheduledRates):
-    """The schedule of one job, at whose first step, ``first``, the run is at ``progress``."""
+    """The schedule of one job, at whose first step, ``first``, the run is at ``progress``.
 
-    def __init__(self, rates: ScheduledRates, first: int, progress: RunProgress) -> None:
+    With ``counts_run_steps``, the run's position replaces the worker's own step.
+    """
+
+    def __init__(
+        self, rates: ScheduledRates, first: int, progress: RunProgress, counts_run_steps: bool
+    ) -> None:
         self._rates = rates
         self._first = first
         self._progress = progress
+        self._counts_run_steps = counts_run_steps
+
+    def _locate(self, step: int) -> tuple[int, RunProgress]:
+        progress = self._progress.advance(step - self._first)
+        return int(progress.position + 1e-9) if self._counts_run_steps else step, progress
 
     def factor(self, step: int, progress: RunProgress | None = None) -> float:
-        return self._rates.factor(step, self._progress.advance(step - self._first))
+        return self._rates.factor(*self._locate(step))
 
     def settings(
         self, step: int, initial_rates: list[float], progress: RunProgress | None = None
     ) -> GroupSettings:
-        return self._rates.settings(step, initial_rates, self._progress.advance(step - self._first))
+        step, progress = self._locate(step)
+        return self._rates.settings(step, initial_rates, progress)
 
 
 class TorchSchedulerRates(ScheduledRates):

@@ -106,6 +106,11 @@ class BF16(Compressor):
         return BFloat(upper, x.dtype)
 
 
+def round_to_bfloat16(x: Array) -> Array:
+    """Return ``x`` rounded to bfloat16, in its own dtype. A tensor stays on its device."""
+    return x.float().bfloat16().to(x.dtype) if is_tensor(x) else BF16().compress(x).dense()
+
+
 @COMPRESSORS.register("bf16")
 def bf16() -> BF16:
     """Round every entry to bfloat16."""

@@ -3,6 +3,7 @@
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.adom import adom, adom_plus
 from offbeat.algorithms.gossip.allreduce import allreduce
+from offbeat.algorithms.gossip.async_diloco import async_diloco
 from offbeat.algorithms.gossip.cedas import cedas
 from offbeat.algorithms.gossip.choco import choco
 from offbeat.algorithms.gossip.contract import Channel, Gossip, NeighbourChannel, Node, Points
@@ -32,6 +33,7 @@ __all__ = [
     "adom",
     "adom_plus",
     "allreduce",
+    "async_diloco",
     "beer",
     "cedas",
     "choco",

@@ -31,7 +31,9 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.gossip.allreduce import AllReduceAdam, AllReduceSGD
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.algorithms.server.contract import ALGORITHMS, LOCAL, Server, Update, of_local_steps
 from offbeat.algorithms.server.method import (
     BarrierMean,
@@ -51,7 +53,7 @@ from offbeat.algorithms.server.outer import (
     Momentum,
 )
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Fraction, NonNegative, Positive, PositiveInt
+from offbeat.core.registry import Fraction, NonNegative, NonNegativeInt, Positive, PositiveInt
 from offbeat.core.shared_options import Default, expand_options
 from offbeat.topologies.all_reduce import Scheme
 
@@ -398,7 +400,9 @@ def diloco(
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
     allreduce: Scheme | None = None,
-) -> Method | AllReduceSGD:
+    compressor: str | Compressor | None = None,
+    warmup_steps: NonNegativeInt | None = None,
+) -> Method | AllReduceSGD | OuterRounds:
     """DiLoCo: synchronous local SGD with an outer optimiser.
 
     Args:
@@ -410,13 +414,24 @@ def diloco(
         sample_shards: Draw each job's data shard instead of using the worker's own.
         allreduce: Average without a server, by the all-reduce scheme "ring", "tree" or "halving".
             Every node then has its own copy of the outer optimiser.
+        compressor: With ``allreduce``, compresses the updates with error feedback. "bf16" halves
+            the all-reduce. With any other, such as "topk(0.05)", every node receives all n updates.
+        warmup_steps: With ``allreduce``, the first steps, which average their gradients as
+            DistributedDataParallel does. Each counts as a round.
     """
     if allreduce is not None:
         method = make_serverless(
             lr, outer, momentum, allreduce, dylu=dylu, seconds=seconds, sample_shards=sample_shards
         )
+        if compressor is not None or warmup_steps:
+            return OuterRounds(method, compressor or "identity", warmup_steps or 0)
         method.compatible_work = LOCAL
         return method
+    if compressor is not None or warmup_steps:
+        raise ConfigError(
+            'diloco: compressor and warmup_steps need allreduce="ring". Add that; or, with a '
+            'server, compress by work="compressed(...)".'
+        )
     plan = windows(math.inf, dylu=dylu, seconds=seconds, sample_shards=sample_shards)
     rules = [BarrierMean(), *optimiser(outer, momentum), StepSize(lr)]
     return of_local_steps(Method(plan, rules))

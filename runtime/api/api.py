@@ -54,6 +54,7 @@ from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
 from offbeat.runtime.formats.corrections import describe_replay, describe_resume, find_corrections
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
+from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
 from offbeat.runtime.gossip.replayed import (
     Inputs,
     ReplayLoop,
@@ -500,7 +501,8 @@ def _replay(folder: Path, objects: Objects) -> Result:
     experiment = load_experiment(folder, **objects)
     if not checkpoint.has_checkpoint(folder / "checkpoint"):
         raise ConfigError(f"{folder}: has not started; there is nothing to replay")
-    if uses_process_group(experiment.engine):
+    on_ranks = uses_process_group(experiment.engine)
+    if on_ranks and not experiment.has_outer_rounds:
         raise ConfigError(
             f"{folder}: a run over torch.distributed cannot be replayed. Its result does not "
             "depend on timing: run it again to get the same model, or simulate it with engine = "
@@ -511,7 +513,7 @@ def _replay(folder: Path, objects: Objects) -> Result:
     state = read_checkpoint(folder)
     check_matches_checkpoint(folder, state, experiment)
     check_trace(folder, state)
-    if experiment.real and isinstance(experiment.algorithm, Gossip):
+    if experiment.real and isinstance(experiment.algorithm, Gossip) and not on_ranks:
         length = state["records"]["lengths"]["trace.jsonl"]
         inputs = read_inputs(folder / "trace.jsonl", length)
         return _replay_nodes(experiment, inputs, state["revision"])
@@ -523,6 +525,8 @@ def _replay(folder: Path, objects: Objects) -> Result:
         engine.balancer.replay(
             row for row in read_trace_events(path) if row.get("event") == BATCH_EVENT
         )
+    if isinstance(engine, OuterRoundsLoop):
+        engine.replay(rows, read_trace_events(path))
     if "schedule_ends" in state:
         engine.length.ends = [RunEnd(*end) for end in state["schedule_ends"]]
     engine.stop = Stop(gradients=max(1, state["gradients"]))

@@ -27,6 +27,7 @@ from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
 from offbeat.runtime.gossip.backend import GossipBackend
 from offbeat.runtime.gossip.driver import GossipDriver
 from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
 from offbeat.runtime.gossip.replayed import RecordedClock
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.gossip.vectorized.planned import build_asynchronous_loop
@@ -119,7 +120,8 @@ def _build_loop(
     if isinstance(experiment.algorithm, Gossip):
         if experiment.asynchronous:
             return build_asynchronous_loop(experiment, records, backend, **hooks)
-        return SynchronousLoop(experiment, records, backend, **hooks)
+        loop_class = OuterRoundsLoop if experiment.has_outer_rounds else SynchronousLoop
+        return loop_class(experiment, records, backend, **hooks)
     has_links = experiment.fleet.links is not None
     if experiment.real and backend is not None:
         live_class = LinkedLiveScheduler if has_links else LiveScheduler
@@ -131,11 +133,8 @@ def _build_loop(
 def _build_replay(experiment: Experiment, records: Records, trace: Trace) -> Loop:
     if not isinstance(experiment.algorithm, Gossip):
         return ServerLoop(experiment, ReplayScheduler(experiment, trace), records)
-    replay = (
-        AsynchronousLoop(experiment, records)
-        if experiment.asynchronous
-        else SynchronousLoop(experiment, records)
-    )
+    loop_class = OuterRoundsLoop if experiment.has_outer_rounds else SynchronousLoop
+    replay = (AsynchronousLoop if experiment.asynchronous else loop_class)(experiment, records)
     replay.timing.clock = RecordedClock(trace.rows)
     return replay
 

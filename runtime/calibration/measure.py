@@ -124,7 +124,7 @@ def measure_compression(experiment: Experiment) -> tuple[float, float]:
         return 0.0, 0.0
     method = experiment.algorithm
     owner: Any = method if isinstance(method, Gossip) else experiment.work
-    vectors = len(method.channels) if isinstance(method, Gossip) else 1
+    vectors = max(1, len(method.channels)) if isinstance(method, Gossip) else 1
     size = experiment.work.update_size(experiment.task.dim)
     shapes = []
     length = 0

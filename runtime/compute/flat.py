@@ -115,8 +115,12 @@ def load_into_module(
     return module
 
 
-def list_trainable(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
+def list_trainable(
+    module: nn.Module, any_precision: bool = False
+) -> list[tuple[str, nn.Parameter]]:
     """Return the trainable parameters of ``module`` with their unwrapped names, sorted by name.
+
+    With ``any_precision`` they may have any floating-point dtypes, also several.
 
     Raises:
         ConfigError: There are none, or they have several devices or an unsupported dtype.
@@ -137,7 +141,8 @@ def list_trainable(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
         raise ConfigError(
             "the model has no trainable parameters. Set requires_grad=True on at least one."
         )
-    for attribute in ("dtype", "device"):
+    has_valid_dtypes = any_precision and all(p.is_floating_point() for _, p in parameters)
+    for attribute in ("device",) if has_valid_dtypes else ("dtype", "device"):
         values = sorted({str(getattr(p, attribute)) for _, p in parameters})
         if len(values) > 1:
             raise ConfigError(
@@ -145,7 +150,7 @@ def list_trainable(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
                 "Convert them to one, for example with model.to(...)."
             )
     dtype = str(parameters[0][1].dtype)
-    if dtype not in DTYPES:
+    if dtype not in DTYPES and not has_valid_dtypes:
         raise ConfigError(
             f"the model's parameters are {dtype}. Keep them in torch.float32, and use "
             "torch.autocast for lower precision."

@@ -28,7 +28,7 @@ class JobBalancer(Stateful):
     """
 
     # These attribute names are checkpoint keys.
-    _STATE = ("speeds", "clock", "micro", "recorded")
+    _STATE: tuple[str, ...] = ("speeds", "clock", "micro", "recorded")
 
     def __init__(self, experiment: Experiment, clock: Clock) -> None:
         rules = experiment.balance_rules
@@ -42,17 +42,21 @@ class JobBalancer(Stateful):
         self.clock = BalancedClock(clock, fleet.workers, batch, emulated_cost)
         self.record: Callable[[dict[str, Any]], None] = lambda event: None
         self.micro: dict[int, int] = {}  # by worker, the micro-batch of its current job
-        self.recorded: dict[int, list[int]] = {}  # by worker, the last recorded samples and micro
+        self.recorded: dict[int, list[float]] = {}  # by worker, the values of its last event
+        self.mean_sizes: dict[int, float] = {}  # by worker, that of its current job
+        if rules.weights_by_samples:
+            self._STATE = (*self._STATE, "mean_sizes")
         self._time_scale = experiment.pace
         method = experiment.algorithm
         self._gradients_per_job = method.points if isinstance(method, Gossip) else 1
-        self._replayed: dict[int, list[tuple[int, int, int]]] | None = None
+        self._replayed: dict[int, list[tuple[int, BatchPlan]]] | None = None
 
     def replay(self, events: Iterable[Event]) -> None:
         """Take the decisions from a trace's events, instead of making them."""
         self._replayed = {}
         for event in events:
-            change = event["job"], event["samples"], event["micro"]
+            plan = BatchPlan(event["samples"], event["micro"], 0.0, event.get("mean_size", 0.0))
+            change = event["job"], plan
             self._replayed.setdefault(event["worker"], []).append(change)
 
     def start_job(self, worker: int, number: int, start_s: float) -> BatchPlan:
@@ -61,7 +65,7 @@ class JobBalancer(Stateful):
             changes = self._replayed.get(worker, [])
             index = bisect_right(changes, number, key=lambda change: change[0])
             batch = self.speeds.batch
-            plan = BatchPlan(*changes[index - 1][1:]) if index else BatchPlan(batch, batch)
+            plan = changes[index - 1][1] if index else BatchPlan(batch, batch)
         elif self._is_measured:
             plan = self.speeds.plan(worker)
             # Only a job's first gradient is timed. The others repeat its samples.
@@ -69,6 +73,10 @@ class JobBalancer(Stateful):
             plan = plan._replace(deadline_s=deadline_s)
         else:
             plan = self.clock.begin(worker, number, start_s, self.speeds.plan(worker))
+        if self.speeds.rules.weights_by_samples:
+            if self._replayed is None:
+                plan = plan._replace(mean_size=self.speeds.find_mean_size())
+            self.mean_sizes[worker] = plan.mean_size
         self.micro[worker] = plan.micro
         return plan
 
@@ -77,9 +85,11 @@ class JobBalancer(Stateful):
     ) -> BatchPlan:
         """Record that a job took ``seconds`` of the run's time, and return what it computed."""
         self.speeds.observe(worker, seconds, samples, steps)
-        computed = BatchPlan(samples, self.micro[worker])
-        if self.recorded.get(worker) != [*computed[:2]]:
-            self.recorded[worker] = [*computed[:2]]
-            fields = {"worker": worker, "job": number, "samples": samples, "micro": computed.micro}
-            self.record({"event": BATCH_EVENT, **fields})
+        computed = BatchPlan(samples, self.micro[worker], 0.0, self.mean_sizes.get(worker, 0.0))
+        fields: dict[str, float] = {"samples": samples, "micro": computed.micro}
+        if computed.mean_size:
+            fields["mean_size"] = computed.mean_size
+        if self.recorded.get(worker) != [*fields.values()]:
+            self.recorded[worker] = [*fields.values()]
+            self.record({"event": BATCH_EVENT, "worker": worker, "job": number, **fields})
         return computed

@@ -3,7 +3,9 @@
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
-from typing import Any, cast
+from itertools import islice
+from statistics import fmean
+from typing import Any, Literal, cast
 
 from torch.utils.data import Sampler
 
@@ -22,15 +24,17 @@ class BalancedBatchSampler(Sampler[list[int]]):
         batches = BatchSampler(DistributedSampler(data), batch_size=64, drop_last=True)
         loader = DataLoader(data, batch_sampler=offbeat.BalancedBatchSampler(batches, optimizer))
 
-    Every rank takes as many steps as before, and has the same weight. A slow rank leaves out some
-    samples of each batch, and others in every epoch. The loss must be a mean over the batch. Speeds
-    are measured between steps, and followed as they change. Create it on every rank. It waits for
-    no other rank, but makes the host wait for a GPU at each step.
+    Every rank takes as many steps as before. A slow rank leaves out some samples of each batch, and
+    others in every epoch. The loss must be a mean over the batch. Speeds are measured between
+    steps, and followed as they change. Create it on every rank. It waits for no other rank, but
+    makes the host wait for a GPU at each step.
 
     Args:
         batch_sampler: Yields the indices of this rank's whole batches, and has a ``batch_size``.
         optimizer: The loop's ``DistributedOptimizer``.
         batches_per_step: The batches that are accumulated for one step.
+        weights: "samples" weights each rank by the size of its batch, which is best for shuffled
+            data. "equal" keeps the weight of slow ranks, for ranks with different data.
 
     Attributes:
         batch_size: The size of this rank's next batches.
@@ -46,6 +50,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
         optimizer: DistributedOptimizer,
         *,
         batches_per_step: int = 1,
+        weights: Literal["equal", "samples"] = "equal",
     ) -> None:
         whole = getattr(batch_sampler, "batch_size", None)
         if not isinstance(whole, int):
@@ -60,20 +65,43 @@ class BalancedBatchSampler(Sampler[list[int]]):
             )
         if batches_per_step < 1:
             raise ConfigError("BalancedBatchSampler: batches_per_step must be at least 1.")
+        if weights not in ("equal", "samples"):
+            raise ConfigError(
+                f'BalancedBatchSampler: weights must be "equal" or "samples", not {weights!r}.'
+            )
         self.batch_sampler = batch_sampler
         self.batch_size = whole
         self.samples = 0
-        self._progress = optimizer._progress
-        self._transport = optimizer._transport
-        self._transport.counts_stream_waits = True
+        self._replica = optimizer._replica
+        self._is_weighted = weights == "samples"
         self._batches_per_step = batches_per_step
-        ranks = len(self._transport.ranks)
+        ranks = len(self._replica.transport.ranks)
         self._balancer = Balancer(Balance.parse("batch"), ranks, whole, fixed_cost=None)
         self._epoch = 0
         self._steps = 0
         self._given: deque[int] = deque()  # the sizes of batches that no step has used yet
         self._last_busy_s: float | None = None
-        optimizer.register_step_post_hook(self._after_step)
+        self._attach()
+
+    def _attach(self) -> None:
+        """Follow the steps of the model, which a new DistributedOptimizer may have taken over."""
+        replica = self._replica = self._replica.find_latest()
+        if replica.has_outer_rounds:
+            raise ConfigError(
+                "BalancedBatchSampler: this method takes whole batches. Use a plain sampler; with "
+                "optimizer.epoch(loader), async-diloco gives slow ranks fewer steps instead."
+            )
+        replica.transport.counts_stream_waits = True
+        replica.after_step["sampler"] = self._after_step
+        replica.find_weight = self._find_weight if self._is_weighted else None
+
+    def _find_weight(self) -> float:
+        """Return the samples of this rank's current step, relative to the ranks' mean."""
+        sizes = list(islice(self._given, self._batches_per_step))
+        # An all-reduce of gradients divides by the true sum, so all ranks need the same unit.
+        is_exact = self._replica.averager is not None
+        unit = self._balancer.batch if is_exact else self._balancer.find_mean_size()
+        return fmean(sizes) / unit if sizes else 1.0
 
     @property
     def sampler(self) -> Any:
@@ -85,6 +113,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         generator = rng(self._epoch, "balanced batches")
+        self._attach()
         self._epoch += 1
         self._given.clear()
         self._last_busy_s = None  # an evaluation may lie between two epochs
@@ -95,19 +124,20 @@ class BalancedBatchSampler(Sampler[list[int]]):
             self.samples += len(shortened)
             yield shortened
 
-    def _after_step(self, *_: object) -> None:
+    def _after_step(self) -> None:
         """Measure the step that has ended, and choose the next batch size."""
-        node = self._transport.index
+        transport, progress = self._replica.transport, self._replica.progress
+        node = transport.index
         balancer = self._balancer
         count = min(self._batches_per_step, len(self._given))
         sizes = [self._given.popleft() for _ in range(count)]
-        busy_s = time.monotonic() - self._transport.waited_s
+        busy_s = time.monotonic() - transport.waited_s
         if sizes and self._last_busy_s is not None:
             balancer.observe(node, busy_s - self._last_busy_s, sum(sizes) // count, count)
-            self._progress.set_speed(balancer.list_estimates().get(node, ()))
+            progress.set_speed(balancer.list_estimates().get(node, ()))
         self._last_busy_s = busy_s
         self._steps += 1
         if self._steps <= EARLY_STEPS or self._steps % READ_STEPS == 0:
-            speeds = enumerate(self._progress.read_speeds())
+            speeds = enumerate(progress.read_speeds())
             balancer.adopt_estimates({i: Estimate._make(speed) for i, speed in speeds if speed})
         self.batch_size = balancer.plan(node).size

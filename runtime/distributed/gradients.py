@@ -3,12 +3,16 @@
 So clipping and ``GradScaler`` see the mean gradient, and all ranks decide alike. The parameters are
 divided into buckets, from the last to the first. A bucket's all-reduce starts once it and all
 buckets before it have their gradients, which gives every rank the same order.
+
+A rank whose backward pass did not reach the model, or failed, is *late*: it averages only in
+``step()``, after the others may have clipped the mean. It then takes their gradient.
 """
 
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,6 +20,7 @@ from torch.autograd import Variable
 
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.distributed.parameters import LoopParameters, get_dense, get_local
+from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.transport import PendingSum, Transport
 
 BUCKET_BYTES = 2**24
@@ -23,10 +28,21 @@ BUCKET_BYTES = 2**24
 # The last bucket has two rows of flags, with a column for each parameter. Their sums are:
 MISSING = 0  # the number of ranks without a gradient
 SPARSE_DIMS = 1  # the number of sparse dimensions, times the number of ranks with a gradient
+# It ends with three totals:
+WEIGHT = -3  # the mean weight of the ranks
+LATE = -2  # the number of late ranks
+USERS = -1  # the number of ranks that will use the means
 FAILED_ALONE = (
     "a backward pass failed on this rank, but not on all, so the others have taken a step without "
     "it. After such a failure, call optimizer.step() all the same."
 )
+
+
+class Bucket(NamedTuple):
+    """The parameters whose gradients share an all-reduce."""
+
+    indices: list[int]
+    dtype: torch.dtype
 
 
 class GradientAverager:
@@ -35,37 +51,46 @@ class GradientAverager:
     Args:
         parameters: The model's parameters.
         transport: Connects the ranks.
-        on_start: Called before each averaging.
-        uses_hooks: Whether to average in every backward pass, and not only in ``finish``.
+        ranks: The same ranks.
+        on_start: Called before each averaging. It returns this rank's weight, or None if all are
+            equal.
 
     Attributes:
-        is_averaged: Whether a backward pass has left means, which no step has applied yet.
+        is_averaged: Whether a backward pass has left means, which the optimiser has not applied.
+        looks_for_late_ranks: Whether each step does. On a GPU that makes the host wait, so there
+            it begins only once ``consistency`` has found one.
+        was_late: Whether this rank has been late while the others did not look.
     """
 
     def __init__(
         self,
         parameters: LoopParameters,
         transport: Transport,
-        on_start: Callable[[], None],
-        uses_hooks: bool,
+        ranks: Ranks,
+        on_start: Callable[[], float | None],
     ) -> None:
         self._parameters = parameters
         self._trainable = list(parameters.trainable.values())
         self._transport = transport
+        self._ranks = ranks
         self._on_start = on_start
         self._buckets = _divide_into_buckets(parameters)
         self._is_enabled = True
         self._has_failed_alone = False
+        self._overlaps: bool | None = None  # None until a pass has shown that it is safe
+        self._served: set[int] | None = None  # optimisers that have applied the current means
+        self._optimizer = 0  # the one that is stepping
+        self._has_late_ranks = False
         self.is_averaged = False
+        self.looks_for_late_ranks = transport.device.type == "cpu"
+        self.was_late = False
         # The averaging in progress:
         self._ready: set[int] = set()  # the parameters that its backward pass has reached
         self._callback: weakref.ref[Callable[[], None]] | None = None  # lives as long as that pass
+        self._weight: float | None = None
         self._sums: list[PendingSum] = []  # of the buckets that have started
         self._means: dict[int, Tensor] = {}  # views of those buckets, by parameter
         self._layouts: dict[int, int | None] = {}  # sparse dimensions; None without a gradient
-        for index, p in enumerate(self._trainable if uses_hooks else ()):
-            handle = p.register_post_accumulate_grad_hook(partial(_hook, weakref.ref(self), index))
-            weakref.finalize(self, handle.remove)
 
     @contextmanager
     def disabled(self) -> Iterator[None]:
@@ -76,92 +101,51 @@ class GradientAverager:
         finally:
             self._is_enabled = before
 
-    def _on_gradient(self, index: int) -> None:
+    # -- The backward pass -----------------------------------------------------------------------
+
+    def on_gradient(self, index: int) -> None:
+        """Note that a backward pass has reached a parameter, and start what can be started."""
         self.is_averaged = False
+        self._served = None
         self.discard_failed_pass()
-        if not self._is_enabled:
-            return
         if not self._ready:
-            callback = partial(self._complete)
-            self._callback = weakref.ref(callback)
-            Variable._execution_engine.queue_callback(callback)
-        is_repeated = index in self._ready  # reentrant checkpointing of a shared parameter
+            module = self._parameters.module
+            if not (self._is_enabled and getattr(module, "require_backward_grad_sync", True)):
+                return
+            Variable._execution_engine.queue_callback(self._make_callback())
+        if index in self._ready:  # reentrant checkpointing of a shared parameter
+            self._overlaps = False
+            if any(index in one.indices for one in self._buckets[: len(self._sums)]):
+                raise RuntimeError(
+                    "a parameter received a second gradient in one backward pass, after its "
+                    "all-reduce had started. Use checkpoint(..., use_reentrant=False)."
+                )
         self._ready.add(index)
-        if is_repeated and any(index in one for one in self._buckets[: len(self._sums)]):
-            raise RuntimeError(
-                "a parameter received a second gradient in one backward pass, after its all-reduce "
-                "had started. Use checkpoint(..., use_reentrant=False)."
-            )
-        while len(self._sums) < len(self._buckets) - 1:  # the last one holds the flags
-            if not self._ready.issuperset(self._buckets[len(self._sums)]):
+        while self._overlaps and len(self._sums) < len(self._buckets) - 1:
+            if not self._ready.issuperset(self._buckets[len(self._sums)].indices):
                 break
             self._start_bucket()
 
-    @torch.no_grad()
-    def _start_bucket(self, has_failed: bool = False) -> Tensor:
-        """Start the next all-reduce, and return its flags. Only the last has any."""
-        if not self._sums:
-            self._on_start()
-        indices = self._buckets[len(self._sums)]
-        sizes = [self._parameters.sizes[index] for index in indices]
-        flag_count = 2 * len(self._trainable) + 1 if 0 in indices else 0
-        # New memory each time, because the previous means are gradients that the user may hold.
-        bucket = torch.empty(
-            sum(sizes) + flag_count, dtype=self._parameters.dtype, device=self._parameters.device
-        )
-        *pieces, flags = bucket.split([*sizes, flag_count])
-        for index, piece in zip(indices, pieces, strict=True):
-            share = self._means[index] = piece.view(self._parameters.shapes[index][1])
-            gradient = self._trainable[index].grad
-            if gradient is None:
-                share.zero_()
-                self._layouts[index] = None
-            else:
-                torch.div(get_dense(gradient), len(self._transport.ranks), out=share)
-                self._layouts[index] = gradient.sparse_dim() if gradient.is_sparse else 0
-        if flag_count:
-            self._write_flags(flags, has_failed)
-        self._sums.append(self._transport.start_sum(bucket))
-        return flags
+    def _make_callback(self) -> Callable[[], None]:
+        callback = partial(self._end_pass)
+        self._callback = weakref.ref(callback)
+        return callback
 
-    def _write_flags(self, flags: Tensor, has_failed: bool) -> None:
-        flags.zero_()
-        rows = flags[:-1].view(2, -1)
-        for index, layout in self._layouts.items():
-            if layout is None:
-                rows[MISSING, index].fill_(1)
-            elif layout:
-                rows[SPARSE_DIMS, index].fill_(layout)
-        if not has_failed:
-            flags[-1].fill_(1)  # counts the ranks that will use the means
+    def _end_pass(self) -> None:
+        """Finish the averaging; or, after a reentrant pass, when the pass around it ends."""
+        caller: Any = torch._C._current_autograd_node()
+        following = [node for node, _ in caller.next_functions if node] if caller else []
+        if not following:
+            self._overlaps = self._overlaps is not False
+            self._complete()
+            return
+        callback = self._make_callback()
 
-    def _sum_remaining(self, has_failed: bool = False) -> Tensor:
-        """Start the remaining buckets, wait for all, and return the sums of the flags."""
-        while len(self._sums) < len(self._buckets) - 1:
-            self._start_bucket()
-        flags = self._start_bucket(has_failed)
-        sums = self._sums
-        self._sums = []
-        self._ready.clear()
-        for wait in sums:
-            wait()
-        return flags
+        def queue_in_outer_pass(_: object) -> None:
+            handle.remove()
+            Variable._execution_engine.queue_callback(callback)
 
-    @torch.no_grad()
-    def _complete(self) -> None:
-        """Finish the averaging, and give the parameters the means."""
-        flags = self._sum_remaining()
-        # Reading waits for a GPU, so only a rank that lacks a gradient does.
-        rows = flags[:-1].view(2, -1).tolist() if None in self._layouts.values() else []
-        for index, layout in self._layouts.items():
-            if layout is None:
-                users = len(self._transport.ranks) - rows[MISSING][index]
-                if not users:
-                    continue
-                layout = round(rows[SPARSE_DIMS][index] / users)
-            _set_gradient(self._trainable[index], self._means[index], layout)
-        self._means.clear()
-        self.is_averaged = True
+        handle = following[0].register_prehook(queue_in_outer_pass)
 
     def discard_failed_pass(self) -> None:
         """End the averaging of a backward pass that raised an exception, if there is one.
@@ -170,42 +154,153 @@ class GradientAverager:
             ComputeError: The pass succeeded on another rank, whose model now differs.
         """
         if self._ready and self._callback is not None and self._callback() is None:
-            self._has_failed_alone = bool(self._sum_remaining(has_failed=True)[-1])
+            self._has_failed_alone = bool(self._sum_remaining(is_user=False)[USERS])
         if self._has_failed_alone:
             raise ComputeError(FAILED_ALONE)
+
+    # -- The all-reduce --------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def _start_bucket(self, totals: tuple[bool, bool] | None = None) -> Tensor:
+        """Start the next all-reduce, and return its flags. Only the last has any, and totals."""
+        if not self._sums:
+            self.release_late_ranks()
+            self._weight = self._on_start()
+        indices, dtype = self._buckets[len(self._sums)]
+        sizes = [self._parameters.sizes[index] for index in indices]
+        flag_count = 2 * len(self._trainable) - WEIGHT if totals else 0
+        # New memory each time, because the previous means are gradients that the user may hold.
+        bucket = torch.empty(sum(sizes) + flag_count, dtype=dtype, device=self._parameters.device)
+        *pieces, flags = bucket.split([*sizes, flag_count])
+        divisor = len(self._transport.ranks) / (self._weight or 1)
+        for index, piece in zip(indices, pieces, strict=True):
+            share = self._means[index] = piece.view(self._parameters.shapes[index][1])
+            gradient = self._trainable[index].grad
+            if gradient is None:
+                share.zero_()
+                self._layouts[index] = None
+            else:
+                torch.div(get_dense(gradient), divisor, out=share)
+                self._layouts[index] = gradient.sparse_dim() if gradient.is_sparse else 0
+        if totals:
+            self._write_flags(flags, 1 / divisor, *totals)
+        self._sums.append(self._transport.start_sum(bucket))
+        return flags
+
+    def _write_flags(self, flags: Tensor, weight: float, is_late: bool, is_user: bool) -> None:
+        flags.zero_()
+        rows = flags[:WEIGHT].view(2, -1)
+        for index, layout in self._layouts.items():
+            if layout is None:
+                rows[MISSING, index].fill_(1)
+            elif layout:
+                rows[SPARSE_DIMS, index].fill_(layout)
+        for place, value in ((WEIGHT, weight), (LATE, is_late), (USERS, is_user)):
+            if value:
+                flags[place].fill_(value)
+
+    def _sum_remaining(self, is_late: bool = False, is_user: bool = True) -> Tensor:
+        """Start the remaining buckets, wait for all, and return the sums of the flags."""
+        while len(self._sums) < len(self._buckets) - 1:
+            self._start_bucket()
+        flags = self._start_bucket((is_late, is_user))
+        sums = self._sums
+        self._sums = []
+        self._ready.clear()
+        buckets = [wait() for wait in sums]
+        if self._weight is not None:
+            for bucket in (*buckets[:-1], buckets[-1][: -len(flags)]):
+                bucket.div_(flags[WEIGHT])
+        return flags
+
+    @torch.no_grad()
+    def _complete(self, is_late: bool = False) -> None:
+        """Finish the averaging, and give the parameters the means."""
+        flags = self._sum_remaining(is_late)
+        n = len(self._transport.ranks)
+        if self.looks_for_late_ranks:
+            late, users = flags[LATE:].tolist()
+            self._has_late_ranks = 0 < late < n == users
+        else:
+            self.was_late |= is_late
+        # Reading waits for a GPU, so only a rank that lacks a gradient does.
+        rows = flags[:WEIGHT].view(2, -1).tolist() if None in self._layouts.values() else []
+        for index, layout in self._layouts.items():
+            if layout is None:
+                users = n - rows[MISSING][index]
+                if not users:
+                    continue
+                layout = round(rows[SPARSE_DIMS][index] / users)
+            _set_gradient(self._trainable[index], self._means[index], layout)
+        self._means.clear()
+        self.is_averaged = True
+        self._served = set()
+
+    # -- The step --------------------------------------------------------------------------------
+
+    def begin_step(self, optimizer: int) -> None:
+        """Name the optimiser that steps now. Several share the means of one backward pass."""
+        self._optimizer = optimizer
+        if self._served and optimizer not in self._served and not self._ranks.is_in_island:
+            self.is_averaged = any(p.grad is not None for p in self._trainable)
 
     def finish(self) -> None:
         """Average the gradients unless the last backward pass has, before they are applied."""
         if self._has_failed_alone:
             raise ComputeError(FAILED_ALONE)
-        if not self.is_averaged:
-            self._complete()
+        is_late = not self.is_averaged
+        if is_late:
+            self._complete(is_late)
+        while self._has_late_ranks and not self._share_final_gradients(is_late):
+            self._complete(is_late)  # the others accumulate a further batch
         self.is_averaged = False
+        self._served = {self._optimizer, *(self._served or ())}
+
+    @torch.no_grad()
+    def _share_final_gradients(self, is_late: bool) -> bool:
+        """Give all ranks the gradients of one that is not late; return False if none steps yet."""
+        self._has_late_ranks = False
+        has_gradient = [p.grad is not None for p in self._trainable]
+        offers = self._ranks.gather(None if is_late else has_gradient)
+        for source, offer in enumerate(offers):
+            if offer is not None:
+                vector = self._parameters.read_gradient()
+                self._transport.broadcast(vector, source)
+                for (p, piece), exists in zip(self._parameters.split(vector), offer, strict=True):
+                    layout = p.grad.sparse_dim() if p.grad is not None and p.grad.is_sparse else 0
+                    p.grad = None
+                    if exists:
+                        _set_gradient(p, piece.to(p.dtype), layout)
+                return True
+        return False
+
+    def release_late_ranks(self) -> None:
+        """Answer the ranks that wait for this one's final gradient, if it does not step now."""
+        if self._has_late_ranks:
+            self._share_final_gradients(is_late=True)
 
     def contribute_nothing(self) -> None:
         """Take part in another rank's averaging without a batch."""
         for p in self._trainable:
             p.grad = None
-        self._sum_remaining()
+        self._sum_remaining(is_user=False)
 
 
-def _divide_into_buckets(parameters: LoopParameters) -> list[range]:
-    """Return the indices of the parameters in each bucket, from the last to the first."""
-    buckets = []
-    end = len(parameters.sizes)
-    nbytes = 0
-    for index in reversed(range(end)):
-        nbytes += parameters.sizes[index] * parameters.dtype.itemsize
-        if index == 0 or nbytes >= BUCKET_BYTES:
-            buckets.append(range(index, end))
-            end = index
-            nbytes = 0
-    return buckets
-
-
-def _hook(reference: "weakref.ref[GradientAverager]", index: int, parameter: Tensor) -> None:
-    if (averager := reference()) is not None:
-        averager._on_gradient(index)
+def _divide_into_buckets(parameters: LoopParameters) -> list[Bucket]:
+    """Return the buckets in their order. The last holds the flags, so it has full precision."""
+    full = []
+    filling = {dtype: Bucket([], dtype) for dtype in (*parameters.dtypes, parameters.dtype)}
+    nbytes = dict.fromkeys(filling, 0)
+    for index in reversed(range(len(parameters.sizes))):
+        dtype = parameters.dtypes[index]
+        filling[dtype].indices.insert(0, index)
+        nbytes[dtype] += parameters.sizes[index] * dtype.itemsize
+        if index and nbytes[dtype] >= BUCKET_BYTES:
+            full.append(filling[dtype])
+            filling[dtype] = Bucket([], dtype)
+            nbytes[dtype] = 0
+    last = filling.pop(parameters.dtype)
+    return [*full, *(bucket for bucket in filling.values() if bucket.indices), last]
 
 
 def _set_gradient(p: Tensor, mean: Tensor, sparse_dims: int) -> None:

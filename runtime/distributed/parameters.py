@@ -1,12 +1,14 @@
 """A training loop's parameters and gradients as one vector. They keep their own storage."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial, reduce
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
@@ -27,17 +29,41 @@ def get_dense(gradient: Tensor) -> Tensor:
     return gradient.to_dense() if gradient.is_sparse else get_local(gradient)
 
 
+def sample_entries(tensors: Sequence[Tensor], count: int) -> Tensor:
+    """Return about ``count`` evenly spread entries of each tensor, as rows padded with zeros."""
+    rows = []
+    for tensor in map(get_local, tensors):
+        if not tensor.is_contiguous():  # channels-last weights need no copy in this order
+            tensor = tensor.permute(tensor.dim_order())
+        stride = -(-tensor.numel() // count) | 1  # odd, so that it meets many columns
+        rows.append(tensor.reshape(-1)[::stride].float())
+    return pad_sequence(rows, batch_first=True)
+
+
+def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
+    """Return a sum of each tensor's bits, which nearly any change alters."""
+    kinds = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+    return [int(tensor.view(kinds[tensor.itemsize]).sum()) for tensor in tensors]
+
+
 class LoopParameters:
     """The trainable parameters of a module, or this rank's shards of them, in the module's order.
 
+    Vectors have at least float32, also if the parameters have less.
+
     Raises:
-        ConfigError: There are none, or they have several dtypes or devices.
+        ConfigError: There are none, or they are on several devices.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
+        self._sharded_parts = [
+            part
+            for part in module.modules()
+            if hasattr(part, "reshard") and hasattr(part, "unshard")
+        ]
         self.reshard()
-        list_trainable(module)  # raises unless they fit into one vector
+        list_trainable(module, any_precision=True)  # raises unless they fit into one vector
         named = dict(module.named_parameters())
         names = unwrap_names(module, named)
         self.trainable = {n: named[full] for n, full in names.items() if named[full].requires_grad}
@@ -46,17 +72,43 @@ class LoopParameters:
         self.sizes = [get_local(p).numel() for p in self.trainable.values()]
         first = get_local(next(iter(self.trainable.values())))
         self.device = first.device
-        self.dtype = first.dtype
+        self.dtypes = [p.dtype for p in self.trainable.values()]
+        self.dtype = reduce(torch.promote_types, self.dtypes, torch.float32)
+        self._is_rounded = set(self.dtypes) != {self.dtype}
+        self._preserved: dict[tuple[int, torch.Size], Tensor] = {}
+        self._ids = set(map(id, named.values()))
 
     def reshard(self) -> None:
         """Drop the gathered copies that ``fully_shard`` keeps after a forward pass."""
-        for part in self.module.modules():
-            if hasattr(part, "reshard") and hasattr(part, "unshard"):
-                part.reshard()  # type: ignore[operator]
+        for part in self._sharded_parts:
+            part.reshard()  # type: ignore[operator]
 
     def list_buffers(self) -> list[Tensor]:
         """Return the memory of the buffers."""
         return [get_local(buffer) for buffer in self.module.buffers()]
+
+    def name_buffers(self) -> list[tuple[str, Tensor]]:
+        """Return the name and the memory of each buffer."""
+        buffers = dict(self.module.named_buffers())
+        names = unwrap_names(self.module, buffers)
+        return [(name, get_local(buffers[full])) for name, full in names.items()]
+
+    def copy_own(self, tensor: Tensor) -> Tensor:
+        """Return a copy of a buffer or a frozen parameter, as it is outside of ``preserved``."""
+        return self._preserved.get((tensor.data_ptr(), tensor.shape), tensor).clone()
+
+    def list_frozen(self) -> list[Tensor]:
+        """Return the memory of the frozen parameters that can be averaged."""
+        return [get_local(p) for p in self.frozen.values() if p.is_floating_point()]
+
+    def have_their_shapes(self) -> bool:
+        """Return False if a parameter was resized in place, as an embedding with new tokens is."""
+        pairs = zip(self.trainable.values(), self.shapes, strict=True)
+        return all(get_local(p).shape == shape for p, (_, shape) in pairs)
+
+    def count_writes(self) -> int:
+        """Return how often the parameters have been written to, except through ``.data``."""
+        return sum(p._version for p in self.trainable.values())
 
     def list_state(self) -> list[Tensor]:
         """Return the memory of all parameters and buffers."""
@@ -65,11 +117,9 @@ class LoopParameters:
 
     def describe_untrained(self) -> dict[str, str]:
         """Return the dtype and shape of each frozen parameter and buffer."""
-        buffers = dict(self.module.named_buffers())
-        named = {name: buffers[full] for name, full in unwrap_names(self.module, buffers).items()}
         return {
             f'"{name}"': f"{tensor.dtype} {list(get_local(tensor).shape)}"
-            for name, tensor in {**self.frozen, **named}.items()
+            for name, tensor in (*self.frozen.items(), *self.name_buffers())
         }
 
     def allocate(self) -> Tensor:
@@ -94,15 +144,35 @@ class LoopParameters:
             piece.copy_(get_local(p))
         return vector
 
-    def write(self, vector: Array) -> None:
-        """Copy ``vector`` into the parameters."""
-        for p, piece in self.split(vector):
-            get_local(p).copy_(piece)
+    def read_since(self, start: Array) -> Tensor:
+        """Like ``read``, but with the digits of ``start`` that writing it has rounded away."""
+        if not self._is_rounded:
+            return self.read()
+        return self.as_tensor(start) - self.subtract_from(start)
+
+    def write(self, vector: Array, skipped: Collection[int] = ()) -> None:
+        """Copy ``vector`` into the parameters, except those with the ``skipped`` indices."""
+        for index, (p, piece) in enumerate(self.split(vector)):
+            if index not in skipped:
+                get_local(p).copy_(piece)
+
+    def replace_pieces(
+        self, vector: Array, indices: Collection[int], source: Array | None
+    ) -> Array:
+        """Return a copy of ``vector`` with some parameters' entries from ``source``, or zeros."""
+        result = self.as_tensor(vector).clone()
+        others = torch.zeros_like(result) if source is None else self.as_tensor(source)
+        pieces, replacements = result.split(self.sizes), others.split(self.sizes)
+        for index in indices:
+            pieces[index].copy_(replacements[index])
+        return result if is_tensor(vector) else to_numpy(result)
 
     def subtract_from(self, start: Array) -> Tensor:
-        """Return ``start`` minus the parameters."""
+        """Return ``start``, rounded as ``write`` does, minus the parameters."""
         change = self.allocate()
         for (p, before), (_, piece) in zip(self.split(start), self.split(change), strict=True):
+            if p.dtype != self.dtype:
+                before = before.to(p.dtype).to(self.dtype)
             torch.sub(before, get_local(p), out=piece)
         return change
 
@@ -116,9 +186,9 @@ class LoopParameters:
                 piece.copy_(get_dense(p.grad))
         return vector
 
-    def list_gradients(self) -> list[Tensor]:
-        """Return the memory of the gradients that exist."""
-        gradients = [p.grad for p in self.trainable.values() if p.grad is not None]
+    def list_gradients(self, selected: Sequence[Tensor] = ()) -> list[Tensor]:
+        """Return the memory of the gradients that exist, of the ``selected`` parameters or all."""
+        gradients = [p.grad for p in selected or self.trainable.values() if p.grad is not None]
         return [g if g.is_sparse else get_local(g) for g in gradients]
 
     def differ_from(self, vector: Array) -> bool:
@@ -126,21 +196,43 @@ class LoopParameters:
 
         Version counters would be cheaper, but miss what is written through ``.data``.
         """
-        if self.device.type != "cpu":
+        if self.device.type != "cpu" or self._is_rounded:
             return bool(self.subtract_from(vector).any())  # the host waits once
         pairs = ((get_local(p).numpy(), piece.numpy()) for p, piece in self.split(vector))
         return not all(np.array_equal(*pair) for pair in pairs)  # faster than torch.equal
 
     @contextmanager
-    def preserved(self) -> Iterator[Tensor]:
-        """Yield a copy of the parameters. Afterwards, restore them and the buffers."""
+    def keeping_gradients(self) -> Iterator[None]:
+        """Within the block, backward passes add to copies of the gradients."""
+        gradients = [(p, p.grad) for p in self.trainable.values()]
+
+        def copy_gradient(p: Tensor, original: Tensor, _: Tensor) -> None:
+            if p.grad is original:
+                p.grad = original.clone()
+
+        existing = [(p, grad) for p, grad in gradients if grad is not None and p.requires_grad]
+        hooks = [p.register_hook(partial(copy_gradient, p, grad)) for p, grad in existing]
+        try:
+            yield
+        finally:
+            for hook in hooks:
+                hook.remove()
+            for p, gradient in gradients:
+                if p.grad is not None:  # else the block has called zero_grad()
+                    p.grad = gradient
+
+    @contextmanager
+    def preserved(self, others: Sequence[Tensor] = ()) -> Iterator[Tensor]:
+        """Yield a copy of the parameters. Afterwards, restore them, the buffers and ``others``."""
         self.reshard()
         own = self.read()
         tables = [(part._buffers, dict(part._buffers)) for part in self.module.modules()]
-        values = [(buffer, buffer.clone()) for buffer in self.list_buffers()]
+        values = [(buffer, buffer.clone()) for buffer in (*self.list_buffers(), *others)]
+        self._preserved = {(one.data_ptr(), one.shape): value for one, value in values}
         try:
             yield own
         finally:
+            self._preserved = {}
             self.reshard()
             self.write(own)
             for table, buffers in tables:  # a forward pass may assign new tensors
@@ -148,8 +240,16 @@ class LoopParameters:
             for buffer, value in values:
                 buffer.copy_(value)
 
-    def check_frozen(self) -> None:
+    def check_shared(self) -> None:
         """Raise ConfigError if a parameter that the ranks do not share is being trained."""
+        # ``fully_shard`` swaps its parameters for gathered ones all the time.
+        for name, p in () if self._sharded_parts else self.module.named_parameters():
+            if p.requires_grad and id(p) not in self._ids:
+                raise ConfigError(
+                    f'model: "{name}" was added or replaced after DistributedOptimizer was '
+                    "created, so the ranks do not share it. Create the optimiser and a new "
+                    "DistributedOptimizer after adding layers, fully_shard or assign=True."
+                )
         for name, p in self.frozen.items():
             if p.requires_grad:
                 raise ConfigError(

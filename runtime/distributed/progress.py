@@ -18,13 +18,15 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError
+from offbeat.runtime.distributed.groups import find_timeout
 from offbeat.runtime.distributed.transport import Transport
 
 log = logging.getLogger("offbeat")
 
-# The kinds of exchanges. A rank waits for the result of a loss, so a later kind never hides one.
+# The kinds of exchanges. A rank waits for all but a round to end, so no later kind hides one.
 ROUND = "round"
 LOSS = "loss"
+START = "start"  # before the first step, the ranks compare weights that were loaded late
 ENDED = "ended"  # there will be no more
 
 POLL_S = 0.001, 0.05  # the first and the longest pause between two reads of the store
@@ -33,7 +35,8 @@ KEEP_STORE_S = 10.0  # how long rank 0 may wait at its end for the others
 MANY_IDLE_EXCHANGES = 100  # more suggest that only some ranks made a call that all must make
 ADVICE = (
     "Every rank must call averaged(), synchronize(), consensus_distance() and load_state_dict(). "
-    "If ranks have unequal numbers of batches, call optimizer.synchronize() after the loop."
+    "If ranks have unequal numbers of batches, call optimizer.synchronize() after the loop. To "
+    "skip a batch on one rank, call zero_grad() and then step()."
 )
 
 
@@ -65,7 +68,7 @@ class Progress:
         self._transport = transport
         store = transport.group.get_group_store()
         self._store: dist.Store | None = store
-        self._timeout_s = store.timeout.total_seconds()  # type: ignore[attr-defined]
+        self._timeout_s = find_timeout(transport.group).total_seconds()
         self._keys = [f"offbeat/{name}/{rank}" for rank in transport.ranks]
         self._position = Position()
         self._publish()
@@ -125,13 +128,21 @@ class Progress:
                 if ended := [rank for rank, one in positions.items() if one.kind == ENDED]:
                     problem = f"ranks {ended} have ended, while rank {dist.get_rank()} waits"
                     break
-                if ahead := [one for one in positions.values() if one.exchanges > own.exchanges]:
-                    return ahead[0].kind if ahead[0].exchanges == own.exchanges + 1 else ROUND
+                if kind := self.find_missed_exchange(positions):
+                    return kind
                 if all(one[:2] == own[:2] for one in positions.values()):
                     return None
                 time.sleep(pause_s)
                 pause_s = min(2 * pause_s, longest_s)
         raise ComputeError(f"{problem}. {ADVICE}")
+
+    def find_missed_exchange(self, positions: dict[int, Position] | None = None) -> str | None:
+        """Return the kind of this rank's next exchange, if another rank has begun it."""
+        own = self._position
+        for other in (positions or self._read_positions()).values():
+            if other.exchanges > own.exchanges:
+                return other.kind if other.exchanges == own.exchanges + 1 else ROUND
+        return None
 
     def _read_positions(self) -> dict[int, Position]:
         if self._store is not None:

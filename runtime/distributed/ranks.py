@@ -10,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import use_device
+from offbeat.runtime.distributed.groups import get_group_settings
 from offbeat.runtime.distributed.transport import choose_wire_device
 
 T = TypeVar("T")
@@ -55,6 +56,26 @@ class Ranks:
         with use_device(self._device):
             dist.all_gather_object(values, value, self.group)
         return values
+
+    @property
+    def is_in_island(self) -> bool:
+        """Whether other ranks hold this one's model together with it."""
+        return any(len(ranks.members) > 1 for ranks in self._island)
+
+    @property
+    def leads_island(self) -> bool:
+        """Whether this is the first of the ranks that hold its model."""
+        return all(ranks.members[0] == dist.get_rank() for ranks in self._island)
+
+    def find_island_maxima(self, *values: float) -> list[float]:
+        """Return the largest of each value within the island, so that its ranks decide alike."""
+        largest = list(values)
+        for ranks in self._island:
+            tensor = torch.tensor(largest, dtype=torch.float64, device=ranks._device)
+            with use_device(ranks._device):
+                dist.all_reduce(tensor, dist.ReduceOp.MAX, ranks.group)
+            largest = tensor.tolist()
+        return largest
 
     def run_on_all(self, function: Callable[[], T]) -> T:
         """Return the result of ``function``. If it fails on any rank, raise on all of them."""
@@ -168,5 +189,5 @@ def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
             f"model: the groups {[*map(list, islands)]} over which it is wrapped cannot be matched "
             "rank by rank. Use consecutive ranks for each."
         )
-    group, _ = dist.new_subgroups_by_enumeration(columns)
+    group, _ = dist.new_subgroups_by_enumeration(columns, **get_group_settings(ranks.group))
     return group

@@ -21,7 +21,8 @@ def unscale_gradients(optimizer: Optimizer, parameters: LoopParameters) -> bool:
         return False
     if (scale := getattr(optimizer, "grad_scale", None)) is not None:
         factor = scale.double().reciprocal().float() if scale.is_cpu else scale.reciprocal()
-        for gradient in parameters.list_gradients():
+        own = [p for group in optimizer.param_groups for p in group["params"]]
+        for gradient in parameters.list_gradients(own):  # other optimisers unscale theirs
             gradient.mul_(factor)
     return True
 

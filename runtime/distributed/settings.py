@@ -10,9 +10,12 @@ from torch.optim import Optimizer
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
+from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import hash_state
 from offbeat.runtime.distributed.parameters import LoopParameters, LoopTask
+from offbeat.runtime.distributed.ranks import find_island
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
@@ -39,6 +42,18 @@ class Setup(NamedTuple):
     experiment: Experiment
     settings: dict[str, Any]
 
+    @property
+    def averages_gradients(self) -> bool:
+        """Whether the method is "allreduce", whose backward passes communicate."""
+        method = self.experiment.algorithm
+        return type(method) is AllReduceSGD and method.optimizer_use == "mean"
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether ranks may take unequal numbers of steps, and communicate at different ones."""
+        method = self.experiment.algorithm
+        return isinstance(method, OuterRounds) and method.is_timed
+
 
 def make_setup(
     model: nn.Module,
@@ -55,7 +70,8 @@ def make_setup(
     parameters = LoopParameters(model)
     if optimizer is not None:
         check_optimized_parameters(optimizer, parameters)
-    experiment = make_experiment(method, topology, parameters, nodes, seed)
+        check_local_optimizer(optimizer, method, find_island(model))
+    experiment = make_experiment(method, topology, parameters, nodes, seed, local_steps)
     Network(experiment)  # the method's own checks of the graph
     if dist.get_rank() == 0:
         for text in filter(None, [note, *experiment.notes]):
@@ -112,6 +128,24 @@ def make_method(
     return adapt_to_optimizer(method)
 
 
+def check_local_optimizer(optimizer: Optimizer, method: Gossip, island: list[int]) -> None:
+    """Raise ConfigError if ``optimizer`` communicates between the nodes itself."""
+    classes = {cls.__name__ for cls in type(optimizer).__mro__}
+    name = type(optimizer).__name__
+    if "PostLocalSGDOptimizer" in classes:
+        raise ConfigError(
+            f"optimizer: {name} averages the models itself. Pass the optimiser that it wraps."
+        )
+    groups = [value for value in vars(optimizer).values() if isinstance(value, dist.ProcessGroup)]
+    ranks = {rank for group in groups for rank in dist.get_process_group_ranks(group)}
+    if method.optimizer_use != "mean" and not ranks.issubset(island):
+        raise ConfigError(
+            f"optimizer: {name} communicates between the ranks {sorted(ranks)}, and needs the same "
+            f"gradient on all of them, which {get_method_name(method)} does not give. Pass a plain "
+            'optimiser, or use "allreduce".'
+        )
+
+
 def check_optimized_parameters(optimizer: Optimizer, parameters: LoopParameters) -> None:
     """Raise ConfigError if ``optimizer`` trains a tensor that the ranks would not share."""
     known = {id(p) for p in (*parameters.trainable.values(), *parameters.frozen.values())}
@@ -123,14 +157,20 @@ def check_optimized_parameters(optimizer: Optimizer, parameters: LoopParameters)
 
 
 def make_experiment(
-    method: Gossip, topology: Any, parameters: LoopParameters, nodes: int, seed: int
+    method: Gossip,
+    topology: Any,
+    parameters: LoopParameters,
+    nodes: int,
+    seed: int,
+    local_steps: int,
 ) -> Experiment:
     """Return the settings of ``nodes`` nodes that each train ``parameters``."""
+    steps = local_steps if isinstance(method, OuterRounds) else 1  # others see one job per round
     table = {
         "task": LoopTask(parameters, nodes),
         "algorithm": [method],
         "fleet": {"workers": nodes},
-        "work": "local-steps(steps=1)" if method.compatible_work else "gradient",
+        "work": f"local-steps(steps={steps})" if method.compatible_work else "gradient",
         "seed": seed,
         "evaluate": {},
     }
@@ -160,7 +200,7 @@ def describe_settings(
         "local_steps": steps,
         "seed": experiment.seed,
         "the shard of the model": _describe_shard(parameters),
-        "the dtype of the parameters": str(parameters.dtype),
+        "the dtype of the parameters": ", ".join(sorted(set(map(str, parameters.dtypes)))),
         **{f'the shape of "{name}"': list(shape) for name, shape in parameters.shapes},
         "the order of the parameters": _digest(repr(list(parameters.trainable)).encode()),
     }

@@ -1,4 +1,13 @@
-"""The entry that ``DistributedOptimizer`` adds to a state dict. It loads with ``weights_only``."""
+"""What ``DistributedOptimizer`` adds to a state dict. It loads with ``weights_only``.
+
+Format 2 keeps each rank's entry in the first parameter group, which torch's loaders pass on:
+
+    state_dict["param_groups"][0]["offbeat"] = {"rank 3": (entry,)}
+
+``torch.distributed.checkpoint`` takes equal keys for equal values, and does not look into a tuple.
+So it stores every rank's entry whole. If all ranks have the same one, its key is "all ranks".
+``state_dict["offbeat"]`` has a summary. In format 1, it was the entry.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,58 +18,55 @@ import torch
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Tree, extract_arrays, insert_arrays
 from offbeat.core.tensors import to_numpy
-from offbeat.runtime.distributed.ranks import find_difference
 
 KEY = "offbeat"
-FORMAT = 1
+FORMAT = 2
+ALL_RANKS = "all ranks"
+SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
+
+Entry = dict[str, Any]
 
 
-def make_entry(settings: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entry with a rank's ``own`` state."""
-    return {KEY: {"format": FORMAT, "settings": dict(settings), **own}}
+def name_rank(rank: int) -> str:
+    """Return the key of a rank's entry."""
+    return f"rank {rank}"
 
 
-def read_entry(
-    state_dict: Mapping[str, Any], settings: Mapping[str, Any], index: int
-) -> dict[str, Any]:
-    """Return the entry of ``state_dict``, if it is that of node ``index`` with these ``settings``.
+def add_entries(plain: Mapping[str, Any], entries: Mapping[str, Entry]) -> dict[str, Any]:
+    """Return the state dict of a plain optimiser with the ``entries`` of some ranks."""
+    first_group, *other_groups = plain["param_groups"]
+    stored = {name: (entry,) for name, entry in entries.items()}
+    first = next(iter(entries.values()))
+    return {
+        **plain,
+        "param_groups": [{**first_group, KEY: stored}, *other_groups],
+        KEY: {key: first[key] for key in SUMMARY_KEYS if key in first},
+    }
+
+
+def split_entries(state_dict: Any) -> tuple[dict[str, Any], dict[str, Entry]]:
+    """Invert ``add_entries``, for any format. A plain optimiser's state has no entries.
 
     Raises:
-        ConfigError: It is not.
+        ConfigError: It is no optimiser's state, or a later release wrote it.
     """
-    if not isinstance(state_dict, Mapping) or KEY not in state_dict:
+    if not isinstance(state_dict, Mapping) or not state_dict.get("param_groups"):
         raise ConfigError(
-            "load_state_dict: this is not the state of a DistributedOptimizer. Load the state of a "
-            "plain optimiser into that optimiser, before wrapping it."
+            "load_state_dict: this is not the state of a DistributedOptimizer. Pass what its "
+            "state_dict() returned."
         )
-    entry: dict[str, Any] = state_dict[KEY]
-    if entry["format"] > FORMAT:
+    plain = dict(state_dict)
+    plain["param_groups"] = groups = [dict(group) for group in plain["param_groups"]]
+    summary = plain.pop(KEY, {"format": FORMAT})
+    entries = {name: one[0] for group in groups for name, one in group.pop(KEY, {}).items()}
+    if (newest := max(one["format"] for one in (summary, *entries.values()))) > FORMAT:
         raise ConfigError(
-            f"load_state_dict: the state has format {entry['format']}, but this release reads "
+            f"load_state_dict: the state has format {newest}, but this release reads "
             f"formats up to {FORMAT}. Upgrade offbeat."
         )
-    if difference := find_difference(entry["settings"], settings):
-        name, saved, current = difference
-        raise ConfigError(
-            f"load_state_dict: {name} was {saved} when the state was saved, and is {current} now. "
-            "Resume with the same, or start a new optimiser from a model saved in averaged()."
-        )
-    if entry.get("index", index) != index:
-        raise ConfigError(
-            f"load_state_dict: node {index} was given the state of node {entry['index']}. Each "
-            "rank has its own model and messages, so save and load one file per rank."
-        )
-    return entry
-
-
-def check_same_step(steps: list[int]) -> None:
-    """Raise ConfigError unless the ranks saved their states after equal numbers of ``steps``."""
-    if len(set(steps)) > 1:
-        raise ConfigError(
-            f"load_state_dict: the ranks' states are of different steps, {steps}. Load a "
-            "checkpoint that all ranks completed. If they have unequal numbers of batches, call "
-            "optimizer.synchronize() before saving."
-        )
+    if summary["format"] == 1:
+        entries = {ALL_RANKS: {"anchors": None, "unwritten": [], **summary}}
+    return plain, entries
 
 
 def convert_to_tensors(tree: Tree) -> dict[str, Any]:

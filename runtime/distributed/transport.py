@@ -17,7 +17,7 @@ import logging
 import sys
 import time
 import weakref
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, cast
 
@@ -34,6 +34,7 @@ log = logging.getLogger("offbeat")
 
 SLACK = 1 / 64  # of the capacity for compressed bytes, beyond the previous message
 MIN_SLACK_BYTES = 32
+LENGTH_BYTES = 8
 
 
 class Size(NamedTuple):
@@ -130,6 +131,7 @@ class Transport:
         self._dtype = dtype
         self._sent_capacities: dict[Hashable, Size] = {}  # by key, neighbour and place
         self._received_capacities: dict[Hashable, Size] = {}
+        self.gather_capacity = 0  # the bytes per node of the next ``PendingGather``
         self.waited_s = 0.0
         self.counts_stream_waits = False
         self.waiting: tuple[float, list[int]] | None = None
@@ -209,17 +211,31 @@ class Transport:
         """Start ``add_over_nodes``. Call the result to finish it."""
         return PendingSum(self, tensor)
 
+    def start_collective(self, collective: Callable[..., Any], *tensors: Any) -> Exchange:
+        """Start a collective of ``torch.distributed``, whose memory lives until it is finished."""
+        exchange = Exchange(collective, {self.index: tensors})
+        with self.waiting_for(None):
+            exchange.requests = [collective(*tensors, group=self.group, async_op=True)]
+        self._posted.append(exchange)
+        return exchange
+
+    def finish_collective(self, exchange: Exchange) -> None:
+        """Wait for what ``start_collective`` returned."""
+        self._posted.remove(exchange)
+        with self.waiting_for(None):
+            exchange.requests[0].wait()
+
     def compute_mean(self, vector: ArrayT) -> ArrayT:
         """Return the mean over all nodes of an array or a tensor, as a new one of that kind."""
         share = vector / len(self.ranks)
         self.add_over_nodes(share if is_tensor(share) else torch.from_numpy(share))
         return cast(ArrayT, share)
 
-    def broadcast(self, tensor: Tensor) -> None:
-        """Overwrite ``tensor`` with that of node 0."""
+    def broadcast(self, tensor: Tensor, source: int = 0) -> None:
+        """Overwrite ``tensor`` with that of the node ``source``."""
         on_wire = tensor.to(self.device).contiguous()
         with self.waiting_for(None):
-            dist.broadcast(on_wire, self.ranks[0], self.group)
+            dist.broadcast(on_wire, self.ranks[source], self.group)
         if on_wire is not tensor:
             tensor.copy_(on_wire)
 
@@ -289,20 +305,69 @@ class Transport:
 
 
 class PendingSum:
-    """An all-reduce that has started. Calling it waits, and leaves the sum in its tensor."""
+    """An all-reduce that has started. Calling it waits, and returns its tensor with the sum."""
 
     def __init__(self, transport: Transport, tensor: Tensor) -> None:
         self._transport = transport
         self._tensor = tensor
         self._on_wire = tensor.to(transport.device)
-        with transport.waiting_for(None):
-            self._request = dist.all_reduce(self._on_wire, group=transport.group, async_op=True)
+        self._exchange = transport.start_collective(dist.all_reduce, self._on_wire)
 
-    def __call__(self) -> None:
-        with self._transport.waiting_for(None):
-            self._request.wait()
+    def is_complete(self) -> bool:
+        """Return whether calling it would not wait."""
+        return bool(self._exchange.requests[0].is_completed())
+
+    def __call__(self) -> Tensor:
+        self._transport.finish_collective(self._exchange)
         if self._on_wire is not self._tensor:
             self._tensor.copy_(self._on_wire)
+        return self._tensor
+
+
+class PendingGather:
+    """An all-gather of bytes that has started. Calling it waits, and returns those of each node.
+
+    It is repeated if the bytes of some node have outgrown the capacity that all have predicted.
+    """
+
+    def __init__(self, transport: Transport, frame: bytes) -> None:
+        self._transport = transport
+        self._frame = frame
+        self._frames: list[bytes] | None = None
+        self._start()
+
+    def _start(self) -> None:
+        transport = self._transport
+        size = Size(True, LENGTH_BYTES + transport.gather_capacity)
+        content = len(self._frame).to_bytes(LENGTH_BYTES) + self._frame
+        own = transport._pack(content[: size.length], size)
+        self._rows = [torch.empty_like(own) for _ in transport.ranks]
+        self._exchange = transport.start_collective(dist.all_gather, self._rows, own)
+
+    def _receive(self) -> None:
+        transport = self._transport
+        transport.finish_collective(self._exchange)
+        with transport.waiting_for(None):
+            rows = [row.tobytes() for row in to_numpy(torch.stack(self._rows))]
+        lengths = [int.from_bytes(row[:LENGTH_BYTES]) for row in rows]
+        fits = max(lengths) <= transport.gather_capacity
+        transport.gather_capacity = Size(True, max(lengths)).predict_next().length
+        if fits:
+            pairs = zip(rows, lengths, strict=True)
+            self._frames = [row[LENGTH_BYTES : LENGTH_BYTES + length] for row, length in pairs]
+        else:
+            self._start()
+
+    def is_complete(self) -> bool:
+        """Return whether calling it would not wait."""
+        if self._frames is None and self._exchange.requests[0].is_completed():
+            self._receive()
+        return self._frames is not None
+
+    def __call__(self) -> list[bytes]:
+        while self._frames is None:
+            self._receive()
+        return self._frames
 
 
 def _unpack(size: Size, tensor: Tensor) -> Any:

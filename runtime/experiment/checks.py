@@ -40,6 +40,7 @@ from offbeat.workers.work.contract import (
     iter_layers,
 )
 from offbeat.workers.work.personal import find_personal_layer
+from offbeat.workers.work.steps import LocalSteps
 
 MAX_RECORDED_NODES = 200  # whose models record.nodes evaluates one by one
 MODES = ("synchronous", "asynchronous")
@@ -336,6 +337,8 @@ def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages
         yield f"{name}: this work is half of a parameter-server method, and gossip has no server"
     if find_personal_layer(experiment.work):
         yield f"{name}: personal parameters need a server; use local-sgd or pure"
+    if experiment.has_outer_rounds:
+        yield from find_outer_round_errors(experiment)
     yield from find_contract_errors(experiment, method)
     if isinstance(experiment.work, Compressed):
         yield (
@@ -371,6 +374,23 @@ def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages
         yield 'replicas = "global" needs identical links; with fleet.links, use "links"'
     yield from find_network_errors(experiment, method)
     VALIDATE_COMPRESSOR.find(method)(experiment.task.dim)
+
+
+def find_outer_round_errors(experiment: ExperimentFields) -> Messages:
+    """Yield what keeps a method from taking its local steps one at a time."""
+    name = get_method_name(experiment.algorithm)
+    work = experiment.work
+    if type(work) is not LocalSteps or work.fresh or work.epochs is not None:
+        yield (
+            f"work: {name} with these options takes its local steps one at a time. Use "
+            '"local-steps(steps=...)" without fresh and epochs. Compress by the method\'s '
+            "compressor, and run your own loop with offbeat.DistributedOptimizer."
+        )
+    if experiment.balance is not None:
+        yield (
+            f"balance: {name} with these options takes whole batches. Remove balance; "
+            "async-diloco gives slow workers fewer steps instead."
+        )
 
 
 def find_contract_errors(experiment: ExperimentFields, method: Gossip) -> Messages:
@@ -499,6 +519,12 @@ def find_balance_errors(experiment: ExperimentFields) -> Messages:
             "balance: the task has no minibatches that could be made smaller. Give it a batch "
             "size, or in a custom task set resizable_batch and call select_window."
         )
+    rules = experiment.balance_rules
+    if rules is not None and rules.weights_by_samples and is_method_specific(experiment):
+        yield (
+            f"balance: the results of {get_method_name(experiment.algorithm)} are not plain "
+            'updates, so they cannot be weighted by their samples. Use balance="batch".'
+        )
 
 
 def find_deadline_errors(experiment: ExperimentFields) -> Messages:
@@ -534,6 +560,11 @@ def find_peer_errors(experiment: ExperimentFields) -> Messages:
         yield (
             "balance: peers cannot count each other's samples, so they know no epochs. Stop, "
             "evaluate and schedule by steps, or start them with offbeat run."
+        )
+    if experiment.has_outer_rounds and counts_epochs:
+        yield (
+            "epochs: this method's rounds have no fixed number of gradients, so peers cannot stop "
+            "or evaluate by epochs. Use steps, or start them with offbeat run."
         )
     ends_with_run = experiment.scheduler is not None and experiment.scheduler.open_ended
     ends_by_time = ends_with_run and experiment.estimate_schedule_end() is None

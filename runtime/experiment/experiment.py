@@ -253,8 +253,15 @@ class Experiment(ExperimentFields):
             averaged_by_server=self.averages_buffers and not gossip,
             synchronous_gossip=gossip and not self.asynchronous,
             balanced=None if self.balance is None else "gossip" if gossip else "server",
+            weights_by_samples=bool(self.balance_rules and self.balance_rules.weights_by_samples),
+            single_steps=self.has_outer_rounds,
         )
-        of_gradients = WorkSettings(balanced=applied.balanced)
+        if self.warmup_rounds:  # a torch optimiser's step adds the weight decay itself
+            plain = WorkSettings(weight_decay=0.0 if self.optimizer else self.weight_decay)
+            self._set("warmup_work", configure_work(gradient(), self.task, plain))
+        of_gradients = WorkSettings(
+            balanced=applied.balanced, weights_by_samples=applied.weights_by_samples
+        )
         if self.optimizer is not None and self.algorithm.optimizer_use == "mean":
             self._set("mean_optimizer", make_mean_optimizer(self.work, self.task, applied))
             work: Any = configure_work(gradient(), self.task, of_gradients)
@@ -311,6 +318,8 @@ class Experiment(ExperimentFields):
     def worker_table(self) -> dict[str, Any]:
         """Return ``table`` for a remote worker, without the settings that it must not apply."""
         table = self.table()
+        if self.has_outer_rounds:
+            return table | {"single_steps": True}
         if self.mean_optimizer is None and self.mean_clip is None:
             return table
         applied_to_mean = ("optimizer", "scheduler", "weight_decay")

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.allreduce import AllReduceSGD, MeanClip
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules as rules
 from offbeat.runtime.experiment import training
@@ -59,6 +60,28 @@ class ExperimentFields:
     """The site of each worker, if the data, the topology or the trace name the sites."""
     mean_optimizer: "MeanOptimizer | None" = field(default=None, init=False)
     """The optimiser, if the method applies it to the mean gradient instead of the workers."""
+    warmup_work: Work | None = field(default=None, init=False)
+    """Computes the plain gradients of a method's ``warmup_steps``."""
+
+    @property
+    def has_outer_rounds(self) -> bool:
+        """Whether a job is one local step, and a round has several."""
+        return isinstance(self.algorithm, OuterRounds)
+
+    @property
+    def warmup_rounds(self) -> int:
+        """The first rounds, which are one step on the mean gradient each."""
+        return self.algorithm.warmup_steps if isinstance(self.algorithm, OuterRounds) else 0
+
+    @property
+    def has_uneven_rounds(self) -> bool:
+        """Whether the gradients so far do not follow from the number of rounds."""
+        return self.balance is not None or self.has_outer_rounds
+
+    @property
+    def round_steps(self) -> int:
+        """The local steps of a fast worker between two messages."""
+        return (self.given_work if self.has_outer_rounds else self.work).steps
 
     @property
     def mean_clip(self) -> MeanClip | None:
@@ -108,8 +131,8 @@ class ExperimentFields:
 
     @property
     def schedule_follows_run(self) -> bool:
-        """Whether the schedule is in epochs or ends with the run, and so needs its progress."""
-        return self.scheduler is not None and self.scheduler.follows_run
+        """Whether the schedule needs the run's progress, as one in epochs does."""
+        return self.scheduler is not None and (self.scheduler.follows_run or self.has_outer_rounds)
 
     def bind_method_schedule(self) -> ScheduledRates | None:
         """Return the schedule of the method's steps; None if there is none.
@@ -142,7 +165,7 @@ class ExperimentFields:
     @property
     def _round_gradients(self) -> int | None:
         rounds = isinstance(self.algorithm, Gossip) and not self.asynchronous
-        is_constant = rounds and self.balance is None
+        is_constant = rounds and not self.has_uneven_rounds
         return self.fleet.workers * self.work.steps if is_constant else None
 
     @property
@@ -170,7 +193,7 @@ class ExperimentFields:
         """Return the run's length in the unit of its schedule; None if it ends by time alone."""
         assert self.scheduler is not None
         step_gradients = training.estimate_step_gradients(
-            self.algorithm, self.fleet.workers, self.work.steps
+            self.algorithm, self.fleet.workers, self.round_steps
         )
         gradients = training.estimate_gradients(self.stop, self.task, self.work, step_gradients)
         if gradients is None:

@@ -34,6 +34,7 @@ from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record,
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.convert import as_topology
 from offbeat.topologies.saved import SAVED
+from offbeat.workers.fleet.balance import Balance
 from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
 from offbeat.workers.tasks import TASKS, Task, TorchTask
 from offbeat.workers.tasks.torch.execution import Execution
@@ -218,7 +219,7 @@ def _with_planned_evaluation(experiment: Experiment, given: Evaluate) -> Experim
     assert isinstance(experiment.task, TorchTask)
     gossip = isinstance(experiment.algorithm, Gossip)
     step_gradients = training.estimate_step_gradients(
-        experiment.algorithm, experiment.fleet.workers, experiment.work.steps
+        experiment.algorithm, experiment.fleet.workers, experiment.round_steps
     )
     evaluate = plan_evaluation(
         experiment.task,
@@ -273,6 +274,8 @@ def build_for_worker(table: Mapping[str, Any], code: Sequence[Path] = ()) -> tup
             averaged_by_server=given.get("buffers") == "average" and "topology" not in table,
             synchronous_gossip=table.get("mode") == "synchronous",
             balanced=kind if "balance" in table else None,
+            weights_by_samples=Balance.parse(table.get("balance", "batch")).weights_by_samples,
+            single_steps=bool(table.get("single_steps")),
         )
         return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
 

@@ -61,6 +61,7 @@ NODE_MODELS = {
     "DSGD": 0,
     "DSGT": 2,
     "MoTEF": 2,
+    "OuterRounds": 3,
     "QuasiGlobalDSGD": 2,
     "SlowMo": 2,
 }

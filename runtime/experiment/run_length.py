@@ -33,9 +33,10 @@ class RunLength:
         stop = experiment.stop
         self._shards = experiment.task.workers
         self._job_steps = experiment.work.steps
-        self._is_balanced = experiment.balance is not None
+        self._has_uneven_rounds = experiment.has_uneven_rounds
+        self._warmup_rounds = experiment.warmup_rounds
         self._step_gradients = training.estimate_step_gradients(
-            experiment.algorithm, experiment.fleet.workers, experiment.work.steps
+            experiment.algorithm, experiment.fleet.workers, experiment.round_steps
         )
         self.ends: list[RunEnd] = []
         if experiment.scheduler is not None and experiment.scheduler.open_ended:
@@ -76,19 +77,21 @@ class RunLength:
         if not self.ends:
             return math.inf
         end = next(end for end in reversed(self.ends) if end.since < gradients + is_next)
-        by_steps = end.steps * self._step_gradients
-        if step and gradients:
-            by_steps = gradients * end.steps / step
+        warmup = min(self._warmup_rounds, end.steps)  # rounds of one gradient per node
+        by_steps = (end.steps - warmup) * self._step_gradients
+        if step > warmup and gradients > warmup * self._shards:
+            by_steps = (gradients - warmup * self._shards) * (end.steps - warmup) / (step - warmup)
+        by_steps += warmup * self._shards
         by_time = gradients * end.seconds / time_s if time_s and gradients else math.inf
         return min(end.gradients, by_steps, by_time)
 
     def plan_round(self, k: int, time_s: float, gradients: int = 0) -> RunProgress:
         """Return the progress at the start of round ``k`` of synchronous gossip.
 
-        Only with ``balance`` do the ``gradients`` so far not follow from the round.
+        The ``gradients`` so far count only if the rounds are uneven.
         """
         steps = k * self._job_steps
-        position = gradients / self._shards if self._is_balanced and k else steps
+        position = gradients / self._shards if self._has_uneven_rounds and k else steps
         total = self.estimate_gradients(k, position * self._shards, time_s, is_next=True)
         return RunProgress(position, position / steps if steps else 1.0, total / self._shards)
 

@@ -50,13 +50,16 @@ class AllReduceTiming:
         self._shared = shared
         self._routes = lru_cache(maxsize=None)(self._find_routes)
 
-    def compute_end_times(self, start_s: NDArray, nbytes: int, round_: int) -> NDArray:
+    def compute_end_times(
+        self, start_s: NDArray, nbytes: int, round_: int, is_gathered: bool = False
+    ) -> NDArray:
         """Return when the nodes finish, ``[n]``.
 
         Args:
             start_s: When each node has its vector, ``[n]``.
             nbytes: The size of the vector.
             round_: The round that the all-reduce ends, which selects the jitter.
+            is_gathered: Whether each node has its piece already, so that nothing is added.
         """
         fleet = self._fleet
         schedule = self._schedule
@@ -68,7 +71,7 @@ class AllReduceTiming:
         ready_s = np.tile(start_s, (segments, 1))  # when each node may go on with each segment
         sending_s = start_s.copy()  # until when each node's link is busy, in either direction
         receiving_s = start_s.copy()
-        for step in range(schedule.steps):
+        for step in range(schedule.steps // 2 if is_gathered else 0, schedule.steps):
             src, dst, _, pieces = schedule.list_transfers(step)
             routes = self._routes(0 if schedule.scheme == "ring" else step)  # a ring's are fixed
             size = nbytes * pieces / schedule.n / segments

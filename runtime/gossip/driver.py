@@ -268,7 +268,8 @@ class GossipDriver(RecoveringLoop):
         if not self._progress_commands.is_due(self._reported_gradients, self.time_s):
             return
         # Synchronous nodes must change their learning rate in the same round.
-        must_pause = not self.experiment.asynchronous and self._paused_at_s is None
+        is_in_step = not (self.experiment.asynchronous or self.experiment.has_outer_rounds)
+        must_pause = (is_in_step or self._is_warming_up) and self._paused_at_s is None
         if must_pause:
             self._pause()
         commands = self._progress_commands.build(
@@ -280,6 +281,10 @@ class GossipDriver(RecoveringLoop):
         if must_pause:
             self._paused_at_s = None
             self._unpause()
+
+    @property
+    def _is_warming_up(self) -> bool:
+        return self.step < self.experiment.warmup_rounds
 
     @property
     def _reported_gradients(self) -> int:

@@ -26,6 +26,7 @@ from offbeat.core.errors import OffbeatError, PeerError
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.job_thread import JobThread
 from offbeat.runtime.gossip.messages import (
     Begin,
     Command,
@@ -39,6 +40,7 @@ from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.node import GossipNode
+from offbeat.runtime.gossip.node.outer import OuterNode
 from offbeat.runtime.gossip.node.vectors import Vectors
 from offbeat.runtime.gossip.speed_messages import (
     EARLY_JOBS,
@@ -161,6 +163,7 @@ class NodeLoop:
         self._wake = threading.Event()
         self._sleeps_until_s = -math.inf
         self._thread = threading.Thread(target=self._run_thread, daemon=True)
+        self._job_thread = JobThread(self.failed)
 
     # -- Called from other threads ---------------------------------------------------------------
 
@@ -300,6 +303,7 @@ class NodeLoop:
     def _run_thread(self) -> None:
         with self._turn_lock:
             self._report_errors(self._run_until_ended)
+        self._job_thread.finish()
 
     def _run_until_ended(self) -> None:
         with self._lock:
@@ -594,6 +598,9 @@ class NodeLoop:
             self._compute_elsewhere(i, job)
             return
         node = self.nodes[i]
+        if isinstance(node, OuterNode):  # else each step of its all-reduce would wait for a job
+            self._job_thread.submit(lambda: self.computed(i, job.number, *node.compute_job(job)))
+            return
         with self._lock:  # a new query is not handled until the job's result has been
             is_read = self._frozen or self._halting_question is not None
             in_place = self._speeds_are_measured and not is_read
@@ -632,19 +639,23 @@ class NodeLoop:
         self._last_progress_s[i] = time.monotonic()
         step = node.round
         is_current = node.job is not None and node.job.number == number
+        sent_in = step + node.job_delay
+        if isinstance(node, OuterNode):
+            self._record_input(i, "set_job_seconds", now_s - start_s)
+            node.set_job_seconds(now_s - start_s)
         effects = node.computed(number, losses, gradient)
         self._state_before.pop(i, None)
         if self._balancer is not None and is_current:
             self._learn_speed(self._balancer, i, number, now_s - start_s)
         self._record_input(i, "done", number)
-        self._report.rows.append((now_s, i, number, step, step, start_s, now_s))
+        self._report.rows.append((now_s, i, number, step, sent_in, start_s, now_s))
         self._apply_effects(i, effects)
 
     def _learn_speed(self, balancer: JobBalancer, i: int, number: int, seconds: float) -> None:
         """Record a finished job's batch, and now and then tell the neighbours the known speeds."""
         node = self.nodes[i]
         computed = balancer.finish_job(i, number, seconds, node.last_batch_size, self._steps)
-        self._record_input(i, "set_batch", computed.size, computed.micro)
+        self._record_input(i, "set_batch", *(computed if computed.mean_size else computed[:2]))
         is_early = balancer.speeds.jobs[i] <= EARLY_JOBS
         if not is_early and time.monotonic() - self._speeds_sent_s[i] < INTERVAL_S:
             return

@@ -29,7 +29,7 @@ class ProgressCommands:
     def __init__(self, experiment: Experiment) -> None:
         self._length = RunLength(experiment)
         self._asynchronous = experiment.asynchronous
-        self._counts_gradients = self._asynchronous or experiment.balance is not None
+        self._counts_gradients = self._asynchronous or experiment.has_uneven_rounds
         self._seconds = experiment.stop.seconds or math.inf
         self._next_gradients = 0.0
         self._next_s = 0.0

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import NeighbourChannel, Points
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import dtype_of, get_namespace, is_finite, to_numpy
+from offbeat.core.tensors import get_namespace, is_finite, to_numpy
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.gossip.loop import compute_at_points
 from offbeat.runtime.gossip.node.items import load_vector
@@ -168,9 +168,7 @@ class RoundArithmetic:
         values = self._nodes._take_contribution(self.network.all_reduce is not None)
         if values is None:
             return False
-        if floats := self.network.mixed_buffers:
-            buffers = self.worker_state[BUFFERS][:, :floats]
-            buffers[:] = buffers.astype(dtype_of(values)).mean(axis=0)
+        self.set_buffers(self.average_buffers())
         means = get_namespace(values).tile(values.mean(0), (self.n, 1))
         if self.separate is None:
             self.method.apply_global_mean(self.node, means)
@@ -198,6 +196,17 @@ class RoundArithmetic:
                 self.worker_state[name][node] = rows[node]
 
     # -- Buffers -------------------------------------------------------------------------------
+
+    def average_buffers(self) -> NDArray | None:
+        """Return the mean of all nodes' buffers, where buffers are averaged."""
+        if not (floats := self.network.mixed_buffers):
+            return None
+        return self.worker_state[BUFFERS][:, :floats].astype(self.network.dtype).mean(axis=0)
+
+    def set_buffers(self, mean: NDArray | None) -> None:
+        """Give all nodes the buffers that ``average_buffers`` returned."""
+        if mean is not None:
+            self.worker_state[BUFFERS][:, : len(mean)] = mean
 
     def receive_buffers(self, graph: RoundGraph) -> ReceivedBuffers:
         """Return the weights and buffers that each node receives, where buffers are averaged."""

@@ -111,23 +111,29 @@ class RoundTimer:
 
     def add_all_reduce(self, k: int, nbytes: int) -> None:
         """Delay the end of round ``k`` by an all-reduce of vectors of ``nbytes``."""
-        schedule = self.network.all_reduce
-        assert schedule is not None
-        assert self._all_reduce_timing is not None
         costs = self.costs or Costs()
         done_s = self.clock.end_s
         overlap_s = costs.backward_share * (done_s - self.clock.start_s) / self._steps
-        end_s = self._all_reduce_timing.compute_end_times(done_s - overlap_s, nbytes, k)
-        if self.costs is not None:
-            # A node's processor handles one segment while the links carry the next. So the slower
-            # of the two counts in full, and the other for one segment.
-            all_nodes_s = costs.count_sending_s(schedule.messages, 2 * (self.n - 1) * nbytes)
-            handling_s = 2 * all_nodes_s / self.n
-            begin_s = (done_s - overlap_s).max()
-            faster_s = np.clip(end_s - begin_s, 0, handling_s)
-            end_s = np.maximum(end_s, begin_s + handling_s)
-            end_s = np.maximum(end_s + faster_s / schedule.count_segments(nbytes), done_s.max())
-        self.clock.delay(end_s)
+        end_s = self.find_transfer_end(k, done_s - overlap_s, nbytes)
+        self.clock.delay(end_s if self.costs is None else np.maximum(end_s, done_s.max()))
+
+    def find_transfer_end(
+        self, k: int, start_s: NDArray, nbytes: int, is_gathered: bool = False
+    ) -> NDArray:
+        """Return when the nodes end the all-reduce of round ``k``, or only its gathering half."""
+        schedule = self.network.all_reduce
+        assert schedule is not None
+        assert self._all_reduce_timing is not None
+        end_s = self._all_reduce_timing.compute_end_times(start_s, nbytes, k, is_gathered)
+        if self.costs is None:
+            return end_s
+        # A node's processor handles one segment while the links carry the next. So the slower
+        # of the two counts in full, and the other for one segment.
+        all_nodes_s = self.costs.count_sending_s(schedule.messages, 2 * (self.n - 1) * nbytes)
+        handling_s = (1 if is_gathered else 2) * all_nodes_s / self.n
+        begin_s = start_s.max()
+        faster_s = np.clip(end_s - begin_s, 0, handling_s)
+        return np.maximum(end_s, begin_s + handling_s) + faster_s / schedule.count_segments(nbytes)
 
     def add_step(self, present: NDArray | None) -> None:
         """Delay the end of the round by the method's step and by encoding the next messages."""

@@ -23,7 +23,7 @@ def describe_spent_schedule(experiment: Experiment, step: int, gradients: int) -
     if experiment.scheduler is not None and experiment.scheduler.open_ended:
         return []
     step_gradients = training.estimate_step_gradients(
-        experiment.algorithm, experiment.fleet.workers, experiment.work.steps
+        experiment.algorithm, experiment.fleet.workers, experiment.round_steps
     )
     if step and gradients:
         step_gradients = max(1, round(gradients / step))

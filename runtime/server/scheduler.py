@@ -425,7 +425,8 @@ class JobScheduler(ABC, Stateful):
         assert self.balancer is not None
         plan = self.balancer.start_job(job.worker, job.number, start_s)
         values = (np.array(value, dtype_of(job.x)) for value in plan)
-        job.note = (job.note or {}) | dict(zip(PLAN_NAMES, values, strict=True))
+        names = PLAN_NAMES if plan.mean_size else PLAN_NAMES[:-1]
+        job.note = (job.note or {}) | dict(zip(names, values, strict=False))
 
     def _retry(self, job: Job, traceback: str) -> None:
         """Submit a job that raised again; raise ComputeError after ``MAX_FAILURES`` attempts."""

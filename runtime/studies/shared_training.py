@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.runtime.api import api
 from offbeat.runtime.compute.fast_paths import use_fast_path
@@ -144,6 +145,8 @@ def find_obstacle(job: CellJob) -> str | None:
         return "the settings are invalid"
     if not isinstance(method, Gossip) or not method.synchronous:
         return "the method is not synchronous gossip or all-reduce"
+    if isinstance(method, OuterRounds):
+        return "the method's rounds have several jobs"
     if table.get("mode") == "asynchronous":
         return "the nodes are asynchronous"
     if fleet.lossy or fleet.unsteady or fleet.attackers:

@@ -1,8 +1,9 @@
 """The setting ``balance``: how much of its batch each worker computes, so that none is waited for.
 
 "batch" answers lasting differences of speed, and "deadline" delays that come at random. A worker's
-result is always the mean over the samples that it did compute, and has its usual weight. So the
-objective is the same, and only the gradient of a slow worker is noisier.
+result is always the mean over the samples that it did compute. By default it has its usual weight,
+so the objective is the same, and only the gradient of a slow worker is noisier. Weighted by its
+samples, it is multiplied by their number over the mean of the workers' planned batches.
 """
 
 import math
@@ -10,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median_low
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,6 +40,7 @@ STARVED_SHARE = 0.1  # of the samples of the worker with the most
 class BatchRule:
     """Smaller batches for slower workers, so that all finish together."""
 
+    weights_by_samples: bool = False
     spec: Spec | None = None
 
 
@@ -52,9 +54,14 @@ class DeadlineRule:
 
 
 @BALANCE.register("batch")
-def batch() -> BatchRule:
-    """Smaller batches for slower workers, so that all finish together."""
-    return BatchRule()
+def batch(weights: Literal["equal", "samples"] | None = None) -> BatchRule:
+    """Smaller batches for slower workers, so that all finish together.
+
+    Args:
+        weights: "samples" weights each result by its samples, which is best for shuffled data.
+            "equal", the default, keeps the weight of slow workers, for those with different data.
+    """
+    return BatchRule(weights == "samples")
 
 
 @BALANCE.register("deadline")
@@ -96,6 +103,11 @@ class Balance:
             raise ConfigError(f'balance: "{text}" names a rule twice. {advice}')
         return Balance(by_class.get(BatchRule), by_class.get(DeadlineRule))
 
+    @property
+    def weights_by_samples(self) -> bool:
+        """Whether a result counts in proportion to its samples."""
+        return self.batch is not None and self.batch.weights_by_samples
+
     def __str__(self) -> str:
         return " + ".join(str(rule.spec) for rule in (self.batch, self.deadline) if rule)
 
@@ -107,11 +119,13 @@ class BatchPlan(NamedTuple):
         size: The most samples.
         micro: The samples of one forward pass.
         deadline_s: Wall time by which the last micro-batch should end; 0 for no limit.
+        mean_size: The samples for which the result has its usual weight; 0 if it always has.
     """
 
     size: int
     micro: int
     deadline_s: float = 0.0
+    mean_size: float = 0.0
 
     def list_windows(self) -> list[tuple[int, int]]:
         """Return the positions of each micro-batch. A last single sample joins the one before.
@@ -211,12 +225,19 @@ class Balancer(Stateful):
                 self.seconds[worker], self.errors[worker], self.jobs[worker] = estimate
                 self._choice = None
 
-    def plan(self, worker: int) -> BatchPlan:
-        """Return the plan of a worker's next job. Its deadline is in the unit of ``observe``."""
+    def _choose(self) -> tuple[NDArray, float]:
         if self._choice is None:
             sizes = self._choose_sizes()
             self._choice = sizes, self._choose_deadline_s(sizes)
-        sizes, deadline_s = self._choice
+        return self._choice
+
+    def find_mean_size(self) -> float:
+        """Return the mean of the workers' batches, as far as their speeds are known here."""
+        return float(self._choose()[0].mean())
+
+    def plan(self, worker: int) -> BatchPlan:
+        """Return the plan of a worker's next job. Its deadline is in the unit of ``observe``."""
+        sizes, deadline_s = self._choose()
         size = sizes.item(worker)
         if self._needs_probe[worker] and size < self.batch // 2:
             self._needs_probe[worker] = False

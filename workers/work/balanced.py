@@ -24,13 +24,16 @@ from offbeat.workers.work.wrapper import WorkWrapper
 __all__: list[str] = []
 
 # A job's ``BatchPlan``. A server sends these with the job; a gossip node has them in its state.
-PLAN_NAMES = ("batch.size", "batch.micro", "batch.deadline_s")
+# The last exists only if results are weighted by their samples.
+PLAN_NAMES = ("batch.size", "batch.micro", "batch.deadline_s", "batch.mean_size")
 DONE = "batch.done"  # in a worker's state: the samples per minibatch of its last job
 
 
 def write_plans(state: WorkerState, rows: slice, plans: Sequence[BatchPlan]) -> None:
     """Set the plans of the next jobs of gossip nodes, whose states are those rows of ``state``."""
     for name, column in zip(PLAN_NAMES, zip(*plans, strict=True), strict=True):
+        if name not in state:
+            continue
         values = state[name].copy()  # a checkpoint may refer to it
         values[rows] = column
         state[name] = values
@@ -39,7 +42,7 @@ def write_plans(state: WorkerState, rows: slice, plans: Sequence[BatchPlan]) -> 
 def repeat_plan(state: WorkerState, first: WorkerState) -> WorkerState:
     """Return ``state`` for a gradient on the samples that the one with ``first`` had time for."""
     if state is not first and DONE in first:
-        size, _, deadline_s = PLAN_NAMES
+        size, _, deadline_s, _ = PLAN_NAMES
         state[size] = first[DONE]
         state[deadline_s] = np.zeros_like(first[DONE])
     return state
@@ -52,19 +55,21 @@ class BalancedWork(WorkWrapper):
         work: The update rule. Only plain gradients can be split into micro-batches.
         batch: The samples of a whole minibatch.
         has_server: Whether plans come with the jobs.
+        is_weighted: Whether results are weighted by their samples.
     """
 
-    def __init__(self, work: Work, batch: int, has_server: bool) -> None:
+    def __init__(self, work: Work, batch: int, has_server: bool, is_weighted: bool) -> None:
         super().__init__(work)
+        self._plan_names = PLAN_NAMES if is_weighted else PLAN_NAMES[:-1]
         self._batch = batch
         self._has_server = has_server
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
-        names = (DONE,) if self._has_server else (DONE, *PLAN_NAMES)
+        names = (DONE,) if self._has_server else (DONE, *self._plan_names)
         return dict(make_worker_state(self.work, n, x)) | {name: np.zeros(n) for name in names}
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        plan = dict.fromkeys(PLAN_NAMES if self._has_server else (), ())
+        plan = dict.fromkeys(self._plan_names if self._has_server else (), ())
         return {**get_server_input_shapes(self.work, d), **plan}
 
     def update(
@@ -100,10 +105,10 @@ class BalancedWork(WorkWrapper):
 
     def _group_jobs(self, kept: WorkerState) -> list[tuple[slice, BatchPlan]]:
         """Return the runs of jobs with one plan. A job with a deadline is timed by itself."""
-        columns = (to_numpy(kept[name]).tolist() for name in PLAN_NAMES)
+        columns = (to_numpy(kept[name]).tolist() for name in self._plan_names)
         plans = [  # a size of 0 is a job without a plan, as in a trial
-            BatchPlan(int(size or self._batch), int(micro or self._batch), deadline_s)
-            for size, micro, deadline_s in zip(*columns, strict=True)
+            BatchPlan(int(size or self._batch), int(micro or self._batch), *rest)
+            for size, micro, *rest in zip(*columns, strict=True)
         ]
         groups = []
         for plan, members in groupby(range(len(plans)), plans.__getitem__):
@@ -145,4 +150,6 @@ class BalancedWork(WorkWrapper):
                 updates *= weight
                 mean_update += updates
             done = stop
+        if plan.mean_size:
+            mean_update = mean_update * (done / plan.mean_size)
         return mean_loss, mean_update, done

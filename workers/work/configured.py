@@ -60,6 +60,9 @@ class WorkSettings:
         averaged_by_server: Whether each job starts from buffers that the server sends.
         synchronous_gossip: Whether job 0 is reserved for a method's first gradient.
         balanced: Where the plans of ``balance`` come from, "server" or "gossip"; None without it.
+        weights_by_samples: Whether ``balance`` weights each result by its samples.
+        single_steps: Whether a job is one local step. Workers then take unequal numbers, so every
+            schedule counts the run's steps.
     """
 
     optimizer: OptimizerFactory | None = None
@@ -68,6 +71,8 @@ class WorkSettings:
     averaged_by_server: bool = False
     synchronous_gossip: bool = False
     balanced: Literal["server", "gossip"] | None = None
+    weights_by_samples: bool = False
+    single_steps: bool = False
 
 
 def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
@@ -78,6 +83,10 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
     """
     task = guarded(task)
     work = _bind_to_task(as_work(work), task)
+    if settings.single_steps:
+        work = cast(LocalSteps, copy(work))
+        work.steps = 1
+        work.counts_run_steps = True
     skips_first_job = settings.synchronous_gossip and not samples_in_passes(task)
     first_draw = work.steps if skips_first_job else 0
     weight_decay = settings.weight_decay
@@ -103,7 +112,7 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
             scheduled = ScheduledWork(rule, settings.scheduler.bind(per_epoch, rule.lr), first_draw)
         work = _replace_innermost(work, scheduled)
     if settings.balanced is not None:
-        work = _add_balance(work, task, has_server=settings.balanced == "server")
+        work = _add_balance(work, task, settings)
     if not weight_decay and task.buffer_layout is None:
         return work
     extras = JobExtras(task.buffer_layout, settings.averaged_by_server, weight_decay)
@@ -112,14 +121,15 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
     return WorkWithExtras(work, extras)
 
 
-def _add_balance(work: Work, task: Task, has_server: bool) -> Work:
+def _add_balance(work: Work, task: Task, settings: WorkSettings) -> Work:
     """Return ``work`` on the batches that ``balance`` chooses. Compression stays outermost."""
     if isinstance(work, Compressed):
         compressed = copy(work)
-        compressed.work = _add_balance(as_work(work.work), task, has_server)
+        compressed.work = _add_balance(as_work(work.work), task, settings)
         return compressed
     assert task.resizable_batch is not None
-    return BalancedWork(work, task.resizable_batch, has_server)
+    has_server = settings.balanced == "server"
+    return BalancedWork(work, task.resizable_batch, has_server, settings.weights_by_samples)
 
 
 def make_mean_optimizer(work: Work, task: Task, settings: WorkSettings) -> "MeanOptimizer":

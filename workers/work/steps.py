@@ -53,6 +53,8 @@ class LocalSteps(Work):
     """The run's ``scheduler``, by whose factor the learning rate is multiplied."""
     first_draw = 0
     """The draw of a worker's first local step, from which that schedule counts."""
+    counts_run_steps = False
+    """Whether a schedule in steps follows the mean steps of all workers, and not a worker's own."""
     epochs: int | None = None
     """Passes over its shard that a job makes instead of ``steps`` steps."""
     drop_last = False
@@ -136,7 +138,9 @@ class LocalSteps(Work):
         if progress is None or self.lr_schedule is None:
             return self
         rule = copy(self)
-        rule.lr_schedule = JobRates(self.lr_schedule, self.count_steps(draw), progress)
+        rule.lr_schedule = JobRates(
+            self.lr_schedule, self.count_steps(draw), progress, self.counts_run_steps
+        )
         return rule
 
     def _list_job_rules(self, worker: NDArray, draw: NDArray) -> list[Self]:
@@ -214,6 +218,20 @@ class LocalSteps(Work):
         for losses in step_losses:
             total[: len(losses)] += losses.tolist()
         return total / steps, get_namespace(y).subtract(x, y, out=y)
+
+    def step_on_gradient(
+        self,
+        task: Task,
+        x: NDArray,
+        gradient: NDArray,
+        state: WorkerState,
+        draw: int,
+        progress: RunProgress | None,
+    ) -> NDArray:
+        """Return ``x [d]`` after a step on ``gradient``, and update one worker's ``state``."""
+        y, g = (get_namespace(x).asarray(vector[None], copy=True) for vector in (x, gradient))
+        self._step(task, y, g, [self.follow_run(draw, progress).rate(draw, 0)], state)
+        return y[0]
 
     def _step(
         self, task: Task, y: NDArray, g: NDArray, rates: list[float], state: WorkerState

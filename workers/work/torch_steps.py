@@ -98,6 +98,7 @@ class TorchSteps(LocalSteps):
         super().__init__(inner, like.steps, like.clip, like.warmup, like.total, like.last_lr)
         self.fresh = like.fresh
         self.spec = like.spec
+        self.counts_run_steps = like.counts_run_steps
         self.first_draw = first_draw
         self.local_epochs = like.local_epochs
         if scheduler is not None:
@@ -392,6 +393,22 @@ class TorchSteps(LocalSteps):
 
         map_jobs(self._model, train, [0])
         return y if is_tensor(x) else to_numpy(y)
+
+    def step_on_gradient(
+        self,
+        task: Task,
+        x: NDArray,
+        gradient: NDArray,
+        state: WorkerState,
+        draw: int,
+        progress: RunProgress | None,
+    ) -> NDArray:
+        if self.needs_closure:
+            raise ConfigError(
+                "warmup_steps: this optimiser computes several gradients per step, which cannot be "
+                "averaged. Remove warmup_steps, or use another optimiser."
+            )
+        return as_declared(self.apply_gradient(x, gradient, state, draw, progress))
 
     def _load(self, x: Array) -> Tensor:
         """Return ``x`` as a tensor for the model, which may share its memory."""

@@ -20,8 +20,8 @@ from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
 from offbeat.runtime.experiment.engines import LoopHooks, Ray
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import stack_buffers
-from offbeat.runtime.gossip.node.network import Network
-from offbeat.runtime.gossip.node.synchronous import SynchronousNode
+from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.outer_rounds import SCHEDULE_EVENT
 from offbeat.runtime.gossip.recovery import NodeLost, RecoveringLoop
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.records import Records
@@ -150,18 +150,23 @@ class RankDriver(RecoveringLoop):
         gradients = min(self._next_gradients, self.stop.gradients or math.inf) - self.gradients
         rounds = min(
             min(self._next_step, self.stop.steps or math.inf) - self._round,
-            gradients / (self.n * self.work.steps),
+            gradients / (self.n * self.experiment.round_steps),
             seconds / self._round_s,
             MAX_CHUNK_GROWTH * self._longest_chunk,
         )
+        if self._round <= self.experiment.warmup_rounds:  # later rounds take much longer
+            rounds = min(rounds, self.experiment.warmup_rounds - self._round)
         return max(1, math.ceil(rounds))
 
     def _run_chunk(self, rounds: int) -> None:
         began_s = time.monotonic() - self._zero_s
-        counts_samples = self.experiment.balance and self.experiment.schedule_follows_run
-        if self.length.depends_on_time or counts_samples:
+        is_uneven = self.experiment.has_uneven_rounds and self.experiment.schedule_follows_run
+        if self.length.depends_on_time or is_uneven:
             progress = self.length.plan_round(self._round, began_s, self.gradients)
             self._call_all("follow", self._round, *progress)
+            if self.experiment.has_outer_rounds:
+                total = progress.total if progress.total < math.inf else None
+                self.records.note({"event": SCHEDULE_EVENT, "round": self._round, "total": total})
         self._states = []
         reports = self._call_all("run_until", self._round + rounds, began_s)
         self._is_snapshot_current = False
@@ -199,7 +204,7 @@ class RankDriver(RecoveringLoop):
         return self._snapshot
 
     def _read_saved_model(self, i: int) -> tuple[NDArray, NDArray | None]:
-        node = SynchronousNode(Network(self.experiment), i)
+        node = make_node(self.experiment, i)
         node.tolerates_failures = False  # as on a rank; it decides what the channels store
         node.limit = 0
         node.restore(self._states[i])

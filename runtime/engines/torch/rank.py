@@ -16,6 +16,7 @@ from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import to_numpy, use_device
 from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.distributed.node import DistributedNode
+from offbeat.runtime.distributed.outer_node import DistributedOuterNode
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.engines.torch.group import RankLost
@@ -71,8 +72,9 @@ class RankNode:
         self._group = group
         network = Network(experiment)
         dtype = torch.from_numpy(np.empty(0, network.dtype)).dtype
+        node_class = DistributedOuterNode if experiment.has_outer_rounds else DistributedNode
         with self._computing():
-            self._node = DistributedNode(network, _RankTransport(group, self._device, dtype))
+            self._node = node_class(network, _RankTransport(group, self._device, dtype))
         self._node.limit = 0
         self._balancer = None if experiment.balance is None else JobBalancer(experiment, Instant())
         self.computing: int | None = None  # the number of the current job; any thread may read it
@@ -131,7 +133,10 @@ class RankNode:
             losses, gradient = node.compute_job(job, in_place=True)
             self.computing = None
             end_s = time.monotonic() - zero_s
-            rows.append((end_s, node.i, job.number, node.round, node.round, start_s, end_s))
+            sent_in = node.round + node.job_delay
+            rows.append((end_s, node.i, job.number, node.round, sent_in, start_s, end_s))
+            if isinstance(node, DistributedOuterNode):
+                node.set_job_seconds(end_s - start_s)
             node.computed(job.number, losses, gradient)
             del gradient  # before the next one is allocated
             if balancer is not None:

@@ -305,7 +305,8 @@ class CoordinatedPolicy(StandalonePolicy):
         node = state["node"]["node"]
         node |= {"links": [], "counts": {}}
         node["fields"] |= dict.fromkeys(("mail", "kept"), dump_state({}))
-        node["node"]["all_reduce"] |= dict.fromkeys(("received", "sent"), dump_state({}))
+        for protocol in node["node"].keys() & {"all_reduce", "all_gather"}:
+            node["node"][protocol] |= dict.fromkeys(("received", "sent"), dump_state({}))
         for name, row in make_node(experiment, self.peer.me).worker_state.items():
             if name != BUFFERS:
                 node["worker_state"][name] = row

@@ -178,7 +178,7 @@ class PeerProcess:
             policy = CoordinatedPolicy
         x = experiment.task.initial(experiment.seed)
         # An item of a message is a vector like the model, or the sender's buffers.
-        kinds = messages.make_peer_kinds(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
+        kinds = messages.make_peer_kinds(np.empty(max(node.network.reduced_sizes), x.dtype))
         most_bytes = count_inflight_bytes(kinds)
         self.sockets = PeerSockets(
             peers, self.me, self.liveness, most_bytes, len(self.neighbours), self._keys_folder

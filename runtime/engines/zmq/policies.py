@@ -29,6 +29,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.gossip.messages import Begin, NodeReport, decode_command
+from offbeat.runtime.gossip.node.outer import RUN_STEPS
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.gossip.progress import ProgressCommands
 from offbeat.runtime.run import checkpoint
@@ -265,10 +266,13 @@ class StandalonePolicy(DrivenPolicy):
     def _follow_clock(self, node_loop: NodeLoop) -> None:
         """Let a schedule end with the run's seconds. The peer's own rounds stand for everyone's."""
         experiment = self.experiment
-        if experiment.stop.seconds is None or all_reduces(experiment.algorithm):
-            return  # nodes that all-reduce would disagree on the learning rate
         done = self.peer.protocol.round
-        gradients = done * experiment.work.steps * experiment.fleet.workers
+        if experiment.has_outer_rounds and done > experiment.warmup_rounds:
+            gradients = self._counts().get(RUN_STEPS, 0)
+        elif experiment.stop.seconds is None or all_reduces(experiment.algorithm):
+            return  # nodes that all-reduce would disagree on the learning rate
+        else:
+            gradients = done * experiment.work.steps * experiment.fleet.workers
         time_s = node_loop.now_s()
         if self._progress_commands.is_due(gradients, time_s):
             me = self.peer.me
@@ -331,15 +335,21 @@ class StandalonePolicy(DrivenPolicy):
 
     def _evaluate(self, k: int, time_s: float, x: NDArray) -> dict[str, Any]:
         counts = self._counts()
-        row = {"time_s": time_s, "step": k, "gradients": k * self.experiment.work.steps}
+        row = {"time_s": time_s, "step": k, "gradients": self._count_gradients(k)}
         return row | guarded(self.experiment.task).evaluate(x) | {"bytes": counts.get("bytes", 0)}
+
+    def _count_gradients(self, rounds: int) -> int:
+        """Return this peer's gradients in its first ``rounds``, or so far if those are uneven."""
+        if self.experiment.has_outer_rounds:
+            return self.records.arrivals
+        return rounds * self.experiment.work.steps
 
     def _build_state(self, answer: dict[int, dict[str, Any]]) -> dict[str, Any]:
         assert self.peer.node_loop is not None
         return {
             "node": answer.pop(self.peer.me),
             "step": self.peer.protocol.round,
-            "gradients": self.peer.protocol.round * self.experiment.work.steps,
+            "gradients": self._count_gradients(self.peer.protocol.round),
             "time_s": self.peer.node_loop.now_s(),
             "records": self.records.state(),
             "revision": self._revision,

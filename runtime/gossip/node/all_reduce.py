@@ -12,6 +12,7 @@ Messages are views of the vectors. The second half overwrites entries that were 
 but only with a result that contains them, so that message has arrived by then.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.halves import BF16, round_to_bfloat16
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
@@ -49,6 +51,7 @@ class AllReduceProtocol(Stateful):
         sizes: The length of each vector.
         dtype: Their type.
         segments: The number of segments. A checkpoint has its own.
+        bfloat16_from: The round from which the model's pieces travel in bfloat16.
     """
 
     # These attribute names are checkpoint keys.
@@ -61,7 +64,9 @@ class AllReduceProtocol(Stateful):
         sizes: Sequence[int],
         dtype: np.dtype,
         segments: int,
+        bfloat16_from: float = math.inf,
     ) -> None:
+        self._bfloat16_from = bfloat16_from
         self._schedule = schedule
         self._sizes = sizes
         self._dtype = dtype
@@ -207,7 +212,11 @@ class AllReduceProtocol(Stateful):
         if transfer is None:
             return []
         assert self.vectors is not None
-        parts = zip(self.vectors, self._locate(segment, transfer), strict=True)
+        parts = list(zip(self.vectors, self._locate(segment, transfer), strict=True))
+        model, part = parts[0]
+        if self.round >= self._bfloat16_from and part.start < part.stop:
+            # Its own copy too, so that all nodes end with the same values.
+            model[part] = round_to_bfloat16(model[part])  # type: ignore[assignment]
         number = self._make_number(segment)
         self.sent[number] = [to_numpy(vector[part]) for vector, part in parts]
         return [self._make_message(number)]
@@ -215,5 +224,9 @@ class AllReduceProtocol(Stateful):
     def _make_message(self, number: int) -> Send:
         receiver = self._sends[number % self._schedule.steps].other
         pieces = self.sent[number]
-        items = [piece if piece.size else None for piece in pieces]
-        return Send(receiver, PIECES, number, items, nbytes=sum(piece.nbytes for piece in pieces))
+        items: list[Item] = [piece if piece.size else None for piece in pieces]
+        nbytes = sum(piece.nbytes for piece in pieces)
+        if self._split_number(number)[0] >= self._bfloat16_from and pieces[0].size:
+            items[0] = BF16().compress(pieces[0]).encode()[0]
+            nbytes += 2 * pieces[0].size - pieces[0].nbytes
+        return Send(receiver, PIECES, number, items, nbytes=nbytes)

@@ -8,6 +8,7 @@ from offbeat.runtime.gossip.node.asynchronous import AsynchronousNode
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import GossipNode
+from offbeat.runtime.gossip.node.outer import OuterNode
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 
 
@@ -28,6 +29,8 @@ def make_node(
     """
     raise_first(find_real_clock_errors(experiment))
     node_class: type[GossipNode] = AsynchronousNode if experiment.asynchronous else SynchronousNode
+    if experiment.has_outer_rounds:
+        node_class = OuterNode
     return node_class(
         Network(experiment, is_pipelined), i, incarnation=incarnation, joining=joining
     )

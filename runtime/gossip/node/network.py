@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.algorithms.gossip.contract import SETUP
 from offbeat.core.capabilities import get_declared
 from offbeat.core.instances import copy_instance
@@ -23,6 +24,7 @@ from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
+from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.gossip.node.parts import divide_message
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.workers.fleet.fleet import Fleet
@@ -189,6 +191,8 @@ class Network:
         mixed_buffers: How many buffer entries a node sends with each message.
         topology: The part of the run's graph that the method uses.
         all_reduce: The schedule of the method's all-reduce, if it has one.
+        reduced_sizes: The lengths of the vectors in it: the model, and any buffers and reports.
+        bfloat16_from: The round from which it sends the model in bfloat16; inf for never.
         parts: The parts of a synchronous round's message.
         is_builtin: Whether the method is ours. A custom one is given NumPy arrays.
         is_elementwise: Whether its ``ask`` and ``tell`` may run on slices of the model.
@@ -211,6 +215,11 @@ class Network:
         self.mixed_buffers = (
             layout.floats if layout is not None and experiment.averages_buffers else 0
         )
+        self.reduced_sizes = [task.dim, *([self.mixed_buffers] if self.mixed_buffers else [])]
+        self.bfloat16_from = math.inf
+        if isinstance(outer := experiment.algorithm, OuterRounds):
+            self.reduced_sizes.append(topology.n * REPORT_FIELDS)
+            self.bfloat16_from = math.inf if outer.exact else outer.warmup_steps
 
         # The experiment's own algorithm is copied before anything in it is replaced.
         algorithm = experiment.algorithm

@@ -58,7 +58,7 @@ from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.balanced import DONE, repeat_plan, write_plans
-from offbeat.workers.work.contract import WorkerState, copy_rows, make_worker_state, updated
+from offbeat.workers.work.contract import Work, WorkerState, copy_rows, make_worker_state, updated
 from offbeat.workers.work.device_state import move_worker_state
 
 if TYPE_CHECKING:
@@ -289,9 +289,11 @@ class GossipNode(ABC, Stateful):
         k, progress = self.followed
         return progress.advance((self.round - k) * self.network.experiment.work.steps)
 
-    def set_batch(self, size: int, micro: int, deadline_s: float = 0.0) -> list[Effect]:
+    def set_batch(
+        self, size: int, micro: int, deadline_s: float = 0.0, mean_size: float = 0.0
+    ) -> list[Effect]:
         """Take the ``BatchPlan`` of the current job, and of later ones."""
-        write_plans(self.worker_state, slice(None), [BatchPlan(size, micro, deadline_s)])
+        write_plans(self.worker_state, slice(None), [BatchPlan(size, micro, deadline_s, mean_size)])
         return []
 
     @property
@@ -308,6 +310,16 @@ class GossipNode(ABC, Stateful):
             return hellos
         return [*hellos, *self._unacknowledged()]
 
+    @property
+    def job_work(self) -> Work:
+        """The update rule of the current job."""
+        return self.network.experiment.work
+
+    @property
+    def job_delay(self) -> int:
+        """How many rounds after the current one the result of the current job is sent."""
+        return 0
+
     def compute_job(self, job: Compute, in_place: bool = False) -> tuple[list[float], Vectors]:
         """Compute ``job`` here, and return the losses and gradients to pass to ``computed``.
 
@@ -316,7 +328,7 @@ class GossipNode(ABC, Stateful):
             in_place: Update the optimiser's state without a copy. The caller must not hold a
                 ``state`` of this node, or take one before it has called ``computed``.
         """
-        work = self.network.experiment.work
+        work = self.job_work
         steps = np.array([work.steps])
         rows = np.array([self.i])
         draw = self.network.find_first_draw(job.number)

@@ -90,10 +90,11 @@ class SynchronousNode(GossipNode):
         )
         self._all_reduce: AllReduceProtocol | None = None
         if network.all_reduce is not None:
-            sizes = [self.task.dim, *([network.mixed_buffers] if network.mixed_buffers else [])]
+            sizes = network.reduced_sizes
             segments = network.all_reduce.count_segments(sum(sizes) * network.dtype.itemsize)
+            segments = segments if network.is_pipelined else 1
             self._all_reduce = AllReduceProtocol(
-                network.all_reduce, i, sizes, network.dtype, segments if network.is_pipelined else 1
+                network.all_reduce, i, sizes, network.dtype, segments, network.bfloat16_from
             )
 
     def _find_neighbours(self) -> frozenset[int]:

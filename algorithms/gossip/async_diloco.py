@@ -1,0 +1,172 @@
+"""Asynchronous DiLoCo: rounds of equal time, whose updates travel while the nodes keep training.
+
+All nodes share an anchor z. Node i takes local steps on its own model x_i without a pause:
+
+    when the round's time is up    s_i <- x_i ;  send z - s_i, the result of its c_i steps
+    when the mean g has arrived    u <- beta u + g ;  z <- z - lr (g + beta u)
+                                   x_i <- z + (x_i - s_i)
+
+So the steps that it took during the transfer are kept, and are part of its next update. The mean is
+
+    weights="steps"    g = sum_i c_i (z - s_i) / sum_i c_i
+    weights="equal"    g = mean(c) mean_i (z - s_i) / c_i
+
+A plain mean would not be equal, since more steps make a longer update. Dividing by them is the
+normalisation of FedNova. With a compressor C, a node sends C(v + e) in place of its weighted update
+v, and keeps the error e <- v + e - C(v + e).
+
+The method combines known parts, and follows no one paper. As in ``dylu``, slow nodes take fewer
+steps, but there is no server and nobody waits for a transfer. As in ``eager-diloco`` and CO2, the
+outer step overlaps with local steps, but those take equally many on all nodes and apply the mean a
+whole round late. As in A-EDiT, rounds end by time, but there the ranks stop to synchronise.
+"""
+
+from collections.abc import Callable
+from typing import Annotated, Any, Literal
+
+from numpy.typing import NDArray
+from pydantic import Field
+
+from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
+from offbeat.algorithms.compression.contract import Compressor
+from offbeat.algorithms.compression.halves import BF16
+from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+from offbeat.algorithms.gossip.contract import Gossip, Node
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Fraction, NonNegativeInt, Positive, PositiveInt
+from offbeat.topologies.all_reduce import Scheme
+
+__all__ = ["async_diloco"]
+
+Weights = Literal["steps", "equal"]
+StepPair = Annotated[list[NonNegativeInt], Field(min_length=2, max_length=2)]
+
+
+class OuterRounds(Gossip):
+    """DiLoCo without a server, one local step at a time. The runtime decides when a round ends.
+
+    It is ``async-diloco``, which describes the arguments. With ``max_delay=0`` it is ``diloco``:
+    all nodes take the same steps, and wait for the mean. ``outer`` is the outer optimiser.
+    """
+
+    asynchronous = False
+    optimizer_use: OptimizerUse = "outer"
+    compatible_work = ("local-steps",)
+
+    def __init__(
+        self,
+        outer: AllReduceSGD,
+        compressor: str | Compressor,
+        warmup_steps: int,
+        max_delay: int = 0,
+        weights: Weights = "steps",
+        step_counts: list[list[int]] | None = None,
+    ) -> None:
+        super().__init__({}, compressor)
+        self.outer = outer
+        self.allreduce_scheme = outer.allreduce_scheme
+        self.warmup_steps = warmup_steps
+        self.max_delay = max_delay
+        self.weights = weights
+        self.step_counts = step_counts
+        if self.gathers_updates and self.allreduce_scheme != "ring":
+            raise ConfigError(
+                f"compressor: updates of {self.compressor} cannot be summed on their way, so they "
+                'are passed round a ring. Use allreduce="ring", or compressor="bf16".'
+            )
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the nodes' steps in a round depend on their speeds."""
+        return self.max_delay > 0 and self.step_counts is None
+
+    @property
+    def gathers_updates(self) -> bool:
+        """Whether every node needs each compressed update. Those in bfloat16 are all-reduced."""
+        return not self.exact and type(self.compressor) is not BF16
+
+    def check(self, n: int) -> None:
+        counts = self.step_counts
+        if counts is not None and (len(counts) != n or any(pair[0] < 1 for pair in counts)):
+            raise ConfigError(
+                f"step_counts: {counts} does not describe {n} nodes. Pass one pair for each: its "
+                "steps before it sends, at least 1, and its steps during the transfer."
+            )
+
+    def init(self, node: Node) -> None:
+        self.outer.init(node)
+        node.anchor = node.x
+        node.sent = None
+        node.error = None if self.exact else 0 * node.x
+
+    def ask(self, node: Node) -> NDArray:
+        """Return the model, from which the next local step starts."""
+        return node.x
+
+    def tell(self, node: Node, gradient: NDArray) -> None:
+        """Apply the update of one local step."""
+        node.x = node.x - gradient
+
+    def compute_weights(self, steps: NDArray, local_steps: int) -> NDArray:
+        """Return the factors, about 1, of updates that took these numbers of ``steps``."""
+        if self.weights == "steps":
+            return steps / local_steps
+        return local_steps / steps.clip(min=1)
+
+    def normalize_weights(self, steps: NDArray, local_steps: int) -> float:
+        """Return the factor that turns the mean of the weighted updates into g."""
+        share = float(steps.mean()) / local_steps
+        return 1 / share if share and self.weights == "steps" else share
+
+    def make_update(self, node: Node, weight: Any, compress: Callable[[Any], Any]) -> NDArray:
+        """Return what the node sends. ``compress`` returns a vector as its receivers decode it."""
+        node.sent = node.x
+        update: NDArray = weight * (node.anchor - node.x)
+        if node.error is None:
+            return update
+        corrected = update + node.error
+        update = compress(corrected)
+        node.error = corrected - update
+        return update
+
+    def apply_global_mean(self, node: Node, mean: NDArray) -> None:
+        """Take the outer step, and keep what the node has learned since it sent its update."""
+        node.anchor = node.anchor - self.outer.lr * self.outer._update_direction(node, mean)
+        node.x = node.anchor + (node.x - node.sent)
+        node.sent = None
+        node.steps += 1
+
+
+@ALGORITHMS.register("async-diloco")
+def async_diloco(
+    *,
+    lr: Positive = 1.0,
+    momentum: Fraction = 0.6,
+    weights: Weights = "steps",
+    max_delay: PositiveInt = 4,
+    compressor: str | Compressor = "identity",
+    warmup_steps: NonNegativeInt = 0,
+    allreduce: Scheme = "ring",
+    step_counts: list[StepPair] | None = None,
+) -> OuterRounds:
+    """Asynchronous DiLoCo: each node takes the local steps that fit into a round, and none waits.
+
+    A round lasts as long as the fastest node needs for the run's local steps.
+
+    Args:
+        lr: Outer learning rate.
+        momentum: Nesterov momentum of the outer step. DiLoCo's 0.9 is too much for a late one.
+        weights: "steps" trusts fast nodes more, which suits shuffled data. "equal" gives all the
+            same influence, for nodes with different data.
+        max_delay: A node whose mean is late keeps training for at most this many times the local
+            steps, and then waits.
+        compressor: Compresses the updates, with error feedback. "bf16" halves the all-reduce. With
+            any other, such as "topk(0.05)", every node receives all n updates.
+        warmup_steps: The first steps, which average their gradients as DistributedDataParallel
+            does. Each counts as a round.
+        allreduce: The scheme of the all-reduce: "ring", "tree" or "halving".
+        step_counts: For each node, its steps before it sends and during the transfer. They replace
+            the clock, so the result does not depend on timing.
+    """
+    outer = AllReduceSGD(lr, momentum, True, allreduce)
+    return OuterRounds(outer, compressor, warmup_steps, max_delay, weights, step_counts)

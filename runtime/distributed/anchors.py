@@ -1,0 +1,133 @@
+"""Restarts a method's outer momentum for the parameters that the user has replaced or frozen.
+
+A rank makes their current values its anchor, without communicating. Where all ranks must have the
+same anchor, it also flags them in its next all-reduce, after which the ranks average those anchors.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
+from offbeat.core.errors import ConfigError
+from offbeat.core.tensors import is_tensor, to_numpy
+from offbeat.runtime.distributed.edits import EditDetector
+from offbeat.runtime.distributed.parameters import LoopParameters
+from offbeat.runtime.distributed.transport import Transport
+
+
+class Fields(NamedTuple):
+    """The names of a node's ``models`` and ``momenta``, and of those ``shared`` by all nodes."""
+
+    models: tuple[str, ...] = ()
+    momenta: tuple[str, ...] = ()
+    shared: tuple[str, ...] = ()
+
+
+FIELDS = {
+    "slowmo": Fields(("z",), ("slow",)),
+    "noloco": Fields(("x",), ("m",)),
+    "relaysgd": Fields(),  # older models are on their way through the tree
+}
+
+
+def find_fields(method: Gossip) -> Fields | None:
+    """Return what an edit must reset; None if the method may take it for a local step."""
+    if isinstance(method, OuterRounds):
+        return Fields(("anchor", "x", "sent"), ("u", "error"), ("anchor", "u"))
+    if isinstance(method, AllReduceSGD):
+        is_plain_mean = type(method) is AllReduceSGD and method.lr == 1 and not method.momentum
+        return None if is_plain_mean else Fields(("x",), ("u",), ("x", "u"))
+    return FIELDS.get(get_method_name(method))
+
+
+class Anchors:
+    """Keeps changes from outside a step out of the outer momentum of one rank's node.
+
+    Attributes:
+        detector: Finds the replaced parameters.
+        flagged: The parameters whose anchor this rank has reset, and not yet told the others of.
+        unequal: Those that any rank has flagged, and whose anchors are not averaged yet.
+    """
+
+    def __init__(self, parameters: LoopParameters, fields: Fields) -> None:
+        self._parameters = parameters
+        self.fields = fields
+        self.detector = EditDetector(parameters)
+        self.flagged: set[int] = set()
+        self.unequal: set[int] = set()
+        self._frozen: set[int] = set()
+
+    def reset_replaced(self, node: Any, foreign: Collection[int]) -> None:
+        """Restart the replaced parameters. An unwrapped optimiser trains the ``foreign`` ones."""
+        if not (replaced := self.detector.take_replaced()).difference(foreign):
+            return
+        if not self.fields.models:
+            raise ConfigError(
+                "the parameters were loaded or modified between two steps, which this method "
+                "cannot follow. Create a new DistributedOptimizer after such a change."
+            )
+        self._reset(node, replaced)
+
+    def set_frozen(self, node: Any, frozen: Collection[int]) -> None:
+        """Restart the parameters that were frozen or unfrozen since the last call."""
+        if changed := self._frozen.symmetric_difference(frozen):
+            self._frozen = set(frozen)
+            self._reset(node, changed)
+
+    def stop_frozen(self, node: Any) -> None:
+        """Remove the momentum that updates from before their freezing have given parameters."""
+        if self._frozen:
+            self._replace(node, self.fields.momenta, self._frozen, None)
+
+    def _reset(self, node: Any, indices: set[int]) -> None:
+        self._parameters.reshard()
+        self._replace(node, self.fields.models, indices, self._parameters.read())
+        self._replace(node, self.fields.momenta, indices, None)
+        self.flagged |= indices
+
+    def _replace(self, node: Any, names: Collection[str], indices: set[int], source: Any) -> None:
+        for name in names:
+            if (vector := getattr(node, name)) is not None:
+                setattr(node, name, self._parameters.replace_pieces(vector, indices, source))
+
+    def take_flags(self) -> list[bool]:
+        """Return a flag for each parameter, to be summed over the ranks."""
+        flagged, self.flagged = self.flagged, set()
+        return [index in flagged for index in range(len(self._parameters.sizes))]
+
+    def note_flags(self, sums: Collection[float]) -> None:
+        """Take the sums of the ranks' flags."""
+        self.unequal.update(index for index, total in enumerate(sums) if total)
+
+    def average_unequal(self, node: Any, transport: Transport) -> None:
+        """Give all ranks the same anchors and momenta again. Every rank must call it."""
+        parameters = self._parameters
+        indices = sorted(self.unequal)
+        self.unequal.clear()
+        for name in self.fields.shared if indices else ():
+            if (own := getattr(node, name)) is None:
+                continue
+            result = parameters.as_tensor(own).clone()
+            all_pieces = result.split(parameters.sizes)
+            pieces = [all_pieces[index] for index in indices]
+            means = transport.compute_mean(torch.cat(pieces)).split([len(one) for one in pieces])
+            for piece, mean in zip(pieces, means, strict=True):
+                piece.copy_(mean)
+            setattr(node, name, result if is_tensor(own) else to_numpy(result))
+            if name == "anchor":  # the local progress since then stays
+                node.x = node.anchor + (node.x - own)
+
+    def state(self) -> dict[str, Any]:
+        """Return the state as plain values and tensors."""
+        sets = [sorted(indices) for indices in (self.flagged, self.unequal, self._frozen)]
+        return {"sets": sets, "detector": self.detector.state()}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load what ``state`` returned."""
+        self.flagged, self.unequal, self._frozen = map(set, state["sets"])
+        self.detector.restore(state["detector"])

@@ -1,0 +1,203 @@
+"""Saves and restores a replica with one of its optimisers, also on another number of ranks."""
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed import state_dicts
+from offbeat.runtime.distributed.groups import open_host_group
+from offbeat.runtime.distributed.parameters import compute_checksums
+from offbeat.runtime.distributed.ranks import find_difference
+from offbeat.runtime.distributed.replica import Replica
+from offbeat.runtime.distributed.state_dicts import ALL_RANKS, Entry, name_rank
+
+# These libraries assume that all ranks hold the same model and state, and offer no hook.
+TORCH_CHECKPOINT = "torch.distributed.checkpoint"
+ACCELERATE_CHECKPOINT = "accelerate.checkpointing"
+WORLD_SIZE = "the world size"
+
+
+def is_called_by(package: str) -> bool:
+    """Return whether a function of ``package`` is among the callers."""
+    frame = inspect.currentframe()
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith(package):
+        frame = frame.f_back
+    return frame is not None
+
+
+def save_state(
+    replica: Replica, optimizer: Optimizer, settings: Mapping[str, Any], is_gathered: bool = False
+) -> dict[str, Any]:
+    """Return this rank's state dict. If it ``is_gathered``, that of rank 0 has all ranks."""
+    # Accelerate writes only the state of rank 0, and knows no model that it has not wrapped.
+    is_for_accelerate = is_called_by(ACCELERATE_CHECKPOINT)
+    is_gathered = replica.uses_node and (is_gathered or is_for_accelerate)
+    if (is_gathered or replica.is_out_of_step) and replica.own_parameters is None:
+        replica.synchronize()
+    plain = optimizer.state_dict()
+    entry: Entry = {"format": state_dicts.FORMAT, "settings": dict(settings)}
+    with replica.lock:
+        if replica.uses_node:
+            replica.loop.catch_up()
+            entry |= replica.loop.state()
+            entry |= {"index": replica.transport.index, "optimizer": plain["state"]}
+        if replica.uses_node or is_for_accelerate:
+            entry |= _copy_model(replica)
+        entry |= {"steps": replica.steps, "bytes": replica.loop.node.counts["bytes"]}
+    if is_called_by(TORCH_CHECKPOINT):  # its async_save writes while the optimiser steps
+        entry = _copy_to_host(entry)
+    is_shared = not (replica.uses_node or replica.ranks.is_in_island)
+    entries = {ALL_RANKS if is_shared else name_rank(dist.get_rank()): entry}
+    if is_gathered:
+        all_entries: Any = [None] * dist.get_world_size() if dist.get_rank() == 0 else None
+        dist.gather_object(_copy_to_host(entry), all_entries, dst=0, group=open_host_group())
+        entries |= {name_rank(rank): one for rank, one in enumerate(all_entries or ()) if rank}
+    return state_dicts.add_entries(plain, entries)
+
+
+def _copy_to_host(entry: Entry) -> Entry:
+    return tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), entry)
+
+
+def _copy_model(replica: Replica) -> Entry:
+    """Return this rank's parameters, buffers, and those frozen parameters that have changed."""
+    parameters = replica.parameters
+    hidden = replica.own_parameters
+    frozen = parameters.list_frozen()
+    sums = zip(compute_checksums(frozen), replica.frozen_checksums, strict=True)
+    changed = [index for index, (now, first) in enumerate(sums) if now != first]
+    return {
+        "parameters": parameters.read() if hidden is None else hidden.clone(),
+        "buffers": {name: parameters.copy_own(one) for name, one in parameters.name_buffers()},
+        "frozen": {index: parameters.copy_own(frozen[index]) for index in changed},
+    }
+
+
+@torch.no_grad()
+def _restore_model(replica: Replica, entry: Entry) -> None:
+    parameters = replica.parameters
+    parameters.reshard()
+    parameters.write(entry["parameters"].to(parameters.device))
+    for name, buffer in parameters.name_buffers():
+        saved = entry.get("buffers", {}).get(name)
+        if saved is not None and saved.shape == buffer.shape:  # a module resizes its own caches
+            buffer.copy_(saved)
+    frozen = parameters.list_frozen()
+    for index, saved in entry.get("frozen", {}).items():
+        frozen[index].copy_(saved)
+        replica.frozen_checksums[index] = None  # so that it is saved again
+
+
+def load_state(
+    replica: Replica, optimizer: Optimizer, settings: Mapping[str, Any], state_dict: Any
+) -> None:
+    """Continue from a state dict. Every rank must call it, and all raise if one state is wrong."""
+    ranks = replica.ranks
+    replica.check_not_averaged("load_state_dict()")
+    replica.synchronize(checks_model=False)
+    plain, entry = ranks.run_on_all(lambda: _select_entry(replica, settings, state_dict))
+    saved = ranks.gather((entry["steps"], entry["settings"][WORLD_SIZE], entry.get("index")))
+    steps, sizes, indices = map(list, zip(*saved, strict=True))
+    if len(sizes) > sizes[0] and any(steps) and not any(steps[sizes[0] :]):
+        # torch.distributed.checkpoint has left the new ranks' own, empty entries in place.
+        first = ranks.gather(_copy_to_host(entry) if replica.transport.index == 0 else None)[0]
+        entry = entry if entry["steps"] else first or entry
+        steps = steps[: sizes[0]]
+    ranks.run_on_all(lambda: _check_same_checkpoint(replica, steps, sizes[0], indices))
+    if "optimizer" in entry:
+        plain["state"] = _rename_state(entry["optimizer"], plain["param_groups"])
+    ranks.run_on_all(lambda: optimizer.load_state_dict(plain))
+    with replica.lock:
+        if "parameters" in entry:
+            _restore_model(replica, entry)
+        if replica.uses_node:
+            replica.loop.restore(entry)
+        replica.loop.node.counts["bytes"] = entry["bytes"]
+        replica.set_steps(entry["steps"])
+    if replica.uses_node and is_called_by(f"{TORCH_CHECKPOINT}.state_dict"):
+        _restore_after_model(replica, entry)
+
+
+def _select_entry(
+    replica: Replica, settings: Mapping[str, Any], state_dict: Any
+) -> tuple[dict[str, Any], Entry]:
+    """Return the plain optimiser's state, and this rank's entry or the nearest thing to it."""
+    plain, entries = state_dicts.split_entries(state_dict)
+    if not entries and not replica.uses_node:  # a checkpoint of DDP has all that is needed
+        return plain, {"settings": settings, "steps": 0, "bytes": 0}
+    if not entries:
+        raise ConfigError(
+            "load_state_dict: this is not the state of a DistributedOptimizer. Load the state of a "
+            "plain optimiser into that optimiser, before wrapping it. With "
+            "torch.distributed.checkpoint, leave flatten_optimizer_state_dict off."
+        )
+    rank = dist.get_rank()
+    entry = entries.get(name_rank(rank)) or list(entries.values())[rank % len(entries)]
+    saved = dict(entry["settings"])
+    if _has_shared_anchor(replica):
+        saved |= {key: settings[key] for key in (WORLD_SIZE, "topology")}
+    if difference := find_difference(saved, settings):
+        name, before, now = difference
+        raise ConfigError(
+            f"load_state_dict: {name} was {before} when the state was saved, and is {now} now. "
+            "Resume with the same, or start a new optimiser from a model saved in averaged()."
+        )
+    return plain, entry
+
+
+def _has_shared_anchor(replica: Replica) -> bool:
+    """Return whether any rank's state will do for another, because the method only all-reduces."""
+    return isinstance(replica.setup.experiment.algorithm, AllReduceSGD | OuterRounds)
+
+
+def _check_same_checkpoint(replica: Replica, steps: list[int], size: int, indices: list) -> None:
+    index = replica.transport.index
+    if indices[index] not in (None, index) and size == len(indices):
+        text = (
+            f"load_state_dict: node {index} was given the state of node {indices[index]}. Each "
+            "rank has its own model and messages, so save and load one file per rank, or save "
+            "gather_state_dict() on rank 0."
+        )
+        if not _has_shared_anchor(replica):
+            raise ConfigError(text)
+        if not replica.setup.averages_gradients:
+            replica.warn_once("%s It continues with that node's local steps and moments.", text)
+    if len(set(steps)) > 1:
+        raise ConfigError(
+            f"load_state_dict: the ranks' states are of different steps, {steps}. Load a "
+            "checkpoint that all ranks completed. If they have unequal numbers of batches, call "
+            "optimizer.synchronize() before saving."
+        )
+
+
+def _rename_state(state: Mapping[Any, Any], groups: list[dict[str, Any]]) -> dict[Any, Any]:
+    """Return a state by position under the keys of ``groups``, which a loader may have changed."""
+    keys = dict(enumerate(key for group in groups for key in group["params"]))
+    return {keys.get(position, position): value for position, value in state.items()}
+
+
+def _restore_after_model(replica: Replica, entry: Entry) -> None:
+    """Undo the loading of the model that follows in ``set_state_dict``: it mixes all ranks'."""
+
+    def restore(*_: object) -> None:
+        if is_called_by(TORCH_CHECKPOINT):
+            _restore_model(replica, entry)
+        remove()
+
+    def remove() -> None:
+        hook.remove()
+        replica.after_step.pop("restore", None)
+
+    if earlier := replica.after_step.get("restore"):  # that of the model's other optimiser
+        earlier()
+    hook = replica.parameters.module.register_load_state_dict_post_hook(restore)
+    replica.after_step["restore"] = remove

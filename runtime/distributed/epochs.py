@@ -1,0 +1,208 @@
+"""``optimizer.epoch``: a loop over the batches in which fast ranks may take more than slow ones."""
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any, Generic, TypeVar
+
+import torch.distributed as dist
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.groups import count_world_collectives
+from offbeat.runtime.distributed.outer_loop_node import OuterLoopNode
+from offbeat.runtime.distributed.replica import EPOCH_END, NO_CALL, Replica
+from offbeat.runtime.distributed.tickets import Tickets
+
+Batch = TypeVar("Batch")
+
+
+def repeat_batches(loader: Iterable[Batch]) -> Iterator[Batch]:
+    """Yield the batches of ``loader`` pass after pass, until a pass is empty."""
+    has_batches = True
+    while has_batches:
+        has_batches = False
+        for batch in loader:
+            has_batches = True
+            yield batch
+
+
+class Epoch(Generic[Batch]):
+    """One rank's part of an epoch. ``DistributedOptimizer.epoch`` describes the arguments."""
+
+    def __init__(
+        self, replica: Replica, loader: Iterable[Batch], scheduler: Any, steps: int | None
+    ) -> None:
+        given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
+        self._schedulers = [one for one in given if one is not None]
+        for one in self._schedulers:
+            if isinstance(one, ReduceLROnPlateau) or not hasattr(one, "step"):
+                raise ConfigError(
+                    f"epoch(): {type(one).__name__} is no scheduler that advances with every step. "
+                    "Leave it out, and step it yourself after the loop."
+                )
+        if steps is not None and (type(steps) is not int or steps < 1):
+            raise ConfigError(
+                f"epoch(): steps must be a whole number of at least 1, not {steps!r}."
+            )
+        self._replica = replica
+        self._loader = loader
+        self._given_length = steps
+        self._scheduled = 0  # how often it has stepped the schedulers
+        self._scheduler_counts = self._read_scheduler_counts()
+        # If ranks take unequal steps:
+        self._length = 0.0  # the mean of their batches
+        self._first_position = 0.0
+        self._batches = self._steps = 0  # of this rank
+        self._steps_per_batch = 0.0  # below 1 if gradients are accumulated
+
+    def __iter__(self) -> Iterator[Batch]:
+        replica = self._replica
+        replica.check_not_averaged("epoch()")
+        callback = replica.after_step["epoch"] = self._after_step
+        try:
+            if replica.setup.is_timed:
+                yield from self._iterate_timed()
+            elif self._given_length is None:
+                yield from self._loader
+            else:
+                yield from islice(repeat_batches(self._loader), self._given_length)
+        finally:
+            if replica.after_step.get("epoch") is callback:  # else a later epoch has begun
+                del replica.after_step["epoch"]
+                self._follow_clock(False)
+
+    # -- The schedule ----------------------------------------------------------------------------
+
+    def _read_scheduler_counts(self) -> list[int | None]:
+        return [getattr(one, "last_epoch", None) for one in self._schedulers]
+
+    def _after_step(self) -> None:
+        self._steps += 1
+        if not self._replica.setup.is_timed:
+            self._advance_schedulers(self._steps)
+            return
+        self._steps_per_batch = self._steps / self._batches
+        position = self._loop.node.pacer.position - self._first_position
+        self._advance_schedulers(min(position, self._length * self._steps_per_batch - 1))
+
+    def _advance_schedulers(self, steps: float) -> None:
+        if self._read_scheduler_counts() != self._scheduler_counts:
+            raise ConfigError(
+                "epoch(): it steps the scheduler, and the loop does so too. Remove "
+                "scheduler.step() from the loop."
+            )
+        while self._scheduled + 1 <= steps + 1e-6:
+            self._scheduled += 1
+            for scheduler in self._schedulers:
+                scheduler.step()
+        self._scheduler_counts = self._read_scheduler_counts()
+
+    # -- Unequal steps ---------------------------------------------------------------------------
+
+    @property
+    def _loop(self) -> OuterLoopNode:
+        assert isinstance(self._replica.loop, OuterLoopNode)
+        return self._replica.loop
+
+    def _follow_clock(self, follows: bool) -> None:
+        replica = self._replica
+        if replica.setup.is_timed:
+            self._loop.follows_clock = follows
+            replica.is_out_of_step |= follows
+            (replica.in_timed_epoch.add if follows else replica.in_timed_epoch.discard)(replica)
+
+    def _count_batches(self) -> int:
+        loader: Any = self._loader
+        try:
+            return self._given_length or len(loader)
+        except TypeError:
+            raise ConfigError(
+                "epoch(): the loader has no length, so the ranks cannot share its batches. Pass "
+                "steps, the number of batches that each would take under DDP."
+            ) from None
+
+    def _iterate_timed(self) -> Iterator[Batch]:
+        replica = self._replica
+        length = self._count_batches()
+        replica.synchronize()
+        pacer = self._loop.node.pacer
+        unreported = pacer.steps + (pacer.sent_steps or 0)
+        starts = replica.ranks.gather((length, pacer.run_position + unreported))
+        total, positions = map(sum, zip(*starts, strict=True))
+        self._length = total / len(starts)
+        self._first_position = positions / len(starts)
+        replica.batches = 0, replica.batches[1]
+        self._follow_clock(True)
+        self._loop.restart_clock()
+        batches = repeat_batches(self._loader)
+        while replica.averager is not None and self._batches < self._length:  # the warm-up
+            if not (yield from self._give_batch(batches)):
+                break
+        tickets = self._open_tickets(total - len(starts) * self._batches)
+        while self._take_ticket(tickets) and (yield from self._give_batch(batches)):
+            pass
+        yield from self._wait_for_others(batches)
+        replica.is_out_of_step = False
+        self._advance_schedulers(self._length * max(replica.ranks.gather(self._steps_per_batch)))
+
+    def _open_tickets(self, total: int) -> Tickets | None:
+        replica = self._replica
+        if not replica.ranks.leads_island:
+            return None
+        store: Any = replica.ranks.group.get_group_store()
+        own_store = store.clone() if hasattr(store, "clone") else store  # older torch lacks it
+        return Tickets(own_store, f"offbeat/{replica.name}/epoch/{replica.calls}", total)
+
+    def _take_ticket(self, tickets: Tickets | None) -> bool:
+        replica = self._replica
+        share = 1 / (self._loop.node.pacer.rate * len(replica.ranks.members))
+        with replica.transport.waiting_for(()):
+            has_ticket = tickets is not None and tickets.take(share)
+        return bool(replica.ranks.find_island_maxima(has_ticket)[0])
+
+    def _give_batch(self, batches: Iterator[Batch]) -> Generator[Batch, None, bool]:
+        """Yield the next batch, and return False if there is none."""
+        replica = self._replica
+        for batch in islice(batches, 1):
+            self._batches += 1
+            replica.batches = self._batches, replica.batches[1] + 1
+            calls = replica.calls
+            collectives = count_world_collectives(replica.parameters.device)
+            yield batch
+            if replica.is_closed:
+                raise ConfigError(
+                    "epoch(): its DistributedOptimizer was closed or replaced inside the loop. Do "
+                    "that between two epochs."
+                )
+            if replica.calls != calls:
+                self._note_call()
+            elif count_world_collectives(replica.parameters.device) != collectives:
+                raise ConfigError(
+                    "epoch(): the loop makes a collective call, such as an all_reduce for a log or "
+                    "SyncBatchNorm, but with async-diloco the ranks take unequal numbers of steps. "
+                    "Move it behind the loop or into averaged(), and use plain BatchNorm."
+                )
+            return True
+        return False
+
+    def _note_call(self) -> None:
+        self._loop.restart_clock()
+        if dist.get_rank() == 0:
+            self._replica.warn_once(
+                "async-diloco: evaluating or saving inside epoch() makes the fast ranks wait until "
+                "the slow ones reach the same step. Do it between two epochs; "
+                "epoch(loader, steps=...) makes short ones."
+            )
+
+    def _wait_for_others(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        """End the epoch. If others wait in a call of the loop, first catch up and make it too."""
+        replica = self._replica
+        while callers := [one for one in replica.meet(EPOCH_END) if one.reason != EPOCH_END]:
+            # The loop may count its batches within the epoch, or over all epochs.
+            lag = max(one.batches[at] - replica.batches[at] for one in callers for at in (0, 1))
+            calls = replica.calls
+            for _ in range(lag):
+                if not (yield from self._give_batch(batches)) or replica.calls != calls:
+                    break
+            if replica.calls == calls:
+                replica.meet(NO_CALL)

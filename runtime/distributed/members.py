@@ -1,0 +1,71 @@
+"""The optimisers that train one model, such as Muon and AdamW, whose calls make up one step."""
+
+from weakref import WeakValueDictionary
+
+from torch.optim import Optimizer
+
+from offbeat.runtime.distributed.parameters import LoopParameters
+
+
+def list_parameter_ids(optimizer: Optimizer) -> set[int]:
+    """Return the ids of the parameters that ``optimizer`` has."""
+    return {id(p) for group in optimizer.param_groups for p in group["params"]}
+
+
+class Members:
+    """The optimisers of one model, by the number of their wrapper.
+
+    A step of the model ends when all optimisers in use have stepped, or when one steps again.
+
+    Attributes:
+        allowed: Those that may step. One of an earlier stage is in use again once it does.
+        in_use: Those that a step waits for.
+        frozen: The parameters that had no ``requires_grad`` when their optimiser last stepped.
+        with_gradient: The parameters that a backward pass has reached.
+    """
+
+    def __init__(self, parameters: LoopParameters) -> None:
+        self._trainable = list(parameters.trainable.values())
+        self._stepped: set[int] = set()
+        self.allowed: WeakValueDictionary[int, Optimizer] = WeakValueDictionary()
+        self.in_use: dict[int, Optimizer] = {}
+        self.frozen: set[int] = set()
+        self.with_gradient: set[int] = set()
+
+    def add(self, number: int, optimizer: Optimizer) -> None:
+        """Put an optimiser into use, in place of any that has the same parameters."""
+        own = list_parameter_ids(optimizer)
+        others = self.in_use.items()
+        self.in_use = {key: one for key, one in others if own.isdisjoint(list_parameter_ids(one))}
+        self.in_use[number] = self.allowed[number] = optimizer
+
+    def remove(self, number: int) -> None:
+        """Forget an optimiser whose wrapper was closed."""
+        self.allowed.pop(number, None)
+        self.in_use.pop(number, None)
+
+    def update_frozen(self, optimizer: Optimizer) -> None:
+        """Note which of its parameters are frozen. A GAN freezes the others during this step."""
+        if self.frozen or not all(p.requires_grad for p in self._trainable):
+            own = self._find_indices(optimizer)
+            self.frozen -= own
+            self.frozen |= {index for index in own if not self._trainable[index].requires_grad}
+
+    def find_foreign(self) -> set[int]:
+        """Return the parameters that have gradients, but are in none of the optimisers."""
+        return self.with_gradient.difference(*map(self._find_indices, self.in_use.values()))
+
+    def _find_indices(self, optimizer: Optimizer) -> set[int]:
+        own = list_parameter_ids(optimizer)
+        return {index for index, p in enumerate(self._trainable) if id(p) in own}
+
+    def count_call(self, number: int) -> bool:
+        """Record that an optimiser has stepped, and return whether that ends the model's step."""
+        is_repeated = number in self._stepped
+        self._stepped.add(number)
+        if self._stepped.issuperset(self.in_use):
+            self._stepped.clear()
+            return True
+        if is_repeated:
+            self._stepped = {number}
+        return is_repeated

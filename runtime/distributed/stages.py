@@ -1,0 +1,120 @@
+"""Begins a stage of training: checks the arguments on all ranks, and takes over the model."""
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from offbeat.runtime.distributed import state_dicts
+from offbeat.runtime.distributed.groups import get_group_settings, has_gloo, open_host_group
+from offbeat.runtime.distributed.members import list_parameter_ids
+from offbeat.runtime.distributed.ownership import find_ownerships
+from offbeat.runtime.distributed.ranks import (
+    Ranks,
+    find_island,
+    list_island_groups,
+    select_gossip_group,
+)
+from offbeat.runtime.distributed.replica import Replica
+from offbeat.runtime.distributed.settings import Setup, make_setup
+from offbeat.runtime.distributed.transport import choose_wire_device
+
+SHARED_SETTINGS = ("the world size", "algorithm", "topology", "local_steps", "seed")
+
+
+def open_replica(
+    model: nn.Module,
+    optimizer: Optimizer | None,
+    algorithm: Any,
+    topology: Any,
+    local_steps: int,
+    group: dist.ProcessGroup | None,
+    seed: int,
+) -> Replica:
+    """Return a new replica of ``model``. ``DistributedOptimizer`` describes the arguments.
+
+    Earlier replicas are closed only once the arguments have proved valid.
+    """
+    is_module = isinstance(model, nn.Module)
+    earlier: list[Replica] = [one.owner for one in find_ownerships(model)] if is_module else []
+    for old in earlier:
+        old.check_not_averaged("DistributedOptimizer()")
+        if old.can_communicate:  # some ranks may still be training
+            old.synchronize(checks_model=False)
+    first = next(model.parameters(), None) if is_module else None
+    device = torch.device("cpu") if first is None else first.device
+    island = Ranks(group, device).run_on_all(lambda: find_island(model))
+    island_groups = list_island_groups(model)
+    everyone = Ranks(group, device, island_groups)
+    gossip_group = everyone.run_on_all(lambda: select_gossip_group(everyone, island))
+    ranks = Ranks(gossip_group, device, island_groups)
+    options = {"local_steps": local_steps, "nodes": len(ranks.members), "seed": seed}
+    setup = everyone.run_on_all(
+        lambda: make_setup(model, optimizer, algorithm, topology, **options)
+    )
+    everyone.run_on_all(
+        lambda: ranks.check_equal(setup.settings | setup.parameters.describe_untrained())
+    )
+
+    unstarted = {
+        key: one
+        for old in earlier
+        if not old.has_stepped
+        for key, one in old.members.in_use.items()
+    }
+    for old in earlier:
+        old.close()
+    ranks = Ranks(_separate_group(gossip_group, setup), device, island_groups)
+    replica = Replica(setup, ranks, optimizer)
+    for old in earlier:
+        old.successor = replica
+        if _shares_steps(old, replica):
+            _take_over_members(old, replica, unstarted)
+    if optimizer is not None and not earlier:
+        _warn_of_plain_state(replica, optimizer)
+    return replica
+
+
+def _separate_group(group: dist.ProcessGroup, setup: Setup) -> dist.ProcessGroup:
+    """Return a group in which the method's collectives cannot be paired with the user's own.
+
+    That would happen to a rank which has skipped a step, or sends at another step than the others.
+    """
+    if group is not dist.group.WORLD or setup.averages_gradients:
+        return group
+    if getattr(setup.experiment.algorithm, "max_delay", 0):
+        return dist.new_group(**get_group_settings(group))
+    is_on_host = choose_wire_device(group, setup.parameters.device).type == "cpu"
+    return open_host_group() if is_on_host and has_gloo(group) else group
+
+
+def _shares_steps(old: Replica, new: Replica) -> bool:
+    """Return whether the optimisers of ``old`` may go on stepping, beside that of ``new``."""
+    before, now = old.setup.settings, new.setup.settings
+    calls_optimizer = any(one.uses_node and one.loop.takes_gradients for one in (old, new))
+    return not calls_optimizer and all(before[key] == now[key] for key in SHARED_SETTINGS)
+
+
+def _take_over_members(old: Replica, new: Replica, unstarted: dict[int, Optimizer]) -> None:
+    """Let the earlier optimisers step. Only those that are yet to begin are waited for."""
+    known = set(map(id, new.parameters.module.parameters()))
+    for number, optimizer in old.members.allowed.items():
+        if list_parameter_ids(optimizer) <= known:
+            new.members.allowed[number] = optimizer
+            if number in unstarted:
+                new.members.add(number, optimizer)
+
+
+def _warn_of_plain_state(replica: Replica, optimizer: Optimizer) -> None:
+    """Warn if the optimiser has stepped before, and the method's outer momentum is missing."""
+    has_stepped = any(
+        float(one.get("step", 1)) for one in optimizer.state.values() if isinstance(one, dict)
+    )
+    is_plain = has_stepped and state_dicts.KEY not in optimizer.param_groups[0]
+    if is_plain and replica.loop.anchors is not None and dist.get_rank() == 0:
+        replica.warn_once(
+            "optimizer: it has a state, but the method's own starts from zero. To resume from a "
+            "state of offbeat 0.3.0, call load_state_dict on the DistributedOptimizer."
+        )

@@ -1,0 +1,107 @@
+"""Asynchronous DiLoCo as a plain PyTorch loop over the nodes, for given step counts."""
+
+from collections import Counter
+
+import numpy as np
+import torch
+from gossip_ranks import N, flatten, make_problem
+from torch import nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+import offbeat
+
+LOCAL_STEPS = 4
+LR = 0.01
+TOP = 20
+PAIRS = [[3, 2], [4, 0], [1, 1], [2, 3]]
+
+
+def keep_largest(vector):
+    return torch.where(vector.abs() >= vector.abs().topk(TOP).values[-1], vector, 0)
+
+
+# The method, the options of ``train_by_hand``, and the tolerance.
+VARIANTS = {
+    "plain": ("async-diloco()", {}, 1e-10),
+    "equal weights": ("async-diloco(weights=equal,)", {"is_equal": True}, 1e-10),
+    "top-k, warm-up": (
+        f"async-diloco(compressor='topk({TOP})', warmup_steps=2,)",
+        {"compress": keep_largest, "warmup": 2},
+        1e-10,
+    ),
+    # The all-reduce also rounds its sums, by 2^-9 of updates of about 0.05. Training amplifies
+    # that, so its steps are fixed.
+    "bfloat16": (
+        f"async-diloco(compressor=bf16, step_counts={PAIRS})",
+        {"compress": lambda v: v.bfloat16()},
+        3e-3,
+    ),
+    "diloco": (
+        f"diloco(allreduce=ring, compressor='topk({TOP})', warmup_steps=3)",
+        {"compress": keep_largest, "warmup": 3, "lr": 0.7, "momentum": 0.9},
+        1e-10,
+    ),
+}
+SETTINGS = {
+    "work": f"local-steps(steps={LOCAL_STEPS})",
+    "optimizer": f"AdamW(lr={LR})",
+    "progress": False,
+}
+
+
+def make_task():
+    model, inputs, targets = make_problem()
+    data = torch.utils.data.TensorDataset(inputs.flatten(0, 1), targets.flatten(0, 1))
+    return offbeat.TorchTask(model, nn.MSELoss(), data, partition="contiguous", batch="full")
+
+
+def read_counts(trace, rounds, nodes=N):
+    """Return each round's steps of each node before and during the transfer."""
+    steps = Counter(map(tuple, trace[:, [1, 3, 4]].astype(int).tolist()))
+    return np.array(
+        [[[steps[i, k, k], steps[i, k, k + 1]] for i in range(nodes)] for k in range(rounds)]
+    )
+
+
+def train_by_hand(counts, lr=1.0, momentum=0.6, is_equal=False, compress=None, warmup=0):
+    """Return the nodes' models ``[n, d]``. The ``counts`` include the rounds of the warm-up."""
+    _, inputs, targets = make_problem()
+    models = [make_problem()[0] for _ in range(N)]
+    optimizers = [torch.optim.AdamW(model.parameters(), lr=LR) for model in models]
+
+    def train(i, steps, batch):
+        for _ in range(steps):
+            optimizers[i].zero_grad()
+            nn.functional.mse_loss(models[i](inputs[batch]), targets[batch]).backward()
+            optimizers[i].step()
+        return parameters_to_vector(models[i].parameters()).detach()
+
+    anchor, *_ = [train(i, warmup, slice(None)) for i in range(N)]
+    outer = torch.optim.SGD([anchor], lr, momentum, nesterov=True)
+    errors = torch.zeros(N, len(anchor), dtype=anchor.dtype)
+    carried = 0
+    for before, during in np.asarray(counts)[warmup:].transpose(0, 2, 1):
+        sent = torch.stack([train(i, before[i], i) for i in range(N)])
+        steps = torch.tensor(carried + before).double()[:, None]
+        updates = (anchor - sent) / steps.clamp(min=1) if is_equal else (anchor - sent) * steps
+        if compress is not None:
+            wanted = updates + errors
+            updates = torch.stack([compress(row).double() for row in wanted])
+            errors = wanted - updates
+        total = float(steps.sum())
+        anchor.grad = updates.sum(0) * (total / N**2 if is_equal else total and 1 / total)
+        outer.step()
+        for i, model in enumerate(models):
+            vector_to_parameters(anchor + train(i, during[i], i) - sent[i], model.parameters())
+        carried = during
+    return np.stack([flatten(model) for model in models])
+
+
+def check_run(result, variant):
+    """Assert that a run equals the plain loop with its recorded step counts, and return those."""
+    _, options, tolerance = VARIANTS[variant]
+    counts = read_counts(result.trace, result.final["step"])
+    assert counts.sum() == result.final["gradients"]
+    expected = train_by_hand(counts, **options).mean(0)
+    np.testing.assert_allclose(result.x, expected, rtol=0, atol=tolerance)
+    return counts
