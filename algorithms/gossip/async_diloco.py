@@ -4,12 +4,14 @@ All nodes share an anchor z. Node i takes local steps on its own model x_i witho
 
     when the round's time is up    s_i <- x_i ;  send z - s_i, the result of its c_i steps
     when the mean g has arrived    u <- beta u + g ;  z <- z - lr (g + beta u)
-                                   x_i <- z + (x_i - s_i)
+                                   x_i <- z + carry (x_i - s_i)
 
-So the steps that it took during the transfer are kept, and are part of its next update. The mean is
+So the steps that it took during the transfer are part of its next update. They count only by half
+by default: in part they undo the noise in s_i, which z does not have, so in full they would add
+that noise again. The mean is
 
     weights="steps"    g = sum_i c_i (z - s_i) / sum_i c_i
-    weights="equal"    g = mean(c) mean_i (z - s_i) / c_i
+    weights="equal"    g = mean(c) mean_i (z - s_i) / c_i    (a carried step counts as carry in c_i)
 
 A plain mean would not be equal, since more steps make a longer update. Dividing by them is the
 normalisation of FedNova. With a compressor C, a node sends C(v + e) in place of its weighted update
@@ -59,6 +61,7 @@ class OuterRounds(Gossip):
         compressor: str | Compressor,
         warmup_steps: int,
         max_delay: int = 0,
+        carry: float = 1.0,
         weights: Weights = "steps",
         step_counts: list[list[int]] | None = None,
     ) -> None:
@@ -67,6 +70,7 @@ class OuterRounds(Gossip):
         self.allreduce_scheme = outer.allreduce_scheme
         self.warmup_steps = warmup_steps
         self.max_delay = max_delay
+        self.carry = carry
         self.weights = weights
         self.step_counts = step_counts
         if self.gathers_updates and self.allreduce_scheme != "ring":
@@ -107,11 +111,11 @@ class OuterRounds(Gossip):
         """Apply the update of one local step."""
         node.x = node.x - gradient
 
-    def compute_weights(self, steps: NDArray, local_steps: int) -> NDArray:
-        """Return the factors, about 1, of updates that took these numbers of ``steps``."""
-        if self.weights == "steps":
+    def compute_weight(self, steps: int, carried: int, local_steps: int) -> float:
+        """Return the factor, about 1, of an update of ``steps``, of which some were ``carried``."""
+        if self.weights == "steps" or not steps:
             return steps / local_steps
-        return local_steps / steps.clip(min=1)
+        return local_steps / (steps - (1 - self.carry) * carried)
 
     def normalize_weights(self, steps: NDArray, local_steps: int) -> float:
         """Return the factor that turns the mean of the weighted updates into g."""
@@ -130,9 +134,9 @@ class OuterRounds(Gossip):
         return update
 
     def apply_global_mean(self, node: Node, mean: NDArray) -> None:
-        """Take the outer step, and keep what the node has learned since it sent its update."""
+        """Take the outer step, and carry over the node's steps since it sent its update."""
         node.anchor = node.anchor - self.outer.lr * self.outer._update_direction(node, mean)
-        node.x = node.anchor + (node.x - node.sent)
+        node.x = node.anchor + self.carry * (node.x - node.sent)
         node.sent = None
         node.steps += 1
 
@@ -141,7 +145,8 @@ class OuterRounds(Gossip):
 def async_diloco(
     *,
     lr: Positive = 1.0,
-    momentum: Fraction = 0.6,
+    momentum: Fraction = 0.5,
+    carry: Annotated[float, Field(gt=0, le=1)] = 0.5,
     weights: Weights = "steps",
     max_delay: PositiveInt = 4,
     compressor: str | Compressor = "identity",
@@ -156,6 +161,7 @@ def async_diloco(
     Args:
         lr: Outer learning rate.
         momentum: Nesterov momentum of the outer step. DiLoCo's 0.9 is too much for a late one.
+        carry: The factor of the steps that a node has taken while the mean was on its way.
         weights: "steps" trusts fast nodes more, which suits shuffled data. "equal" gives all the
             same influence, for nodes with different data.
         max_delay: A node whose mean is late keeps training for at most this many times the local
@@ -169,4 +175,4 @@ def async_diloco(
             the clock, so the result does not depend on timing.
     """
     outer = AllReduceSGD(lr, momentum, True, allreduce)
-    return OuterRounds(outer, compressor, warmup_steps, max_delay, weights, step_counts)
+    return OuterRounds(outer, compressor, warmup_steps, max_delay, carry, weights, step_counts)

@@ -89,9 +89,9 @@ class OuterRoundsLoop(SynchronousLoop):
         """Take the steps before and during the transfer, apply the mean, and return the reports."""
         pacers = self.pacers
         self._step_until(lambda i: pacers[i].should_send)
+        mean, arrival_s = self._send_updates()
         reports = np.array([pacer.start_sending() for pacer in pacers])
         steps = count_reported_steps(reports)
-        mean, arrival_s = self._send_updates(steps)
         buffers = self.arithmetic.average_buffers()
 
         def is_done(i: int) -> bool:
@@ -104,7 +104,7 @@ class OuterRoundsLoop(SynchronousLoop):
         self.method.apply_global_mean(self.node, factor * mean)
         return reports
 
-    def _send_updates(self, steps: NDArray) -> tuple[Any, NDArray]:
+    def _send_updates(self) -> tuple[Any, NDArray]:
         """Return the mean of the nodes' updates, and when each node has it."""
         frame_bytes: list[int] = []
 
@@ -118,7 +118,7 @@ class OuterRoundsLoop(SynchronousLoop):
                 frame_bytes.append(len(frame or b""))
             return stack_vectors(rows)
 
-        weights = self.method.compute_weights(steps, self._local_steps)
+        weights = np.array([pacer.weight for pacer in self.pacers])
         if self.task.worker_weights is not None:
             weights = weights * self.task.worker_weights
         column = load_vector(weights.astype(self.network.dtype)[:, None], self.device)

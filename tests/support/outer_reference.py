@@ -63,7 +63,7 @@ def read_counts(trace, rounds, nodes=N):
     )
 
 
-def train_by_hand(counts, lr=1.0, momentum=0.6, is_equal=False, compress=None, warmup=0):
+def train_by_hand(counts, lr=1.0, momentum=0.5, is_equal=False, compress=None, warmup=0):
     """Return the nodes' models ``[n, d]``. The ``counts`` include the rounds of the warm-up."""
     _, inputs, targets = make_problem()
     models = [make_problem()[0] for _ in range(N)]
@@ -83,7 +83,8 @@ def train_by_hand(counts, lr=1.0, momentum=0.6, is_equal=False, compress=None, w
     for before, during in np.asarray(counts)[warmup:].transpose(0, 2, 1):
         sent = torch.stack([train(i, before[i], i) for i in range(N)])
         steps = torch.tensor(carried + before).double()[:, None]
-        updates = (anchor - sent) / steps.clamp(min=1) if is_equal else (anchor - sent) * steps
+        lengths = torch.tensor(carried / 2 + before)[:, None].clamp(min=0.5)
+        updates = (anchor - sent) / lengths if is_equal else (anchor - sent) * steps
         if compress is not None:
             wanted = updates + errors
             updates = torch.stack([compress(row).double() for row in wanted])
@@ -92,7 +93,9 @@ def train_by_hand(counts, lr=1.0, momentum=0.6, is_equal=False, compress=None, w
         anchor.grad = updates.sum(0) * (total / N**2 if is_equal else total and 1 / total)
         outer.step()
         for i, model in enumerate(models):
-            vector_to_parameters(anchor + train(i, during[i], i) - sent[i], model.parameters())
+            vector_to_parameters(
+                anchor + (train(i, during[i], i) - sent[i]) / 2, model.parameters()
+            )
         carried = during
     return np.stack([flatten(model) for model in models])
 

@@ -4,6 +4,7 @@ A job is one local step, and ``pacing`` decides how many a round has. The mean i
 two jobs, and ends the round. So, as with every all-reduce, nothing travels between two rounds.
 """
 
+import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,7 +13,6 @@ import numpy as np
 from offbeat.algorithms.compression.halves import round_to_bfloat16
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
-from offbeat.core.logs import log
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.gossip.node.all_gather import FRAMES, AllGatherProtocol
 from offbeat.runtime.gossip.node.effects import Effect, RoundDone, Send
@@ -25,6 +25,8 @@ from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.contract import Work, copy_rows
+
+log = logging.getLogger("offbeat")
 
 RUN_STEPS = "run steps"  # a node's counter of the steps of all nodes, for a peer without a driver
 
@@ -124,8 +126,7 @@ class OuterNode(SynchronousNode):
             decoded, frame = compress_update(self.network, update, self.i, self.round, self.device)
             return decoded
 
-        weight = self.method.compute_weights(np.array(self.pacer.steps), self._local_steps)
-        update = self.method.make_update(self.node, float(weight) * self._task_weight, compress)
+        update = self.method.make_update(self.node, self.pacer.weight * self._task_weight, compress)
         return self._start_transfer([frame or update, *self._pack_extras()])
 
     def _pack_extras(self) -> list[Array]:

@@ -107,6 +107,11 @@ class RoundPacer(Stateful):
         """An estimate of the mean steps of all nodes so far, which schedules follow."""
         return self.run_position + ((self.sent_steps or 0) + self.steps) * self.rate
 
+    @property
+    def weight(self) -> float:
+        """The factor of the update that it would send now."""
+        return self._method.compute_weight(self.steps, self.carried_steps, self._local_steps)
+
     def count_step(self, seconds: float) -> None:
         """Record a local step."""
         self.steps += 1

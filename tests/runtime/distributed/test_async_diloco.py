@@ -293,7 +293,7 @@ def run_on_engine(rank, method, folder, options):
 def test_the_torch_engine_equals_a_plain_loop_after_a_resume(variant, pool, tmp_path):
     method, _, tolerance = VARIANTS[variant]
     pool.run(run_on_engine, method, tmp_path / "run", {})
-    result = offbeat.load(tmp_path / "run", task=make_task())
+    result = offbeat.resume(tmp_path / "run", task=make_task())
     assert len(check_run(result, variant)) == 8
     replayed = offbeat.replay(tmp_path / "run", task=make_task())
     np.testing.assert_allclose(replayed.x, result.x, rtol=0, atol=tolerance)
@@ -302,5 +302,7 @@ def test_the_torch_engine_equals_a_plain_loop_after_a_resume(variant, pool, tmp_
 @pytest.mark.wide
 def test_a_replay_of_the_torch_engine_follows_its_schedule(pool, tmp_path):
     pool.run(run_on_engine, "async-diloco(warmup_steps=2)", tmp_path / "r", {"scheduler": "cosine"})
-    found, expected = (f(tmp_path / "r", task=make_task()) for f in (offbeat.replay, offbeat.load))
+    found, expected = (
+        f(tmp_path / "r", task=make_task()) for f in (offbeat.replay, offbeat.resume)
+    )
     np.testing.assert_allclose(found.x, expected.x, rtol=0, atol=1e-10)
