@@ -1,11 +1,15 @@
 """Process groups of our own, with the backend and the timeout that the user chose for theirs."""
 
+import logging
+import os
 from datetime import timedelta
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+
+log = logging.getLogger("offbeat")
 
 # Each group has threads and connections, so this one is made once per default group.
 _host_groups: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
@@ -36,6 +40,22 @@ def open_host_group() -> dist.ProcessGroup:
     if world not in _host_groups:
         _host_groups[world] = dist.new_group(backend="gloo", timeout=find_timeout(world))
     return _host_groups[world]
+
+
+def warn_of_launch_order(group: dist.ProcessGroup, device: torch.device) -> None:
+    """Warn if transfers that stay in flight on ``group`` could deadlock with another NCCL group.
+
+    Setting the variable here could be too late, because NCCL reads it only once.
+    """
+    backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
+    is_second_group = "nccl" in backends[device.type] and group is not dist.group.WORLD
+    is_ordered = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1"
+    if is_second_group and not is_ordered and dist.get_rank() == 0:
+        log.warning(
+            "algorithm: it communicates during the next steps, which can deadlock if DDP, "
+            "fully_shard or the loop uses another NCCL group meanwhile. Start the job with "
+            "NCCL_LAUNCH_ORDER_IMPLICIT=1, which needs NCCL 2.26, or pass a gloo group as group."
+        )
 
 
 def count_world_collectives(device: torch.device) -> int:

@@ -16,7 +16,7 @@ from offbeat.runtime.distributed.transport import Exchange, Transport
 from offbeat.runtime.gossip.node.effects import Effect, Send
 from offbeat.runtime.gossip.node.items import EMPTY_ITEM, DecodedItem, PackedVector
 from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.node.parts import MessagePart
+from offbeat.runtime.gossip.node.parts import REGULAR, MessagePart
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 
 
@@ -36,11 +36,23 @@ class DistributedNode(SynchronousNode):
         self.is_contribution_mean = False
         """Whether the caller's gradients, which the method all-reduces, are means already."""
 
+    @property
+    def overlaps(self) -> bool:
+        """Whether transfers are in flight while a gradient is computed."""
+        return any(part.kind != REGULAR for part in self.network.parts)
+
     def _transmit(
         self, k: int, view: LocalView, part: MessagePart, messages: Mapping[int, Sequence[Any]]
     ) -> list[Effect]:
         places = self._places[part.kind]
-        self._post(k, part.kind, {j: [items[p] for p in places] for j, items in messages.items()})
+        outgoing = {j: [items[p] for p in places] for j, items in messages.items()}
+        lengths = self.node.predict_lengths(part.channels)
+        if lengths is None:
+            self._post(k, part.kind, outgoing)
+        else:
+            lengths += [self.network.mixed_buffers] * part.has_buffers
+            senders = list(self.view(k).takes)
+            self._in_flight[k, part.kind] = self._transport.post_dense(outgoing, senders, lengths)
         return []
 
     def _post(self, k: int, kind: str, outgoing: Mapping[int, Sequence[Any]]) -> None:

@@ -38,6 +38,10 @@ class DistributedOuterNode(DistributedNode, OuterNode):
         self._means: list[Array] | None = None  # once they have arrived
         self.flags = self.mean_flags = np.zeros(0, network.dtype)
 
+    @property
+    def overlaps(self) -> bool:
+        return bool(self.method.max_delay)
+
     def _start_transfer(self, items: Sequence[Any]) -> Sequence[Effect]:
         transport = self._transport
         update, *dense = items
@@ -72,8 +76,8 @@ class DistributedOuterNode(DistributedNode, OuterNode):
     def _receive_means(self) -> list[Array]:
         assert self._dense is not None
         d, *extra_sizes = self.network.reduced_sizes
-        dense = self._dense()
         with self._transport.waiting_for(None):  # on a GPU, only reading makes the host wait
+            dense = self._dense()
             extras = to_numpy(dense[-sum(extra_sizes) - len(self.flags) :])
         mean: Array
         if isinstance(self._compressed, PendingGather):

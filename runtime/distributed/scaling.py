@@ -9,7 +9,6 @@ import math
 import torch
 from torch.optim import Optimizer
 
-from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.gradients import GradientAverager
 from offbeat.runtime.distributed.parameters import LoopParameters
 
@@ -41,5 +40,5 @@ def unscale_and_average(
         for gradient in parameters.list_gradients():
             gradient.mul_(math.nan)
     averager.finish()
-    gradients = parameters.list_gradients()
-    return all(is_finite(g._values() if g.is_sparse else g) for g in gradients)
+    values = [g._values() if g.is_sparse else g for g in parameters.list_gradients()]
+    return not values or bool(torch.stack([one.isfinite().all() for one in values]).all())

@@ -9,7 +9,9 @@ each as one batch, and both ends of a link predict an item's size from the previ
 
 A dense vector is sent from the node's own memory. Compressed bytes vary in length, and get a little
 spare capacity. Only the first message on a link, and one that outgrows its capacity, is not
-overlapped.
+overlapped. If both ends know the sizes, there is no header, and nothing is read from a GPU.
+
+On NCCL, waiting for a transfer stops only the GPU's stream. The host stops at its next read.
 """
 
 import atexit
@@ -70,12 +72,19 @@ class Exchange:
         self.requests: list[Any] = []
         self.operations: list[dist.P2POp] = []
         self.oversized: list[tuple[int, Any]] = []  # receivers and items for the second batch
-        self.incoming: dict[int, tuple[Tensor, list[Tensor]]] = {}  # by sender: header and items
+        self.incoming: dict[int, list[Tensor]] = {}  # by sender
+        self.headers: dict[int, Tensor] = {}  # by sender, unless the sizes are known
 
 
 # The unfinished exchanges of each transport. The backend writes to their memory, and the neighbours
 # have yet to post their side, so they outlive the transport, and the process waits at its end.
 _unfinished: dict["weakref.ref[Transport]", list[Exchange]] = {}
+_wire_devices: set[torch.device] = set()
+
+
+def _wait_for_stream(device: torch.device) -> None:
+    if device.type == "cuda":
+        torch.cuda.current_stream(device).synchronize()
 
 
 def _drain(exchanges: list[Exchange]) -> None:
@@ -94,6 +103,8 @@ def _drain_at_exit() -> None:
     if not hasattr(sys, "last_value"):  # after an uncaught exception, end at once
         for exchanges in _unfinished.values():
             _drain(exchanges)
+        for device in _wire_devices:  # also finished exchanges may still be queued there
+            _wait_for_stream(device)
     _unfinished.clear()
 
 
@@ -135,6 +146,7 @@ class Transport:
         self.waited_s = 0.0
         self.counts_stream_waits = False
         self.waiting: tuple[float, list[int]] | None = None
+        _wire_devices.add(self.device)
         self.barrier()  # all ranks must take part in a group's first call
         for owner in [owner for owner in _unfinished if owner() is None]:
             _drain(_unfinished.pop(owner))
@@ -174,8 +186,30 @@ class Transport:
             capacities = [
                 self._received_capacities.get((key, j, place), Size()) for place in range(width)
             ]
-            exchange.incoming[j] = header, [self._allocate(capacity) for capacity in capacities]
-            for tensor in (header, *exchange.incoming[j][1]):
+            exchange.headers[j] = header
+            exchange.incoming[j] = [self._allocate(capacity) for capacity in capacities]
+            for tensor in (header, *exchange.incoming[j]):
+                self._add(exchange, dist.irecv, tensor, j)
+        self._start(exchange)
+        self._posted.append(exchange)
+        return exchange
+
+    def post_dense(
+        self, outgoing: Mapping[int, Sequence[Any]], senders: Sequence[int], lengths: Sequence[int]
+    ) -> Exchange:
+        """Like ``post``, for vectors that have the same ``lengths`` on all nodes; 0 for None."""
+        exchange = Exchange(None, outgoing)
+        sizes = [Size(False, length) for length in lengths]
+        packed: dict[int, Tensor] = {}
+        for j, items in outgoing.items():
+            for item, size in zip(items, sizes, strict=True):
+                assert measure_item(item) == size
+                if id(item) not in packed:
+                    packed[id(item)] = self._pack(item, size)
+                self._add(exchange, dist.isend, packed[id(item)], j)
+        for j in senders:
+            exchange.incoming[j] = [self._allocate(size) for size in sizes]
+            for tensor in exchange.incoming[j]:
                 self._add(exchange, dist.irecv, tensor, j)
         self._start(exchange)
         self._posted.append(exchange)
@@ -184,14 +218,17 @@ class Transport:
     def finish(self, exchange: Exchange) -> dict[int, list[Any]]:
         """Wait for an exchange, and return each sender's items: bytes, a tensor or None."""
         self._posted.remove(exchange)
-        self._wait(exchange)
+        on_host = self._receive(exchange)
         rest = Exchange(exchange.key, {})
         for j, item in exchange.oversized:
             self._add(rest, dist.isend, self._pack(item, measure_item(item)), j)
         received: dict[int, list[tuple[Size, Tensor]]] = {}
-        for j, (header, tensors) in exchange.incoming.items():
-            with self.waiting_for([j]):  # on a GPU, only reading makes the host wait
-                sizes = [Size(bool(flag), length) for flag, length in header.tolist()]
+        for j, tensors in exchange.incoming.items():
+            if j not in exchange.headers:
+                received[j] = [(measure_item(tensor), tensor) for tensor in tensors]
+                continue
+            header = np.frombuffer(on_host[exchange.headers[j]], np.int64).reshape(-1, 2)
+            sizes = [Size(bool(flag), length) for flag, length in header.tolist()]
             received[j] = []
             for place, (size, tensor) in enumerate(zip(sizes, tensors, strict=True)):
                 if not size.fits(self._received_capacities.get((exchange.key, j, place), Size())):
@@ -200,8 +237,8 @@ class Transport:
                 self._received_capacities[exchange.key, j, place] = size.predict_next()
                 received[j].append((size, tensor))
         self._start(rest)
-        self._wait(rest)
-        return {j: [_unpack(*pair) for pair in pairs] for j, pairs in received.items()}
+        on_host |= self._receive(rest)
+        return {j: [_unpack(*pair, on_host) for pair in pairs] for j, pairs in received.items()}
 
     def add_over_nodes(self, tensor: Tensor) -> None:
         """Replace the contiguous ``tensor`` by its sum over all nodes."""
@@ -214,7 +251,7 @@ class Transport:
     def start_collective(self, collective: Callable[..., Any], *tensors: Any) -> Exchange:
         """Start a collective of ``torch.distributed``, whose memory lives until it is finished."""
         exchange = Exchange(collective, {self.index: tensors})
-        with self.waiting_for(None):
+        with self.waiting_for(None, stops_host=False):
             exchange.requests = [collective(*tensors, group=self.group, async_op=True)]
         self._posted.append(exchange)
         return exchange
@@ -222,7 +259,7 @@ class Transport:
     def finish_collective(self, exchange: Exchange) -> None:
         """Wait for what ``start_collective`` returned."""
         self._posted.remove(exchange)
-        with self.waiting_for(None):
+        with self.waiting_for(None, stops_host=False):
             exchange.requests[0].wait()
 
     def compute_mean(self, vector: ArrayT) -> ArrayT:
@@ -247,18 +284,26 @@ class Transport:
             token.item()
 
     @contextmanager
-    def waiting_for(self, nodes: Sequence[int] | None) -> Iterator[None]:
-        """Count the block as a wait for some nodes or for all, and explain a backend's error."""
+    def waiting_for(self, nodes: Sequence[int] | None, stops_host: bool = True) -> Iterator[None]:
+        """Count the block as a wait for some nodes or for all, and explain a backend's error.
+
+        If the block ``stops_host`` also on NCCL, the GPU first ends its own work, which is no wait.
+        """
         others = [j for j in range(len(self.ranks)) if j != self.index] if nodes is None else nodes
         ranks = sorted({self.ranks[j] for j in others})
-        self._wait_for_stream()  # its own work
+        if stops_host or self.counts_stream_waits:
+            _wait_for_stream(self.device)
+        outer, before_s = self.waiting, self.waited_s  # blocks may be nested
         began_s = time.monotonic()
         self.waiting = began_s, ranks
         try:
             with use_device(self.device):
                 yield
-            self._wait_for_stream()
+            if self.counts_stream_waits:
+                _wait_for_stream(self.device)
         except RuntimeError as error:  # gloo's errors have no class of their own
+            if self.device.type != "cpu" and not isinstance(error, dist.DistError):
+                raise  # a GPU reports the error of an earlier kernel at any later call
             raise ComputeError(
                 f"rank {self.ranks[self.index]} failed to communicate with ranks {ranks}. If one "
                 "of them ended without an error, it had fewer batches: give all ranks the same "
@@ -266,12 +311,8 @@ class Transport:
                 f"backend reports: {error}"
             ) from error
         finally:
-            self.waiting = None
-            self.waited_s += time.monotonic() - began_s
-
-    def _wait_for_stream(self) -> None:
-        if self.counts_stream_waits and self.device.type == "cuda":
-            torch.cuda.current_stream(self.device).synchronize()
+            self.waiting = outer
+            self.waited_s = before_s + time.monotonic() - began_s
 
     def _allocate(self, size: Size) -> Tensor:
         dtype = torch.uint8 if size.is_compressed else self._dtype
@@ -295,13 +336,19 @@ class Transport:
 
     def _start(self, exchange: Exchange) -> None:
         if exchange.operations:
-            with self.waiting_for(self._list_partners(exchange)):
+            with self.waiting_for(self._list_partners(exchange), stops_host=False):
                 exchange.requests = dist.batch_isend_irecv(exchange.operations)
 
-    def _wait(self, exchange: Exchange) -> None:
-        with self.waiting_for(self._list_partners(exchange)):
+    def _receive(self, exchange: Exchange) -> dict[Tensor, bytes]:
+        """Wait for an exchange, and return its headers and compressed items, read in one copy."""
+        if not exchange.operations:
+            return {}
+        received = [one.tensor for one in exchange.operations if one.op is dist.irecv]
+        coded = [tensor for tensor in received if not tensor.is_floating_point()]
+        with self.waiting_for(self._list_partners(exchange), stops_host=bool(coded)):
             for request in exchange.requests:
                 request.wait()
+            return dict(zip(coded, _read_bytes(coded), strict=True))
 
 
 class PendingSum:
@@ -346,9 +393,9 @@ class PendingGather:
 
     def _receive(self) -> None:
         transport = self._transport
-        transport.finish_collective(self._exchange)
         with transport.waiting_for(None):
-            rows = [row.tobytes() for row in to_numpy(torch.stack(self._rows))]
+            transport.finish_collective(self._exchange)
+            rows = _read_bytes(self._rows)
         lengths = [int.from_bytes(row[:LENGTH_BYTES]) for row in rows]
         fits = max(lengths) <= transport.gather_capacity
         transport.gather_capacity = Size(True, max(lengths)).predict_next().length
@@ -370,7 +417,16 @@ class PendingGather:
         return self._frames
 
 
-def _unpack(size: Size, tensor: Tensor) -> Any:
+def _read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
+    """Return the bytes of each tensor. They leave a device in one copy."""
+    if all(tensor.is_cpu for tensor in tensors):
+        return [tensor.numpy().tobytes() for tensor in tensors]
+    joined = to_numpy(torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in tensors]))
+    ends = np.cumsum([tensor.nbytes for tensor in tensors])
+    return [piece.tobytes() for piece in np.split(joined, ends[:-1])]
+
+
+def _unpack(size: Size, tensor: Tensor, on_host: Mapping[Tensor, bytes]) -> Any:
     if not size.length:
         return None
-    return to_numpy(tensor[: size.length]).tobytes() if size.is_compressed else tensor
+    return on_host[tensor][: size.length] if size.is_compressed else tensor

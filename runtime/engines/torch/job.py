@@ -9,6 +9,7 @@ import json
 import os
 import pickle
 import secrets
+import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -19,6 +20,8 @@ import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.logs import log
+from offbeat.runtime.distributed.groups import find_timeout, get_group_settings
 from offbeat.runtime.distributed.ranks import find_difference
 from offbeat.runtime.engines.torch import launcher
 from offbeat.runtime.engines.torch.group import Failure, RankGroup, RankLost
@@ -60,11 +63,12 @@ class TorchrunJob(RankGroup):
         if self._owns_world:
             size = int(os.environ["WORLD_SIZE"])
             store = launcher.open_empty_store(self.rank, size)
-            backend = choose_backend(self._device)
-            dist.init_process_group(backend, store=store, rank=self.rank, world_size=size)
+            dist.init_process_group("gloo", store=store, rank=self.rank, world_size=size)
         self._size = dist.get_world_size()
-        self._calls: Any = dist.new_group(backend="gloo")
-        self._messages: Any = dist.group.WORLD if self._owns_world else dist.new_group()
+        # The others wait in this group while rank 0 evaluates, so its timeout is never shortened.
+        timeout = max(find_timeout(dist.group.WORLD), dist.default_pg_timeout)
+        self._calls: Any = dist.new_group(backend="gloo", timeout=timeout)
+        self._messages: Any = None
         self._store = self._calls.get_group_store()
         key = [f"offbeat/failure/{secrets.token_hex(8)}"]
         dist.broadcast_object_list(key, 0, self._calls)
@@ -77,11 +81,13 @@ class TorchrunJob(RankGroup):
             with self._sharing_errors():
                 self._check_settings()
                 self._place_task()
+                self._messages = self._open_message_group()
                 yield
         finally:
             self._node = None
             dist.destroy_process_group(self._calls)
-            dist.destroy_process_group(None if self._owns_world else self._messages)
+            if self._owns_world or self._messages is not None:
+                dist.destroy_process_group(None if self._owns_world else self._messages)
 
     # -- Rank 0 ----------------------------------------------------------------------------------
 
@@ -173,6 +179,23 @@ class TorchrunJob(RankGroup):
         if name != devices.get_task_device(task):
             task.to(name)  # type: ignore[attr-defined]
 
+    def _open_message_group(self) -> dist.ProcessGroup:
+        """Return a group like the user's, or on the best backend. NCCL refuses a shared GPU."""
+        settings = get_group_settings(dist.group.WORLD)
+        gpu = _identify_gpu(torch.device(devices.get_task_device(self._experiment.task)))
+        if self.rank != 0:
+            self._send(gpu, 0)
+            return dist.new_group(**self._receive(0))
+        gpus = list(filter(None, [gpu, *map(self._receive, range(1, self._size))]))
+        if len(set(gpus)) < len(gpus):
+            log.warning('engine = "torch": some ranks share a GPU, so all use gloo and not NCCL.')
+            settings["backend"] = "gloo"
+        elif self._owns_world and len(gpus) == self._size:
+            settings = {"backend": choose_backend(self._device)}
+        for rank in range(1, self._size):
+            self._send(settings, rank)
+        return dist.new_group(**settings)
+
     def _call_node(self, method: str, arguments: tuple[Any, ...]) -> Any:
         if self._node is None:
             self._node = RankNode(self._experiment, self._messages)
@@ -231,7 +254,7 @@ class TorchrunJob(RankGroup):
 
     def _disconnect(self) -> None:
         self._is_disconnected = True
-        for group in (self._calls, self._messages):
+        for group in filter(None, (self._calls, self._messages)):
             if "nccl" in dist.get_backend_config(group):
                 group.abort()
             if "cpu:gloo" not in dist.get_backend_config(group):
@@ -242,6 +265,15 @@ class TorchrunJob(RankGroup):
                     request = dist.irecv(torch.empty(1), rank, group, UNUSED_TAG)
                     assert request is not None
                     request.wait(timedelta(milliseconds=1))
+
+
+def _identify_gpu(device: torch.device) -> str | None:
+    """Return a name that all ranks on this CUDA GPU get; None for another kind of device."""
+    if device.type != "cuda":
+        return None
+    if torch.cuda.is_initialized():  # under Slurm, each rank may know its own GPU as number 0
+        return str(torch.cuda.get_device_properties(device).uuid)
+    return f"{socket.gethostname()} {os.environ.get('CUDA_VISIBLE_DEVICES')} {device.index or 0}"
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import torch
 import torch.distributed as dist
 
+from offbeat.runtime.distributed.transport import choose_wire_device
 from offbeat.runtime.engines.link_probe import LinkTimes, measure_link
 from offbeat.runtime.engines.torch.group import RankLost
 
@@ -13,8 +14,7 @@ def measure_ranks(
     """Time messages of up to ``max_bytes``. Both ranks call this; the sender gets the times."""
     if dist.get_rank(group) not in (sender, receiver):
         return None
-    if device.type != "cuda" or "nccl" not in dist.get_backend_config(group):
-        device = torch.device("cpu")
+    device = choose_wire_device(group, device)
     payload = torch.ones(max_bytes, dtype=torch.uint8, device=device)
     size = torch.zeros(1, dtype=torch.int64, device=device)  # of the next message; 0 for no more
 

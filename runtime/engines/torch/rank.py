@@ -50,9 +50,9 @@ class _RankTransport(Transport):
     """A transport whose errors are told apart from those of the rank's own code."""
 
     @contextmanager
-    def waiting_for(self, nodes: Sequence[int] | None) -> Iterator[None]:
+    def waiting_for(self, nodes: Sequence[int] | None, stops_host: bool = True) -> Iterator[None]:
         try:
-            with super().waiting_for(nodes):
+            with super().waiting_for(nodes, stops_host):
                 yield
         except ComputeError as error:
             raise RankLost(str(error.__cause__ or error)) from error
@@ -74,7 +74,9 @@ class RankNode:
         dtype = torch.from_numpy(np.empty(0, network.dtype)).dtype
         node_class = DistributedOuterNode if experiment.has_outer_rounds else DistributedNode
         with self._computing():
-            self._node = node_class(network, _RankTransport(group, self._device, dtype))
+            transport = _RankTransport(group, self._device, dtype)
+            transport.counts_stream_waits = True  # or the next job's time would include the wait
+            self._node = node_class(network, transport)
         self._node.limit = 0
         self._balancer = None if experiment.balance is None else JobBalancer(experiment, Instant())
         self.computing: int | None = None  # the number of the current job; any thread may read it

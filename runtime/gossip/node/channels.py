@@ -74,6 +74,10 @@ class ChannelEnd(ChannelState):
     def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
         """Mix in the item received from each neighbour in ``view.takes``."""
 
+    def get_dense_length(self) -> int | None:
+        """Return the length of what ``send`` gives every neighbour; None if it may vary."""
+        return None
+
     def mix(self) -> Array:
         if isinstance(self.mixed, WeightedGaps):
             self.mixed = self.mixed.compute()
@@ -141,6 +145,11 @@ class ValueChannel(ChannelEnd):
 
     def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
         return dict.fromkeys(view.shares, self.frame)
+
+    def get_dense_length(self) -> int | None:
+        if self._compress is not None:
+            return None
+        return 0 if self.frame is None else len(self.frame)
 
     def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
         if self.value is None:
@@ -324,6 +333,9 @@ class PushChannel(ChannelEnd):
             self.given[j] = apply_elementwise(add_share, self.value, self.given.get(j, NOTHING))
         return {j: self.given[j] for j in view.shares}
 
+    def get_dense_length(self) -> int:
+        return len(self.value)
+
     def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
         self.mixed = view.own * self.value
         for j in view.takes:
@@ -470,6 +482,15 @@ class NodeChannels(MethodNode):
             for name, end in self._lines.items()
         ]
         return {j: [items.get(j) for items in sent] for j in view.shares}
+
+    def predict_lengths(self, names: Sequence[str]) -> list[int] | None:
+        """Return the lengths of all nodes' items on some channels now; None if they may differ.
+
+        The nodes of a built-in method all publish in the same rounds.
+        """
+        lengths = [self._lines[name].get_dense_length() for name in names]
+        known = [length for length in lengths if length is not None]
+        return known if self._is_builtin and known == lengths else None
 
     def read(self, items: Sequence[Item]) -> list[DecodedItem]:
         """Decode a neighbour's message, or raise PeerError if it is invalid."""

@@ -1,7 +1,7 @@
 """The transport keeps NCCL's rules, in a group that enforces them and on real GPUs."""
 
+import time
 from contextlib import contextmanager, nullcontext
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -10,45 +10,17 @@ import torch.distributed as dist
 from devices import count_transfers
 from gossip_ranks import METHODS, TABLE, N, Trainer, train
 from ranks import RankPool
-from simulated_device import simulate
-from strict_group import Violation, open_strict_group
+from strict_group import Violation, open_strict_group, simulate_cuda
 from torch import nn
-from torch.overrides import _get_current_function_mode_stack
 from transfers import Transfers, add_to
 
 import offbeat
-from offbeat.runtime.distributed.gradients import GradientAverager
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.gossip.node.vectors import SLICE_SIZE
 
 pytestmark = pytest.mark.wide
 
 STEPS = 7
-
-
-@contextmanager
-def simulate_cuda():
-    """Simulate GPUs also in the hooks of a backward pass, which torch hides from its modes."""
-
-    def wrap(function):
-        def call(*arguments):
-            is_hidden = device not in _get_current_function_mode_stack()
-            with device if is_hidden else nullcontext():
-                return function(*arguments)
-
-        return call
-
-    hooks = {name: wrap(getattr(GradientAverager, name)) for name in ("_on_gradient", "_complete")}
-    random_states = {
-        "get_rng_state": lambda gpu: device.generators[gpu.index].get_state(),
-        "set_rng_state": lambda state, gpu: device.generators[gpu.index].set_state(state),
-    }
-    with (
-        simulate("cuda") as device,
-        patch.multiple(GradientAverager, **hooks),
-        patch.multiple(torch.cuda, **random_states),
-    ):
-        yield device
 
 
 def post(group, rank, sent, received, tag=0):
@@ -92,6 +64,15 @@ def break_rule(rank, rule):
                     post(group, rank, sent, received).wait()
                 case "other device":
                     dist.all_reduce(sent.to("cuda:1"), group=group)
+                case "two groups":
+                    other = dist.new_group(backend=dist.get_backend(group))
+                    post(group, rank, sent, received)
+                    dist.all_reduce(torch.ones(1), group=other)
+                case "held":
+                    with group.holding_back():
+                        request = post(group, rank, sent, received)
+                        assert not request.is_completed()
+                        request.wait()
                 case "strides":
                     post(group, rank, sent[::2], received[::2])
                 case "freed":
@@ -114,6 +95,8 @@ def break_rule(rank, rule):
         ("collective", "different operations: allreduce"),
         ("host tensor", "a tensor is on cpu"),
         ("other device", "not the current device"),
+        ("two groups", "another group has work in flight"),
+        ("held", "held back"),
         ("strides", "not contiguous"),
         ("freed", "freed before wait"),
         ("changed", "changed before wait"),
@@ -140,6 +123,34 @@ def read_early(rank):
 
 def test_the_strict_group_delivers_in_posting_order_and_only_on_wait(pool):
     assert pool.run(read_early) == [(rank ^ 1, 10 + (rank ^ 1)) for rank in range(N)]
+
+
+def gather_objects(rank):
+    with simulate_cuda() as device, open_strict_group("cuda") as group:
+        dist.gather_object(bytes(10_000), None if rank else [None] * N, 0, group)
+        return device.peak_bytes
+
+
+def test_the_strict_group_puts_all_pickles_on_the_device(pool):
+    first, *others = pool.run(gather_objects)
+    assert first > N * 10_000 > max(others)
+
+
+def wait_for_late_rank(rank):
+    with simulate_cuda(), open_strict_group("cuda") as group:
+        total = torch.ones(1, device="cuda")
+        time.sleep(0.5 if rank else 0)
+        request = dist.all_reduce(total, group=group, async_op=True)
+        times = [time.monotonic()]
+        for call in (request.wait, total.item):
+            call()
+            times.append(time.monotonic())
+    return np.diff(times)
+
+
+def test_the_strict_group_stops_the_host_at_its_next_read_and_not_in_wait(pool):
+    in_wait, in_read = pool.run(wait_for_late_rank)[0]
+    assert in_wait < in_read
 
 
 def make_item(sender, k):
