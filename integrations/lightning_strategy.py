@@ -11,19 +11,24 @@ import torch.distributed as dist
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
+from offbeat.runtime.distributed.groups import open_host_group
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+from offbeat.runtime.distributed.parameters import sample_entries
 
 if TYPE_CHECKING:
-    from lightning.pytorch import Trainer
+    from lightning.pytorch import LightningModule, Trainer
 
 __all__: list[str] = []  # offbeat.integrations.lightning exports the class
 
 try:
+    from lightning.pytorch import Callback
     from lightning.pytorch.strategies import DDPStrategy
 except ImportError:  # the class reports it when it is used
-    DDPStrategy = object
+    Callback = DDPStrategy = object
 
 RANKS_KEY = "offbeat_ranks"
+SAMPLED_ENTRIES = 512  # of each parameter, to notice that a hook has changed it
+ROUNDING = 1e-5  # of its largest entry; merging an adapter and taking it out again is no change
 
 
 class GossipStrategy(DDPStrategy):
@@ -31,9 +36,10 @@ class GossipStrategy(DDPStrategy):
 
         trainer = Trainer(strategy=GossipStrategy(), devices=4)
 
-    ``configure_optimizers`` must return an ``offbeat.DistributedOptimizer``. Validation uses the
-    mean model, and the module holds it after ``fit``. A checkpoint is one file, with the mean model
-    as its ``state_dict`` and with every rank's own state, from which ``fit`` resumes.
+    ``configure_optimizers`` must wrap each optimiser in ``offbeat.DistributedOptimizer``.
+    Validation uses the mean model. After ``fit`` the module holds it, and the wrappers are closed.
+    A checkpoint is one file, with the mean model as its ``state_dict`` and with every rank's own
+    state, from which ``fit`` resumes.
 
     Args:
         options: Arguments of ``DDPStrategy``, such as ``timeout`` and ``process_group_backend``.
@@ -49,6 +55,8 @@ class GossipStrategy(DDPStrategy):
             )
         self._is_training = False
         self._validation = ExitStack()
+        self._sample: torch.Tensor | None = None  # of the weights before the validation's hooks
+        self._is_swapped = False  # whether on_validation_start has put in other weights
         # This rank's values, while the module holds the mean.
         self._own_buffers: dict[str, torch.Tensor] | None = None
         self._final_state: dict[str, Any] | None = None
@@ -65,6 +73,9 @@ class GossipStrategy(DDPStrategy):
                     f"GossipStrategy: configure_optimizers returned {type(optimizer).__name__}, so "
                     "each rank would train alone. Wrap it in offbeat.DistributedOptimizer."
                 )
+            optimizer._reopen()  # the module may have kept it from an earlier fit
+        others = [one for one in trainer.callbacks if not isinstance(one, _FirstHooks)]
+        trainer.callbacks = [_FirstHooks(), *others]
         self._is_training = True
         self._final_state = None
 
@@ -85,31 +96,83 @@ class GossipStrategy(DDPStrategy):
                 stack.callback(setattr, self, "_own_buffers", None)
                 for optimizer in self.optimizers:
                     stack.enter_context(optimizer.averaged())
+                self._merge_moving_averages()
             yield
 
+    def _wait_for_ranks(self) -> None:
+        for optimizer in self.optimizers:  # a hook may have loaded weights only on rank 0
+            optimizer._replica.synchronize(checks_model=False)
+
+    def _merge_moving_averages(self) -> None:
+        """Make the averages of Lightning's WeightAveraging and SWA those of the mean model."""
+        transport = self.optimizers[0]._replica.transport
+        for callback in self.lightning_module.trainer.callbacks:
+            if isinstance(model := getattr(callback, "_average_model", None), torch.nn.Module):
+                for tensor in filter(torch.is_floating_point, _list_tensors(model)):
+                    precise = tensor.to(torch.promote_types(tensor.dtype, torch.float32))
+                    tensor.copy_(transport.compute_mean(precise.contiguous()))
+
+    # Lightning calls the user's hooks before the strategy's, at both ends of a validation. If they
+    # swap weights in and out, the mean must be taken after the first and undone before the second.
+
+    def _sample_weights(self) -> torch.Tensor:
+        return sample_entries(list(self.lightning_module.parameters()), SAMPLED_ENTRIES)
+
+    def _have_weights_changed(self) -> bool:
+        if (before := self._sample) is None:
+            return False
+        now = self._sample_weights()
+        if now.shape != before.shape:
+            return True
+        return bool(((now - before).abs().amax(1) > ROUNDING * before.abs().amax(1)).any())
+
+    def _count_changed_ranks(self) -> int:
+        own = torch.tensor(int(self._have_weights_changed()), device=self.root_device)
+        return int(self.reduce(own, reduce_op="sum"))
+
+    def _precede_validation_start(self) -> None:
+        if self._is_training:
+            self._wait_for_ranks()
+            self._sample = self._sample_weights()
+
     def on_validation_start(self) -> None:
-        """Give the module the mean model."""
-        self._validation.enter_context(self._averaged())
+        """Give the module the mean model, or the mean of what the hooks have swapped in."""
+        if not self._is_training:
+            return
+        changed = self._count_changed_ranks()
+        self._is_swapped = changed > 0
+        if changed in (0, self.world_size):  # else only some ranks keep a moving average
+            self._validation.enter_context(self._averaged())
+        self._sample = self._sample_weights()
+
+    def _precede_validation_end(self) -> None:
+        if self._is_training and (self._is_swapped or self._count_changed_ranks()):
+            self.on_validation_end()
 
     def on_validation_end(self) -> None:
-        """Give the module this rank's model again."""
+        """Give the module this rank's model again, unless a hook has replaced the mean."""
+        kept = _list_tensors(self.lightning_module) if self._have_weights_changed() else []
+        values = _copy_to_host(kept)
+        self._sample = None
         self._validation.close()
-
-    def on_train_end(self) -> None:
-        """Leave the mean model in the module, and keep this rank's state for later checkpoints."""
-        self._final_state = self._copy_rank_state()
-        self.lightning_module.load_state_dict(self.lightning_module_state_dict())
-        self._is_training = False
+        for tensor, value in zip(kept, values, strict=True):
+            tensor.copy_(value)
 
     def on_exception(self, exception: BaseException) -> None:
         """Stop communicating, because the other ranks may not have failed."""
         self._validation.close()
+        self._sample = None
         self._is_training = False
 
     def teardown(self) -> None:
-        """Release the devices."""
-        if self._is_training:  # ``fit`` loaded a checkpoint, and had nothing left to do
-            self.on_train_end()
+        """Leave the mean model in the module, and keep this rank's state for later checkpoints."""
+        if self._is_training:
+            self._wait_for_ranks()
+            self._merge_moving_averages()
+            self._final_state = self._copy_rank_state()
+            self._is_training = False
+            for optimizer in self.optimizers:
+                optimizer.close()
         super().teardown()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
@@ -128,7 +191,8 @@ class GossipStrategy(DDPStrategy):
         """Gather the states of all ranks on the first, which writes the file."""
         if checkpoint.get("optimizer_states"):  # else only the weights are saved
             states = [None] * self.world_size if self.is_global_zero else None
-            dist.gather_object(self._final_state or self._copy_rank_state(), states)
+            own = self._final_state or self._copy_rank_state()
+            dist.gather_object(own, states, dst=0, group=open_host_group())
             checkpoint = checkpoint | {RANKS_KEY: states}
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
@@ -136,16 +200,18 @@ class GossipStrategy(DDPStrategy):
         """Restore this rank's optimisers, parameters, buffers and loss scale.
 
         Raises:
-            ConfigError: The checkpoint is of another strategy or number of ranks.
+            ConfigError: The method cannot continue from another strategy or number of ranks.
         """
-        states = checkpoint.get(RANKS_KEY, ())
-        if len(states) != self.world_size:
-            raise ConfigError(
-                f"ckpt_path: it has the gossip state of {len(states)} ranks, but the world size is "
-                f"{self.world_size}. Resume with the same strategy and ranks, or start from its "
-                "model with load_from_checkpoint."
-            )
-        own = states[self.global_rank]
+        if RANKS_KEY not in checkpoint:
+            if any(optimizer._replica.uses_node for optimizer in self.optimizers):
+                raise ConfigError(
+                    'ckpt_path: it is of another strategy, from which only "allreduce" can resume. '
+                    "Start from its model with load_from_checkpoint."
+                )
+            super().load_optimizer_state_dict(checkpoint)
+            return
+        states = checkpoint[RANKS_KEY]
+        own = states[self.global_rank % len(states)]  # the optimisers check the world size
         super().load_optimizer_state_dict(own)
         self.precision_plugin.load_state_dict(own["precision"])
         for name, buffer in self.lightning_module.named_buffers():
@@ -160,6 +226,22 @@ class GossipStrategy(DDPStrategy):
             "buffers": self._own_buffers or self._copy_buffers(),
             "precision": self.precision_plugin.state_dict(),
         }
+
+
+class _FirstHooks(Callback):
+    """Calls the strategy before the user's hooks."""
+
+    def on_validation_start(self, trainer: Trainer, module: LightningModule) -> None:
+        if isinstance(trainer.strategy, GossipStrategy):  # another trainer may reuse the callbacks
+            trainer.strategy._precede_validation_start()
+
+    def on_validation_end(self, trainer: Trainer, module: LightningModule) -> None:
+        if isinstance(trainer.strategy, GossipStrategy):
+            trainer.strategy._precede_validation_end()
+
+
+def _list_tensors(module: torch.nn.Module) -> list[torch.Tensor]:
+    return [tensor.data for tensor in (*module.parameters(), *module.buffers())]
 
 
 def _copy_to_host(state: Any) -> Any:

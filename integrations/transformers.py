@@ -6,6 +6,8 @@
 
 A loop with accelerate needs no callback: ``offbeat.join(address, model, optimizer)`` takes what
 ``accelerator.prepare`` returns.
+
+``GossipTrainer`` instead lets the trainer's own ranks gossip, by ``offbeat.DistributedOptimizer``.
 """
 
 from __future__ import annotations
@@ -18,13 +20,14 @@ from unittest.mock import patch
 
 from offbeat.core.imports import import_optional
 from offbeat.integrations.shuffling import reseed_samplers
+from offbeat.integrations.transformers_trainer import GossipTrainer
 from offbeat.runtime.join.run import Run, join
 
 if TYPE_CHECKING:
     from torch import Tensor
     from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-__all__ = ["TransformersCallback"]
+__all__ = ["GossipTrainer", "TransformersCallback"]
 
 try:
     from transformers import TrainerCallback

@@ -1,13 +1,10 @@
 """``GossipStrategy`` with the real Lightning trainer, against plain PyTorch and a plain loop."""
 
-import os
-import subprocess
-import sys
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 import torch
+from frameworks import pretend_torchrun, run_example
 from ranks import RankPool
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -72,9 +69,7 @@ def fit(rank, folder, method, resume=None, **settings):
         def configure_optimizers(self):
             return make_optimizer(self.network, method)
 
-    torchrun = {"RANK": rank, "LOCAL_RANK": rank, "GROUP_RANK": 0, "TORCHELASTIC_RUN_ID": "test"}
-    torchrun |= {"WORLD_SIZE": N, "LOCAL_WORLD_SIZE": N, "MASTER_ADDR": "127.0.0.1"}
-    with patch.dict(os.environ, {name: str(value) for name, value in torchrun.items()}):
+    with pretend_torchrun():
         saving = ModelCheckpoint(folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False)
         trainer = Trainer(
             strategy=GossipStrategy(),
@@ -190,16 +185,13 @@ def test_a_plain_optimizer_is_refused(pool, tmp_path):
     pool.run(fit_alone)
 
 
-def test_a_checkpoint_of_other_ranks_is_refused(pool, tmp_path):
-    def resume(rank):
-        with pytest.raises(offbeat.ConfigError, match="of 3 ranks, but the world size is 4"):
-            fit(rank, tmp_path / "resumed", "dsgd", tmp_path / "three.ckpt")
-
-    pool.run(fit, tmp_path, "dsgd")
-    checkpoint = torch.load(tmp_path / "epoch=0.ckpt")
-    del checkpoint["offbeat_ranks"][-1]
-    torch.save(checkpoint, tmp_path / "three.ckpt")
-    pool.run(resume)
+def test_a_checkpoint_of_release_0_3_0_resumes(pool, tmp_path):
+    method = "dsgd(order=combine-then-adapt)"
+    stored = Path(__file__).with_name("lightning-0.3.0.ckpt")  # the first epoch of this run
+    whole = pool.run(fit, tmp_path / "whole", method)[0]
+    resumed = pool.run(fit, tmp_path / "resumed", method, stored)[0]
+    assert len(resumed[1]) < len(whole[1])
+    torch.testing.assert_close(resumed[0], whole[0], rtol=0, atol=1e-12)
 
 
 def test_options_of_the_ddp_wrapper_are_refused():
@@ -212,15 +204,5 @@ def test_options_of_the_ddp_wrapper_are_refused():
 
 def test_the_example_learns_under_torchrun(tmp_path):
     pytest.importorskip("lightning")
-    script = Path(__file__).parents[2] / "examples" / "lightning_gossip.py"
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    done = subprocess.run(
-        [*command, "--local-addr=127.0.0.1", "--nproc-per-node=4", script],
-        cwd=tmp_path,
-        env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""},
-        capture_output=True,
-        text=True,
-        timeout=300,
-    )
-    assert done.returncode == 0, done.stderr
-    assert float(done.stdout.split("validation accuracy")[1]) > 0.9
+    output = run_example("lightning_gossip.py", N, tmp_path)
+    assert float(output.split("validation accuracy")[1]) > 0.9

@@ -1,0 +1,162 @@
+"""A Hugging Face Trainer that leaves communication to ``offbeat.DistributedOptimizer``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.gossip import ALGORITHMS, Gossip
+from offbeat.core.errors import ConfigError
+from offbeat.core.imports import import_optional
+from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.experiment.training import find_optimizer_use
+
+if TYPE_CHECKING:
+    from transformers.trainer_utils import EvalLoopOutput, TrainOutput
+
+    from offbeat.topologies.convert import TopologyLike
+
+__all__: list[str] = []  # offbeat.integrations.transformers exports the class
+
+try:
+    from transformers import Trainer, TrainerCallback
+except ImportError:  # the class reports it when it is used
+    Trainer = TrainerCallback = object
+
+
+class GossipTrainer(Trainer):
+    """A ``Trainer`` whose ranks gossip under torchrun, in place of DistributedDataParallel.
+
+        trainer = GossipTrainer(model, args, train_dataset=data, algorithm="dsgd", topology="ring")
+
+    It evaluates and saves the mean model, which the model holds after ``train``. A checkpoint also
+    has each rank's own state, from which ``train`` resumes.
+
+    Args:
+        arguments: Those of ``Trainer``.
+        algorithm: A method that takes an optimiser, as for ``offbeat.DistributedOptimizer``.
+        topology: Its graph. Methods that only all-reduce need none.
+        local_steps: The number of optimiser steps between two rounds of communication.
+        options: Keyword arguments of ``Trainer``.
+
+    Raises:
+        ConfigError: The method makes its own step, or FSDP or DeepSpeed is enabled.
+    """
+
+    optimizer: Any
+
+    def __init__(
+        self,
+        *arguments: Any,
+        algorithm: Gossip | str | Mapping[str, Any],
+        topology: TopologyLike | str | Mapping[str, Any] | None = None,
+        local_steps: int = 1,
+        **options: Any,
+    ) -> None:
+        import_optional("transformers", "transformers", "a Trainer")
+        method = make_part(ALGORITHMS, algorithm)
+        if isinstance(method, Gossip) and find_optimizer_use(method) is None:
+            raise ConfigError(
+                f"algorithm: {get_method_name(method)} makes its own step, but a Trainer needs an "
+                "optimiser. Use a method such as dsgd, choco or diloco(allreduce=ring)."
+            )
+        super().__init__(*arguments, **options)
+        if self.is_fsdp_enabled or self.is_deepspeed_enabled:
+            raise ConfigError(
+                "GossipTrainer: fsdp and deepspeed already train one model on all ranks, so there "
+                "is nobody to gossip with. Leave them out of the TrainingArguments."
+            )
+        self._wrap_optimizer = partial(
+            DistributedOptimizer, algorithm=algorithm, topology=topology, local_steps=local_steps
+        )
+        self._wrapper: DistributedOptimizer | None = None
+        self._training = ExitStack()  # closes the wrapper
+        self.callback_handler.callbacks.insert(0, _CloseAtEnd(self._training))
+
+    def create_accelerator_and_postprocess(self) -> None:
+        """Let Accelerate apply mixed precision and compilation to the model, but not DDP."""
+        super().create_accelerator_and_postprocess()
+        accelerator = self.accelerator
+        accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)
+
+    def _wrap_model(self, model: torch.nn.Module, training: bool = True, **options: Any) -> Any:
+        """Wrap the optimiser, which exists by now, however a subclass creates it."""
+        if training:
+            from accelerate.optimizer import AcceleratedOptimizer
+
+            while isinstance(self.optimizer, AcceleratedOptimizer):  # from an earlier train()
+                self.optimizer = self.optimizer.optimizer
+            wrapper = self._wrap_optimizer(self.model, self.optimizer)
+            self.optimizer = self._wrapper = self._training.enter_context(wrapper)
+            # With this mark, a later plain Trainer would leave out DDP and train each rank alone.
+            self._training.callback(self.model.__dict__.pop, "_is_accelerate_prepared", None)
+        return super()._wrap_model(model, training, **options)
+
+    def train(self, *arguments: Any, **options: Any) -> TrainOutput:
+        """Train like ``Trainer``, and leave the mean model on all ranks."""
+        with self._training:
+            return super().train(*arguments, **options)
+
+    def training_step(self, *arguments: Any, **options: Any) -> torch.Tensor:
+        """Compute a batch's gradient. Only the last of an accumulation may communicate."""
+        assert self._wrapper is not None
+        with nullcontext() if self.accelerator.sync_gradients else self._wrapper.no_sync():
+            return super().training_step(*arguments, **options)
+
+    def _averaged(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._wrapper is None else self._wrapper.averaged()
+
+    def evaluation_loop(self, *arguments: Any, **options: Any) -> EvalLoopOutput:
+        """Evaluate or predict with the mean model."""
+        if hasattr(self.optimizer, "eval"):
+            self.optimizer.eval()  # a schedule-free one moves the weights, which must not be undone
+        with self._averaged():
+            return super().evaluation_loop(*arguments, **options)
+
+    def save_model(self, *arguments: Any, **options: Any) -> None:
+        """Save the mean model. During training, every rank must call it."""
+        with self._averaged():
+            super().save_model(*arguments, **options)
+
+    def _load_best_model(self) -> None:
+        self._training.close()
+        super()._load_best_model()
+
+    def _get_rank_file(self, folder: str) -> Path:
+        return Path(folder, f"optimizer_{self.args.process_index}.pt")
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        assert self._wrapper is not None
+        super()._save_optimizer_and_scheduler(output_dir)
+        path = self._get_rank_file(output_dir)
+        if self._wrapper._replica.uses_node and not self.args.should_save:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            torch.save(self._wrapper.state_dict(), path)
+        else:
+            path.unlink(missing_ok=True)  # of an earlier run in this folder
+        self.accelerator.wait_for_everyone()  # before rank 0 deletes older checkpoints
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        if checkpoint is None or not (path := self._get_rank_file(checkpoint)).exists():
+            super()._load_optimizer_and_scheduler(checkpoint)
+            return
+        load = partial(torch.load, map_location="cpu", weights_only=True)
+        self.optimizer.load_state_dict(load(path))
+        self.lr_scheduler.load_state_dict(load(path.with_name("scheduler.pt")))
+
+
+class _CloseAtEnd(TrainerCallback):
+    """Lets the ``on_train_end`` of other callbacks see the mean model."""
+
+    def __init__(self, training: ExitStack) -> None:
+        self._training = training
+
+    def on_train_end(self, *arguments: object, **given: object) -> None:
+        self._training.close()

@@ -1,0 +1,269 @@
+"""Accelerate and ``GossipTrainer`` on real ranks, against their own DDP and a plain loop."""
+
+from contextlib import closing
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from frameworks import pretend_torchrun, run_example
+from gossip_ranks import flatten, make_problem
+from ranks import RankPool
+from torch import nn
+
+import offbeat
+
+pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the libraries' own
+N = 2
+STEPS = 8  # of two batches each
+LOCAL_STEPS = 3
+LR = 0.02
+MAX_NORM = 0.5
+OVERLAPPED = "choco(compressor='topk(0.25)', order=overlapped)"
+assert_close = partial(np.testing.assert_allclose, rtol=0, atol=1e-6)
+
+
+@pytest.fixture(scope="module")
+def pool():
+    pytest.importorskip("accelerate")
+    pytest.importorskip("transformers")
+    with closing(RankPool(N)) as ranks:
+        yield ranks
+
+
+class Regressor(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.network = make_problem()[0].float()
+        self.evaluated = []
+        self.dtypes = set()
+
+    def forward(self, inputs, labels):
+        outputs = self.network(inputs)
+        self.dtypes.add(outputs.dtype)
+        if not self.training:
+            self.evaluated.append(flatten(self))
+        return {"loss": nn.functional.mse_loss(outputs.float(), labels)}
+
+
+def make_samples():
+    inputs, targets = (one.flatten(0, 1).float() for one in make_problem()[1:])
+    return [{"inputs": x, "labels": y} for x, y in zip(inputs, targets, strict=True)]
+
+
+def describe_method(method):
+    graph = None if "allreduce" in method else "ring"
+    steps = 1 if method == "allreduce" else LOCAL_STEPS
+    return {"algorithm": method, "topology": graph, "local_steps": steps}
+
+
+def train_dsgd_by_hand():
+    """Return the mean model after each step. Two nodes on a ring mix to their mean."""
+    models = [Regressor() for _ in range(N)]
+    optimizers = [torch.optim.Adam(model.parameters(), LR) for model in models]
+    means = []
+    for step in range(STEPS):
+        for rank, (model, optimizer) in enumerate(zip(models, optimizers, strict=True)):
+            optimizer.zero_grad()
+            for sample in make_samples()[rank::N][2 * step : 2 * step + 2]:
+                (model(**sample)["loss"] / 2).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)
+            optimizer.param_groups[0]["lr"] = LR * (1 - step / STEPS)
+            optimizer.step()
+        means.append(np.mean([flatten(model) for model in models], axis=0))
+        for model in models if (step + 1) % LOCAL_STEPS == 0 else ():
+            nn.utils.vector_to_parameters(torch.tensor(means[-1]), model.parameters())
+    return means
+
+
+def load_exported(folder):
+    from safetensors.torch import load_model
+
+    load_model(model := Regressor(), folder / "model.safetensors")
+    return flatten(model)
+
+
+def count_all_reduces(wrapper, model):
+    return wrapper.bytes_sent / flatten(model).nbytes
+
+
+# -- Accelerate ----------------------------------------------------------------------------------
+
+
+def accelerate(rank, method, folder, precision="no", resumes=False):
+    from accelerate import Accelerator
+    from accelerate.state import AcceleratorState
+
+    AcceleratorState._reset_state(reset_partial_state=True)
+    with pretend_torchrun():
+        accelerator = Accelerator(
+            cpu=True, gradient_accumulation_steps=2, mixed_precision=precision
+        )
+    if precision == "fp16":  # Accelerate makes a scaler only for a GPU
+        accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=64.0)
+        accelerator.native_amp = True
+    module = Regressor()
+    model = accelerator.prepare_model(module, evaluation_mode=bool(method))
+    wrapper = torch.optim.Adam(model.parameters(), LR)
+    if method:
+        wrapper = offbeat.DistributedOptimizer(model, wrapper, **describe_method(method))
+    scheduler = torch.optim.lr_scheduler.LambdaLR(wrapper, lambda step: 1 - step / (N * STEPS))
+    optimizer, scheduler = accelerator.prepare(wrapper, scheduler)
+    if resumes:
+        accelerator.load_state(folder, map_location="cpu")
+    for index in range(STEPS if resumes else 0, 2 * STEPS):
+        with accelerator.accumulate(wrapper if method else model):
+            accelerator.backward(model(**make_samples()[rank::N][index])["loss"])
+            if accelerator.sync_gradients:
+                accelerator.clip_grad_norm_(model.parameters(), MAX_NORM)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        if method and index + 1 == STEPS:
+            with wrapper.averaged():
+                accelerator.save_state(folder)
+    dtypes = {"no": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+    assert module.dtypes == {dtypes[precision]}
+    if method:
+        assert method != "allreduce" or count_all_reduces(wrapper, model) == STEPS
+        wrapper.close()
+    return flatten(model)
+
+
+@pytest.mark.parametrize("precision", ["no", "bf16", "fp16"])
+def test_accelerate_with_allreduce_equals_ddp(precision, pool, tmp_path):
+    assert_close(*(pool.run(accelerate, one, tmp_path, precision) for one in ("allreduce", None)))
+
+
+def test_accelerate_with_dsgd_equals_a_plain_loop_and_exports_the_mean(pool, tmp_path):
+    means = train_dsgd_by_hand()
+    assert_close(pool.run(accelerate, "dsgd", tmp_path), [means[-1]] * N)
+    assert_close(load_exported(tmp_path), means[3])
+
+
+@pytest.mark.parametrize(
+    ("method", "precision"),
+    [("allreduce", "no"), (OVERLAPPED, "bf16"), ("diloco(allreduce=ring)", "fp16")],
+)
+def test_accelerate_resumes_bitwise(method, precision, pool, tmp_path):
+    whole = pool.run(accelerate, method, tmp_path, precision)
+    np.testing.assert_equal(pool.run(accelerate, method, tmp_path, precision, True), whole)
+
+
+# -- The Trainer ---------------------------------------------------------------------------------
+
+
+def make_trainer(method, folder, model, **settings):
+    from transformers import Trainer, TrainingArguments
+
+    from offbeat.integrations.transformers import GossipTrainer
+
+    with pretend_torchrun():
+        arguments = TrainingArguments(
+            folder,
+            max_steps=STEPS,
+            per_device_train_batch_size=1,
+            gradient_accumulation_steps=2,
+            learning_rate=LR,
+            max_grad_norm=MAX_NORM,
+            eval_strategy="steps",
+            eval_steps=4,
+            save_steps=4,
+            report_to="none",
+            disable_tqdm=True,
+            use_cpu=True,
+            **settings,
+        )
+        create = partial(GossipTrainer, **describe_method(method)) if method else Trainer
+        samples = make_samples()
+        trainer = create(model, arguments, train_dataset=samples, eval_dataset=samples[:4])
+    trainer._get_train_sampler = lambda *_: torch.utils.data.SequentialSampler(samples)
+    return trainer
+
+
+def train(rank, method, folder, resume=None, settings=None):
+    model = Regressor()
+    trainer = make_trainer(method, folder, model, **settings or {})
+    trainer.train(resume and str(resume))
+    assert model.dtypes == {torch.bfloat16 if trainer.args.bf16 else torch.float32}
+    if method == "allreduce" and not resume:
+        assert count_all_reduces(trainer.optimizer.optimizer, model) == STEPS
+    return [*model.evaluated, flatten(model)]
+
+
+@pytest.mark.parametrize("settings", [{}, {"bf16": True}])
+def test_the_trainer_with_allreduce_equals_ddp_and_resumes_from_it(settings, pool, tmp_path):
+    expected = pool.run(train, None, tmp_path / "ddp", None, settings)
+    assert_close(pool.run(train, "allreduce", tmp_path, None, settings), expected)
+    resumed = pool.run(train, "allreduce", tmp_path, tmp_path / "ddp" / "checkpoint-4", settings)
+    assert_close(resumed, [models[1:] for models in expected])
+
+
+def test_the_trainer_with_dsgd_evaluates_and_saves_the_mean_of_a_plain_loop(pool, tmp_path):
+    means = train_dsgd_by_hand()
+    assert_close(pool.run(train, "dsgd", tmp_path), [[means[3], means[7], means[7]]] * N)
+    assert_close(load_exported(tmp_path / "checkpoint-4"), means[3])
+
+
+def test_the_trainer_loads_the_best_model_at_the_end(pool, tmp_path):
+    finals = []
+    for is_greater in (False, True):
+        settings = {"load_best_model_at_end": True, "greater_is_better": is_greater}
+        first, second = pool.run(train, "dsgd", tmp_path / str(is_greater), None, settings)
+        np.testing.assert_equal(first, second)
+        finals.append(first[-1].tolist())
+    assert sorted(finals) == sorted(model.tolist() for model in first[:2])
+
+
+@pytest.mark.parametrize("method", ["allreduce", OVERLAPPED, "diloco(allreduce=ring)"])
+def test_the_trainer_resumes_bitwise(method, pool, tmp_path):
+    whole = pool.run(train, method, tmp_path)
+    resumed = pool.run(train, method, tmp_path / "resumed", tmp_path / "checkpoint-4")
+    np.testing.assert_equal(resumed, [models[1:] for models in whole])
+
+
+def train_in_stages(rank, method, folder):
+    model = Regressor()
+    trainer = make_trainer(method, folder, model)
+    trainer.train()
+    trainer.train()
+    trainer.evaluate()
+    if method is None:  # by now the plain Trainer has marked it, so the next would leave out DDP
+        vars(model).pop("_is_accelerate_prepared", None)
+    del trainer
+    make_trainer(None, folder, model).train()
+    return flatten(model)
+
+
+def test_the_trainer_trains_again_and_hands_the_model_to_ddp(pool, tmp_path):
+    expected = pool.run(train_in_stages, None, tmp_path)[0]
+    assert_close(pool.run(train_in_stages, "allreduce", tmp_path), [expected] * N)
+
+
+def test_the_trainer_refuses_a_method_without_an_optimizer(pool, tmp_path):
+    def create(rank):
+        with pytest.raises(offbeat.ConfigError, match="motef makes its own step"):
+            make_trainer("motef", tmp_path, Regressor())
+
+    pool.run(create)
+
+
+# -- The examples --------------------------------------------------------------------------------
+
+
+def test_the_accelerate_example_learns_and_resumes_under_torchrun(tmp_path):
+    pytest.importorskip("accelerate")
+    run = partial(run_example, "accelerate_gossip.py", N, tmp_path)
+    exported = tmp_path / "runs/accelerate-gossip/epoch-10/model.safetensors"
+    assert float(run().split()[-1]) > 0.9
+    whole = exported.read_bytes()
+    assert run("runs/accelerate-gossip/epoch-8").count("accuracy") == 2
+    assert exported.read_bytes() == whole
+
+
+def test_the_trainer_example_learns_and_resumes_under_torchrun(tmp_path):
+    pytest.importorskip("transformers")
+    run = partial(run_example, "trainer_gossip.py", N, tmp_path)
+    loss = float(run().split()[-1])
+    assert loss < 3.6  # it starts at log(256) = 5.5
+    assert float(run("runs/trainer-gossip/checkpoint-30").split()[-1]) == loss

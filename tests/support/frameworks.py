@@ -1,0 +1,33 @@
+"""Makes the ranks of a pool look like those of torchrun, and runs examples under the real one."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+import torch.distributed as dist
+
+
+def pretend_torchrun():
+    rank, size = dist.get_rank(), dist.get_world_size()
+    variables = {"RANK": rank, "LOCAL_RANK": rank, "GROUP_RANK": 0, "TORCHELASTIC_RUN_ID": "test"}
+    variables |= {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1"}
+    variables |= {"OMP_NUM_THREADS": 1}
+    return patch.dict(os.environ, {name: str(value) for name, value in variables.items()})
+
+
+def run_example(name, ranks, folder, *arguments):
+    """Return what the example prints."""
+    script = Path(__file__).parents[2] / "examples" / name
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+    done = subprocess.run(
+        [*command, "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}", script, *arguments],
+        cwd=folder,
+        env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""},
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
