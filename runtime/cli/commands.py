@@ -50,7 +50,7 @@ from offbeat.runtime.cli.strict import StrictGroup
 from offbeat.runtime.cli.studies import mount
 from offbeat.runtime.cli.threads import limit_threads, release_torch_threads
 from offbeat.runtime.experiment.components import make_part
-from offbeat.runtime.experiment.engines import ENGINES, Torch
+from offbeat.runtime.experiment.engines import ENGINES, Torch, uses_process_group
 from offbeat.runtime.experiment.loading import from_table, read, read_toml
 from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.formats.corrections import REVISION
@@ -250,12 +250,13 @@ def _compare_replay(folder: Path) -> None:
     """Replay a run; raise StorageError if it differs and no correction explains that."""
     is_corrected = api.explain_replay(folder) is not None
     try:
-        replayed = api.replay(folder).x  # which logs the explanation if it applies
+        result = api.replay(folder)  # which logs the explanation if it applies
     except ReplayStalled as error:
         if not is_corrected:
             raise
         print_plain(str(error))
         return
+    replayed = result.x
     recorded = api.read_recorded_model(folder)
     if np.array_equal(recorded, replayed):
         print_plain(f"{folder}: the replay is bitwise identical ({len(replayed)} parameters)")
@@ -264,6 +265,8 @@ def _compare_replay(folder: Path) -> None:
     difference = f"{folder}: the replay differs from the run (by up to {max_error:.3g})"
     if is_corrected:
         print_plain(f"{difference}, as expected after that correction")
+    elif uses_process_group(result.experiment.engine):
+        print_plain(f"{difference}. The all-reduce of torch.distributed rounds differently.")
     elif api.read_revision(folder) < REVISION:
         raise StorageError(
             f"{difference}. An earlier release started it: see the corrected results in "

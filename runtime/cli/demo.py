@@ -64,6 +64,21 @@ PARTS = (
         },
     ),
     Part(
+        "async-diloco",
+        "Asynchronous DiLoCo with stragglers and slow links",
+        "Eight nodes take 1 s per step, two of them 4 s, and an all-reduce takes another 4 s.",
+        "DiLoCo waits for the stragglers and then for the links. With async-diloco, each node "
+        "takes the steps that fit into a round, and goes on while the updates travel.",
+        {
+            "seed": 1,
+            "task": DIGITS,
+            "algorithm": ["diloco(allreduce=ring)", "async-diloco"],
+            "work": "local-steps(adamw(lr=0.03), steps=8)",
+            "fleet": {"workers": 8, "stragglers": "2x4", "latency_s": 0.28},
+            "stop": {"seconds": 200},
+        },
+    ),
+    Part(
         "local-sgd",
         "Asynchronous Local-SGD with delayed Nesterov momentum, beside DiLoCo",
         "Four devices train a small PyTorch language model, at 0.58 to 3.33 s per AdamW step.",

@@ -109,8 +109,9 @@ def load_state(
     steps, sizes, indices = map(list, zip(*saved, strict=True))
     if len(sizes) > sizes[0] and any(steps) and not any(steps[sizes[0] :]):
         # torch.distributed.checkpoint has left the new ranks' own, empty entries in place.
-        first = ranks.gather(_copy_to_host(entry) if replica.transport.index == 0 else None)[0]
-        entry = entry if entry["steps"] else first or entry
+        first = [_copy_to_host(entry)]
+        dist.broadcast_object_list(first, ranks.members[0], ranks.group, replica.transport.device)
+        entry = entry if entry["steps"] else first[0]
         steps = steps[: sizes[0]]
     ranks.run_on_all(lambda: _check_same_checkpoint(replica, steps, sizes[0], indices))
     if "optimizer" in entry:

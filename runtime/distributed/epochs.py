@@ -124,10 +124,10 @@ class Epoch(Generic[Batch]):
     def _iterate_timed(self) -> Iterator[Batch]:
         replica = self._replica
         length = self._count_batches()
-        replica.synchronize()
         pacer = self._loop.node.pacer
-        unreported = pacer.steps + (pacer.sent_steps or 0)
-        starts = replica.ranks.gather((length, pacer.run_position + unreported))
+        starts = replica.synchronize(
+            make_note=lambda: (length, pacer.run_position + pacer.steps + (pacer.sent_steps or 0))
+        )
         total, positions = map(sum, zip(*starts, strict=True))
         self._length = total / len(starts)
         self._first_position = positions / len(starts)
@@ -141,9 +141,9 @@ class Epoch(Generic[Batch]):
         tickets = self._open_tickets(total - len(starts) * self._batches)
         while self._take_ticket(tickets) and (yield from self._give_batch(batches)):
             pass
-        yield from self._wait_for_others(batches)
+        steps_per_batch = yield from self._wait_for_others(batches)
         replica.is_out_of_step = False
-        self._advance_schedulers(self._length * max(replica.ranks.gather(self._steps_per_batch)))
+        self._advance_schedulers(self._length * steps_per_batch)
 
     def _open_tickets(self, total: int) -> Tickets | None:
         replica = self._replica
@@ -194,10 +194,17 @@ class Epoch(Generic[Batch]):
                 "epoch(loader, steps=...) makes short ones."
             )
 
-    def _wait_for_others(self, batches: Iterator[Batch]) -> Iterator[Batch]:
-        """End the epoch. If others wait in a call of the loop, first catch up and make it too."""
+    def _wait_for_others(self, batches: Iterator[Batch]) -> Generator[Batch, None, float]:
+        """End the epoch, and return its steps per batch.
+
+        If other ranks wait in a call that the loop makes, this one first catches up to make it too.
+        """
         replica = self._replica
-        while callers := [one for one in replica.meet(EPOCH_END) if one.reason != EPOCH_END]:
+        while True:
+            arrivals = replica.meet(EPOCH_END, lambda: self._steps_per_batch)
+            callers = [one for one in arrivals if one.reason != EPOCH_END]
+            if not callers:
+                return max(one.note for one in arrivals)
             # The loop may count its batches within the epoch, or over all epochs.
             lag = max(one.batches[at] - replica.batches[at] for one in callers for at in (0, 1))
             calls = replica.calls

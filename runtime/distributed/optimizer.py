@@ -91,6 +91,7 @@ class DistributedOptimizer(Optimizer):
             optimizer = optimizer.optimizer
         replica = open_replica(model, optimizer, algorithm, topology, local_steps, group, seed)
         self._own_replica = replica
+        self._arguments = model, optimizer, algorithm, topology, local_steps, group, seed
         self._number = next(_numbers)
         self._settings = replica.setup.settings
         method = replica.setup.experiment.algorithm
@@ -111,15 +112,25 @@ class DistributedOptimizer(Optimizer):
     def _replica(self) -> Replica:
         return self._own_replica.find_latest()
 
+    @property
+    def _is_open(self) -> bool:
+        return not self._replica.is_closed and self._number in self._replica.members.allowed
+
+    def _reopen(self) -> None:
+        """Begin a new stage with the same arguments, if it was closed. Every rank must call it."""
+        if not self._is_open:
+            self._own_replica = open_replica(*self._arguments)
+            self._own_replica.members.add(self._number, self._inner)
+            self._settings = self._own_replica.setup.settings
+
     def _get_open_replica(self, call: str) -> Replica:
-        replica = self._replica
-        if replica.is_closed or self._number not in replica.members.allowed:
+        if not self._is_open:
             raise ConfigError(
                 f"{call}: this DistributedOptimizer was closed, or another DistributedOptimizer "
                 "has taken over its model. Use the new one. To train one model with several "
                 "optimisers, wrap each with the same model, method, topology and local_steps."
             )
-        return replica
+        return self._replica
 
     def __getattr__(self, name: str) -> Any:
         """Forward the wrapped optimiser's own members, such as ``train`` and ``eval``."""
@@ -143,7 +154,8 @@ class DistributedOptimizer(Optimizer):
 
         Raises:
             Diverged: A compressed method's model is not finite.
-            ComputeError: Another rank has failed or ended.
+            ComputeError: Another rank has failed or ended. On NCCL, torch's watchdog ends the
+                process instead.
         """
         if self._is_initializing_state():
             return None if self.optimizer is None else self.optimizer.step()
@@ -312,7 +324,7 @@ class DistributedOptimizer(Optimizer):
 
     @property
     def seconds_waited(self) -> float:
-        """How long this rank's host thread has waited for others. A GPU's stream may wait too."""
+        """How long this rank's host has waited for others. It omits the waits of a GPU's stream."""
         return self._get_counting_replica().transport.waited_s
 
     def _get_counting_replica(self) -> Replica:
@@ -328,7 +340,7 @@ class DistributedOptimizer(Optimizer):
         do all ranks have the same. It does not communicate, except that "async-diloco" waits for
         its transfer, and inside ``epoch`` for all ranks. After ``close`` it is the plain state.
         """
-        if self._replica.is_closed or self._number not in self._replica.members.allowed:
+        if not self._is_open:
             return self._inner.state_dict()
         return checkpoints.save_state(self._replica, self._inner, self._settings)
 

@@ -137,6 +137,8 @@ class OuterLoopNode(LoopNode):
             raise self._describe_divergence() from None
         if waits or node.pacer.must_wait:
             self._apply_mean()
+        if not node.method.max_delay:  # all ranks are here, so this need not wait for the next
+            self.anchors.average_unequal(node.node, self._transport)
 
     def _has_mean(self, must_wait: bool) -> bool:
         node = self.node

@@ -23,13 +23,14 @@ from offbeat.runtime.distributed.transport import Transport
 
 log = logging.getLogger("offbeat")
 
-# The kinds of exchanges. A rank waits for all but a round to end, so no later kind hides one.
+# The kinds of exchanges.
 ROUND = "round"
 LOSS = "loss"
 START = "start"  # before the first step, the ranks compare weights that were loaded late
 ENDED = "ended"  # there will be no more
 
 POLL_S = 0.001, 0.05  # the first and the longest pause between two reads of the store
+MAX_LEAD = 1024  # exchanges that a host may have queued on its GPU
 WARN_AFTER_S = 60.0
 KEEP_STORE_S = 10.0  # how long rank 0 may wait at its end for the others
 MANY_IDLE_EXCHANGES = 100  # more suggest that only some ranks made a call that all must make
@@ -48,12 +49,14 @@ class Position(NamedTuple):
         meetings: How often it has begun to wait for all others.
         kind: What its latest exchange is.
         speed: Its ``balance.Estimate``, if it has a ``BalancedBatchSampler``.
+        losses: A bit for each of its latest exchanges, from the last: whether it is a loss.
     """
 
     exchanges: int = 0
     meetings: int = 0
     kind: str = ROUND
     speed: Sequence[float] = ()
+    losses: int = 0
 
 
 class Progress:
@@ -81,7 +84,9 @@ class Progress:
 
     def count_exchange(self, kind: str = ROUND) -> None:
         """Announce an exchange, before it begins."""
-        self._position = self._position._replace(exchanges=self._position.exchanges + 1, kind=kind)
+        last = self._position
+        losses = (last.losses << 1 | (kind == LOSS)) % 2**MAX_LEAD
+        self._position = last._replace(exchanges=last.exchanges + 1, kind=kind, losses=losses)
         self._publish()
 
     def set_speed(self, speed: Sequence[float]) -> None:
@@ -94,6 +99,8 @@ class Progress:
 
     def wait_for_all(self, exchange_idly: Callable[[str], None]) -> int:
         """Wait until all ranks have called this, and take part in their exchanges until then.
+
+        A blocking collective must follow, so that no rank moves on while another reads positions.
 
         Args:
             exchange_idly: Makes one exchange of the given kind.
@@ -113,7 +120,6 @@ class Progress:
             if count == MANY_IDLE_EXCHANGES:
                 text = "rank %d has waited for the others for %d rounds, without training. %s"
                 log.warning(text, dist.get_rank(), count, ADVICE)
-        self._transport.barrier()  # nobody moves on while another still reads the positions
         return count
 
     def _wait_for_exchange(self) -> str | None:
@@ -140,8 +146,11 @@ class Progress:
         """Return the kind of this rank's next exchange, if another rank has begun it."""
         own = self._position
         for other in (positions or self._read_positions()).values():
-            if other.exchanges > own.exchanges:
-                return other.kind if other.exchanges == own.exchanges + 1 else ROUND
+            lead = other.exchanges - own.exchanges - 1
+            if lead == 0:
+                return other.kind
+            if lead > 0:
+                return LOSS if other.losses >> lead & 1 else ROUND
         return None
 
     def _read_positions(self) -> dict[int, Position]:

@@ -43,6 +43,7 @@ class Arrival(NamedTuple):
     steps: int  # since the last meeting
     idle_exchanges: int
     batches: tuple[int, int]  # from ``epoch``: in the current one, and in all
+    note: Any  # what its caller would otherwise need a further collective for
 
 
 class Replica:
@@ -286,28 +287,35 @@ class Replica:
         if self.own_parameters is not None:
             raise ConfigError(f"{call} was called inside averaged(). Call it outside that block.")
 
-    def synchronize(self, checks_model: bool = True) -> None:
-        """Wait until all ranks have called this, and check that "allreduce" has kept one model."""
+    def synchronize(
+        self, checks_model: bool = True, make_note: Callable[[], Any] = tuple
+    ) -> list[Any]:
+        """Wait for all ranks, check that "allreduce" has kept one model, and return their notes."""
         if self.is_closed:
-            return
+            return []
         if self.own_parameters is not None:  # all have met on entering the block
             self.transport.barrier()
-            return
-        while any(arrival.reason != CALL for arrival in self.meet(CALL)):
-            pass  # those ranks take further steps, until they make this call too
+            return []
+        arrivals = self.meet(CALL, make_note)
+        while any(arrival.reason != CALL for arrival in arrivals):
+            arrivals = self.meet(CALL, make_note)  # those ranks catch up, and make this call too
         self.calls += 1
         self.is_out_of_step = self in self.in_timed_epoch
         if checks_model and self.averager is not None:
             self._consistency.check_now(list(self.members.in_use.values()))
+        return [arrival.note for arrival in arrivals]
 
-    def meet(self, reason: str) -> list[Arrival]:
+    def meet(self, reason: str, make_note: Callable[[], Any] = tuple) -> list[Arrival]:
         """Wait for all ranks, take part in their exchanges until then, and return their reasons."""
-        with self._communicating():
+        # The node's new vectors must be writable after an evaluation in inference mode.
+        with self._communicating(), torch.inference_mode(False):
             self._averager.discard_failed_pass()
             self._averager.release_late_ranks()
             self.loop.settle()
             idle = self.progress.wait_for_all(self._exchange_idly)
-            own = Arrival(reason, self.steps - self._steps_at_meeting, idle, self.batches)
+            own = Arrival(
+                reason, self.steps - self._steps_at_meeting, idle, self.batches, make_note()
+            )
             with self.transport.waiting_for(None):
                 arrivals = self.ranks.gather(own)
         taken = [arrival.steps for arrival in arrivals]
@@ -389,9 +397,10 @@ class Replica:
         if self.own_parameters is not None or self.is_closed:
             yield
             return
-        self.synchronize()
         parameters = self.parameters
-        self.ranks.check_equal(parameters.describe_untrained())  # a buffer may have grown
+        shapes = self.synchronize(make_note=parameters.describe_untrained)
+        if any(theirs != shapes[0] for theirs in shapes):  # a buffer may have grown
+            self.ranks.check_equal(parameters.describe_untrained())
         frozen = self._list_unequal_frozen()
         with self.lock, parameters.preserved(frozen) as own, parameters.keeping_gradients():
             self._load_mean(frozen)

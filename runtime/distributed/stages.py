@@ -8,7 +8,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from offbeat.runtime.distributed import state_dicts
-from offbeat.runtime.distributed.groups import get_group_settings, has_gloo, open_host_group
+from offbeat.runtime.distributed.groups import (
+    get_group_settings,
+    has_gloo,
+    open_host_group,
+    warn_of_launch_order,
+)
 from offbeat.runtime.distributed.members import list_parameter_ids
 from offbeat.runtime.distributed.ownership import find_ownerships
 from offbeat.runtime.distributed.ranks import (
@@ -68,6 +73,8 @@ def open_replica(
         old.close()
     ranks = Ranks(_separate_group(gossip_group, setup), device, island_groups)
     replica = Replica(setup, ranks, optimizer)
+    if replica.loop.node.overlaps:
+        warn_of_launch_order(ranks.group, replica.transport.device)
     for old in earlier:
         old.successor = replica
         if _shares_steps(old, replica):

@@ -108,3 +108,12 @@ def check_run(result, variant):
     expected = train_by_hand(counts, **options).mean(0)
     np.testing.assert_allclose(result.x, expected, rtol=0, atol=tolerance)
     return counts
+
+
+def check_live_run(variant, fleet, folder, **options):
+    """Assert that a resumed run on real processes equals the plain loop, and its own replay."""
+    options |= {"stop": {"steps": 5}, "folder": folder, **SETTINGS}
+    offbeat.run(make_task(), VARIANTS[variant][0], fleet, **options)
+    result = offbeat.resume(folder, overrides=["stop.steps=8"], task=make_task(), progress=False)
+    assert len(check_run(result, variant)) == 8
+    np.testing.assert_array_equal(offbeat.replay(folder, task=make_task()).x, result.x)

@@ -9,6 +9,7 @@ import numpy as np
 import psutil
 import pytest
 from baselines import BASELINES
+from outer_reference import PAIRS, check_live_run
 from peering import Ring, table
 from torch_models import build
 
@@ -147,3 +148,49 @@ def test_a_lost_folder_is_refused_if_each_node_has_its_own_state(tmp_path):
         assert "restore this peer's folder" in ring.error(2)
         assert "has waited 4 s for n2" in ring.error(1)
         assert ring.state(0)["step"] > 100
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("variant", "fleet"), [("plain", "4 real"), ("top-k, warm-up", "4 0.01 stragglers=1x4")]
+)
+def test_async_diloco_equals_a_plain_loop_and_replays(variant, fleet, tmp_path):
+    check_live_run(variant, fleet, tmp_path, engine="zmq")
+
+
+OUTER_ROUNDS = f"async-diloco(compressor='topk(5)', warmup_steps=2, step_counts={PAIRS})"
+LOCAL_STEPS = "local-steps(sgd(lr=0.01), steps=4)"
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("clock", ["real", "virtual"])
+def test_async_diloco_with_given_counts_matches_the_simulator(clock):
+    options = {"work": LOCAL_STEPS, "scheduler": "cosine(total=40)"}
+    live = train(OUTER_ROUNDS, engine="zmq", clock=clock, **options)
+    np.testing.assert_allclose(live.x, train(OUTER_ROUNDS, **options).x, rtol=0, atol=1e-12)
+
+
+@pytest.mark.wide
+def test_async_diloco_returns_to_a_checkpoint_after_a_dead_node():
+    options = {"work": LOCAL_STEPS, "steps": 150}
+    healed = train(
+        OUTER_ROUNDS, engine="zmq(suspect_after_s=2)", callbacks=[KillANode()], **options
+    )
+    assert healed.facts["restarts"] == 1
+    np.testing.assert_allclose(healed.x, train(OUTER_ROUNDS, **options).x, rtol=0, atol=1e-12)
+
+
+@pytest.mark.wide
+def test_separate_peers_of_async_diloco_are_stopped_and_continue(tmp_path):
+    settings = table(200, OUTER_ROUNDS, "complete", work=LOCAL_STEPS)
+    with Ring(settings, tmp_path, suspect_after_s=3) as ring:
+        ring.start()
+        ring.await_(lambda: ring.round(0) > 20)
+        for i in range(4):
+            ring.signal(i, signal.SIGTERM)
+        ring.join()
+        assert ring.state(0)["step"] < 200
+        assert ring.start().join() == [0] * 4
+        models = read_models(ring)
+    expected = train(OUTER_ROUNDS, steps=200, seed=3, work=LOCAL_STEPS).x
+    np.testing.assert_allclose(np.mean(models, axis=0), expected, rtol=0, atol=1e-12)

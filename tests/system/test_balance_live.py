@@ -53,7 +53,7 @@ def count_mean_batches(result):
     return np.array(result.facts["worker_samples"]) / jobs
 
 
-@pytest.mark.parametrize("balance", ["batch", "deadline"])
+@pytest.mark.parametrize("balance", ["batch", "deadline", "batch(weights=samples)"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_slow_process_computes_less_and_the_run_replays(engine, case, balance, task, tmp_path):

@@ -11,6 +11,7 @@ import pytest
 import ray
 from baselines import BASELINES
 from canonical import METHODS, N, canonical
+from outer_reference import check_live_run
 
 import offbeat
 from offbeat.algorithms.gossip import ad_psgd, dsgt
@@ -335,3 +336,9 @@ def test_a_driver_that_is_killed_is_resumed(method, mode, tmp_path):
         np.testing.assert_allclose(result.x, whole.x, rtol=0, atol=1e-12)
     again = offbeat.replay(folder)
     np.testing.assert_array_equal(again.x, result.x)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("variant", ["plain", "top-k, warm-up"])
+def test_async_diloco_equals_a_plain_loop_and_replays(variant, tmp_path):
+    check_live_run(variant, "4 0.01 stragglers=1x4", tmp_path, engine="ray(workers_per_actor=2)")

@@ -157,3 +157,34 @@ def test_ray_train_gives_the_same_models(options, uninterrupted, tmp_path, monke
         finally:
             session.stop()
     torch.testing.assert_close(load_results(tmp_path), uninterrupted, rtol=0, atol=0)
+
+
+def test_a_job_loses_a_rank_for_good_and_continues_with_the_rest(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    log = tmp_path / "log"
+
+    def start_machine(ranks, is_host):
+        options = f"is_host={is_host},last_call_timeout=10,keep_alive_interval=2"
+        command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=1:2"]
+        command += ["--local-addr=127.0.0.1", f"--nproc-per-node={ranks}", "--max-restarts=3"]
+        command += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"]
+        command += [f"--rdzv-conf={options}", ROOT / "examples" / "torchrun_elastic.py"]
+        environment = os.environ | ENVIRONMENT | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+        with log.open("a") as file:
+            return subprocess.Popen(
+                [*command, tmp_path / "saved.pt"], env=environment, stdout=file, stderr=file
+            )
+
+    with start_machine(2, True) as staying, start_machine(1, False) as lost:
+        try:
+            wait_for(lambda: "epoch 5, 3 ranks" in log.read_text(), staying, LIMIT_S)
+            kill_with_ranks(lost)
+            assert staying.wait(LIMIT_S) == 0, log.read_text()
+        finally:
+            for process in (staying, lost):
+                if process.poll() is None:
+                    kill_with_ranks(process)
+    rows = re.findall(r"epoch (\d+), 2 ranks: ([\d.]+)", log.read_text())
+    assert 5 < int(rows[0][0]) < int(rows[-1][0]) == 19
+    assert min(float(accuracy) for _, accuracy in rows) > 0.85

@@ -345,3 +345,40 @@ def test_speeds_travel_between_nodes_and_invalid_ones_are_rejected():
     for bad in (b"", np.zeros(3), np.array([3.0, 1, 0, 1]), np.array([0, -1.0, 0, 1])):
         with pytest.raises(PeerError, match="message of speeds"):
             decode_speeds(bad, 3)
+
+
+WEIGHTED = "batch(weights=samples)"
+
+
+def test_weighted_by_samples_an_all_reduce_steps_on_the_joined_batches(tmp_path):
+    task, model, data = make_task()
+    options = {"stop": {"steps": 12}, "folder": tmp_path, "optimizer": "SGD(lr=0.3, momentum=0.5)"}
+    result = offbeat.run(task, "allreduce", NOISY, balance=WEIGHTED, **options)
+    batches = read_batches(tmp_path, 4, 13)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.3, momentum=0.5)
+    for job in range(1, 13):
+        rows = task.rows(np.arange(4), np.full(4, job))
+        inputs, targets = data[np.concatenate([rows[i][: batches[i][job][0]] for i in range(4)])]
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+    assert len(inputs) < 4 * 32
+    expected = nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+    np.testing.assert_allclose(result.x, expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.each(8)
+@pytest.mark.parametrize("name", [name for name in METHODS if name != "scaffold"])
+def test_weights_by_samples_apply_and_resume_and_replay_bitwise(name, tmp_path):
+    def run(steps, balance=WEIGHTED, **options):
+        options |= {"balance": balance, "stop": {"steps": steps}, **METHODS[name]}
+        return offbeat.run("logistic:digits", fleet=NOISY, **options).x.tolist()
+
+    run(21, folder=tmp_path)
+    resumed = offbeat.resume(tmp_path, overrides=["stop.steps=40"]).x.tolist()
+    assert offbeat.replay(tmp_path).x.tolist() == resumed == run(40) != run(40, "batch")
+
+
+def test_control_variates_cannot_be_weighted_by_samples():
+    with pytest.raises(ConfigError, match="cannot be weighted"):
+        offbeat.run("logistic:digits", "scaffold", SLOW, balance=WEIGHTED)

@@ -24,12 +24,12 @@ def make_problem():
     return nn.Linear(4, 1).double(), TensorDataset(*torch.randn(size, 5).double().split([4, 1], 1))
 
 
-def train(rank, method, topology):
+def train(rank, method, topology, weighting):
     model, data = make_problem()
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = offbeat.DistributedOptimizer(model, inner, method, topology)
     whole = BatchSampler(DistributedSampler(data), BATCH, drop_last=True)
-    sampler = offbeat.BalancedBatchSampler(whole, optimizer)
+    sampler = offbeat.BalancedBatchSampler(whole, optimizer, weights=weighting)
     batches = []
     for epoch in range(EPOCHS):
         sampler.sampler.set_epoch(epoch)
@@ -43,9 +43,12 @@ def train(rank, method, topology):
     return model.weight.detach(), batches, sampler.samples
 
 
-@pytest.mark.parametrize(("method", "topology"), [("allreduce", None), ("dsgd", "complete")])
-def test_the_slow_rank_gets_smaller_batches_and_keeps_its_weight(pool, method, topology):
-    weights, batches, samples = zip(*pool.run(train, method, topology), strict=True)
+@pytest.mark.parametrize(
+    ("method", "topology", "weighting"),
+    [("allreduce", None, "equal"), ("dsgd", "complete", "equal"), ("allreduce", None, "samples")],
+)
+def test_the_slow_rank_gets_smaller_batches_and_its_weight(pool, method, topology, weighting):
+    weights, batches, samples = zip(*pool.run(train, method, topology, weighting), strict=True)
     assert [len(own) for own in batches] == [EPOCHS * STEPS] * N
     assert [sum(len(inputs) for inputs, _ in own) for own in batches] == list(samples)
     assert samples[-1] < 0.6 * min(samples[:-1])
@@ -53,7 +56,9 @@ def test_the_slow_rank_gets_smaller_batches_and_keeps_its_weight(pool, method, t
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in zip(*batches, strict=True):
         optimizer.zero_grad()
-        sum(nn.functional.mse_loss(model(x), y) / N for x, y in step).backward()
+        if weighting == "samples":
+            step = [map(torch.cat, zip(*step, strict=True))]
+        sum(nn.functional.mse_loss(model(x), y) / len(step) for x, y in step).backward()
         optimizer.step()
     torch.testing.assert_close(weights[0], model.weight.detach(), rtol=0, atol=1e-12)
 
