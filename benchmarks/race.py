@@ -1,210 +1,203 @@
-"""Race DistributedDataParallel (DDP) and its remedies against offbeat, to one test accuracy.
+"""Race DistributedDataParallel (DDP) and its remedies against offbeat, to DDP's held-out loss.
 
-Two real processes with one core each train a CNN on Fashion-MNIST, with SGD, momentum and batches
-of 128. All contenders use one training loop, and with one seed the same initial model and batches.
-There are two cases:
+Eight real gloo ranks compute real gradients of a tiny transformer or CNN. They sleep in place of a
+GPU, until a step has taken 50 ms. There are four cases:
 
-    slow link   the kernel limits their link to 100 Mbit/s in each direction
-    straggler   on loopback, one process computes every forward and backward pass four times
+    neither      equal ranks on unlimited links
+    stragglers   two ranks are four times slower
+    slow links   the bytes of one all-reduce take as long as four steps
+    both
 
-The time is that of the first model, of one every 16 steps, whose mean over the processes reaches
-the target on the test set. Models are tested after the run, so testing takes none of the time.
+The first stage tunes each contender's learning rate and length, without sleeps. The second measures
+time, and needs an idle machine. A contender whose loss depends on time is run in full on three
+seeds. For the others, a short run gives the time per step.
 
-Each contender's learning rate is tuned alike, with a seed of its own: it is doubled or halved while
-that lowers the number of steps. No other setting is tuned. Finally ``offbeat.calibrate`` measures
-each case, and the simulator predicts the times of plain all-reduce and of offbeat's contenders.
-
-It needs Linux with `unshare`, `ip` and `tc`.
+It needs Linux with `unshare`, `ip` and `tc`, Fashion-MNIST, and the Debian package bible-kjv.
 """
 
-import json
 import math
 import os
-import statistics
-import sys
 from pathlib import Path
-from typing import Any
+from statistics import fmean
 
-os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 
 import torch
 from common import arguments, finish, where
-from matplotlib.figure import Figure
-from race_prediction import predict_times
-from race_training import MOMENTUM, Contender, Point, Run, train_and_test
-from shaped_links import run_in_namespace, shape_switch
+from race_cluster import enter_cluster
+from race_problems import PROBLEMS
+from race_report import Entry, Standings, draw_race, print_table
+from race_results import Results
+from race_search import LENGTHS, SEEDS, Search, adjust_length
+from race_settings import ASYNC, CONTENDERS, DDP, RACE_CASES, RANKS, Run
+from race_training import SETTLING_STEPS
 
-TARGET = 0.85
-QUICK_TARGET = 0.7
-SLOW_RATE = 1e8  # bits per second
-SEEDS = (1, 2, 3)
-TUNING_SEED = 0
-FIRST_LR = 0.05
-FIRST_STEPS = 320  # of a tuning run
-MAX_STEPS = 3200
-QUICK_STEPS = 64
-SPARE_STEPS = 1.25  # times those of the tuning run; a run that needs more is repeated, longer
-LOCAL_STEPS = 16
-
-DDP = Contender("DDP", hook="allreduce")
-BASELINES = [
-    DDP,
-    Contender("DDP, fp16 hook", hook="fp16"),
-    Contender("DDP, PowerSGD hook", hook="powersgd"),
-    Contender("DDP, post-local SGD", hook="post-local", local_steps=LOCAL_STEPS),
-]
-OVERLAPPED = "dsgd(order='combine-then-adapt')"
-CASES = {
-    "slow link": [
-        *BASELINES,
-        Contender("motef, top 1%", method="motef(lr={lr}, compressor='topk(0.01)')"),
-        Contender("choco, top 1%", method="choco(compressor='topk(0.01)', order='overlapped')"),
-        Contender("overlapped dsgd, local steps", method=OVERLAPPED, local_steps=LOCAL_STEPS),
-    ],
-    "straggler": [
-        *BASELINES,
-        Contender("allreduce, balanced", method="allreduce", is_balanced=True),
-    ],
-}
-TITLES = {"slow link": "A link of 100 Mbit/s", "straggler": "One process four times slower"}
-
-Tuned = dict[str, tuple[float, int]]  # by contender: the learning rate, and the steps that it took
+AIMS = {"stragglers": 3.0, "slow links": 2.5, "both": 3.5}  # times the speed of DDP
+MAX_WAITING_SHARE = 0.1
+TIMED_STEPS = 16  # of a short run; at least one period of local steps
+MOVING_STEPS = 320  # enough for the straggler to visit every rank
+QUICK_STEPS = 24
 
 
-def tune_rate(contender: Contender, target: float) -> tuple[float, int]:
-    """Return the learning rate that reaches the target in the fewest steps, and those steps.
-
-    The link does not change the steps, so this runs on plain loopback.
-    """
-
-    def count_steps(lr: float, limit: int) -> float:
-        run = Run(contender, lr, TUNING_SEED, limit, has_straggler=contender.is_balanced)
-        last = train_and_test(run, target)[-1]
-        return last.step if last.accuracy >= target else math.inf
-
-    # A method's own step averages its momentum, where SGD sums it.
-    first = best = FIRST_LR / (1 - MOMENTUM) / 2 if contender.has_own_step else FIRST_LR
-    limit = FIRST_STEPS
-    while math.isinf(steps := count_steps(first, limit)):
-        limit *= 2
-        if limit > MAX_STEPS:
-            raise SystemExit(f"{contender.name} does not reach {target:.0%} with lr={first}")
-    for factor in (2, 0.5):
-        while (fewer := count_steps(best * factor, int(steps))) < steps:
-            best, steps = best * factor, fewer
-        if best != first:
-            break
-    print(f"tuned {contender.name}: lr={best:g}, {steps} steps", file=sys.stderr)
-    return best, int(steps)
+def plan_run(search: Search, name: str, case: str) -> Run | None:
+    """Return the untimed or simulated run with which a contender reaches the target."""
+    tuned = search.tune_rate(name, case)
+    return search.predict_length(tuned) if tuned.is_simulated else search.find_length(tuned)
 
 
-def race_contender(run: Run, target: float) -> list[Point]:
-    """Return the curve of a run that is long enough to reach the target."""
-    while (curve := train_and_test(run, target))[-1].accuracy < target:
-        if run.steps >= MAX_STEPS:
-            raise SystemExit(f"{run} does not reach {target:.0%}")
-        run = run._replace(steps=2 * run.steps)
-    print(f"{run.contender.name}, seed {run.seed}: {curve[-1].seconds:.1f} s", file=sys.stderr)
-    return curve
+def predict_seconds(search: Search, name: str, case: str) -> float | None:
+    """Return the simulator's time to the target. For DDP it is given the real number of steps."""
+    if name != DDP and not CONTENDERS[name].is_asynchronous:
+        return None
+    if (run := plan_run(search, name, case)) is None:
+        return math.inf
+    return search.measure(run._replace(case=case, is_simulated=True)).seconds
 
 
-def race_case(case: str, tuned: Tuned, seeds: list[int], target: float) -> dict[str, Any]:
-    """Return the real curves and predicted times of a case's contenders, on this process's link."""
-    has_straggler = case == "straggler"
-    contenders = [contender for contender in CASES[case] if contender.name in tuned]
-    results: dict[str, Any] = {one.name: {"curves": [], "predicted_s": []} for one in contenders}
-    for seed in seeds:  # in turn, so that all meet the same drift of the machine's speed
-        for contender in contenders:
-            lr, steps = tuned[contender.name]
-            run = Run(contender, lr, seed, round(SPARE_STEPS * steps), has_straggler)
-            results[contender.name]["curves"].append(race_contender(run, target))
-    for contender in contenders:
-        if contender is DDP or contender.method is not None:
-            lr = tuned[contender.name][0]
-            runs = [Run(contender, lr, seed, MAX_STEPS, has_straggler) for seed in seeds]
-            results[contender.name]["predicted_s"] = predict_times(runs, target)
-    return results
+def extrapolate_seconds(search: Search, run: Run) -> float:
+    """Return the time of a synchronous run: that of a short one, plus the remaining steps."""
+    steps = SETTLING_STEPS + max(TIMED_STEPS, CONTENDERS[run.contender].local_steps)
+    short = search.measure(run._replace(steps=steps))
+    if math.isinf(short.loss):
+        raise SystemExit(f"{run} diverges in a run of {steps} steps, so it cannot be timed.")
+    return short.seconds + (run.steps - steps) * short.step_s
 
 
-def compute_mean_s(result: dict[str, Any]) -> float:
-    """Return a contender's mean time to the target."""
-    return statistics.mean(Point(*curve[-1]).seconds for curve in result["curves"])
+def summarize_run(search: Search, run: Run) -> Entry:
+    outcomes = search.measure_seeds(run)
+    loss = fmean(one.loss for one in outcomes)
+    return Entry(run.lr, run.steps, loss, fmean(one.seconds for one in outcomes))
 
 
-def print_table(case: str, results: dict[str, Any], tuned: Tuned) -> None:
-    ddp_s = compute_mean_s(results[DDP.name])
+def time_contender(search: Search, name: str, case: str) -> Entry:
+    """Return a contender's real time to the target."""
+    contender = CONTENDERS[name]
+    tuned = search.tune_rate(name, case)
+    run = plan_run(search, name, case)
+    predicted_s = predict_seconds(search, name, case)
+    if contender.depends_on_time:  # the simulator only suggests where to start
+        run = run or tuned._replace(steps=LENGTHS[-1])
+        full_case = "stragglers" if contender.is_balanced else case  # links do not change batches
+        run = adjust_length(run._replace(case=full_case, is_simulated=False), search.reaches_target)
+    if run is None:
+        return Entry(tuned.lr, predicted_s=predicted_s)
+    entry = summarize_run(search, run)._replace(predicted_s=predicted_s)
+    if run.case == case:
+        return entry
+    return entry._replace(seconds=extrapolate_seconds(search, run._replace(case=case)))
+
+
+def list_contenders(case: str) -> list[str]:
+    return [name for name, contender in CONTENDERS.items() if case in contender.cases]
+
+
+def tune_contenders(search: Search) -> None:
+    """Make all the runs that do not need an idle machine."""
+    for case in RACE_CASES:
+        for name in list_contenders(case):
+            plan_run(search, name, case)
+            predict_seconds(search, name, case)
+
+
+def judge_standings(problem: str, standings: Standings) -> dict[str, bool]:
+    """Return which aims the best of offbeat's contenders meets."""
+    verdicts = {}
+    for case, aim in AIMS.items():
+        entries = standings[case]
+        offbeat_s = min(one.seconds for name, one in entries.items() if CONTENDERS[name].method)
+        pytorch_s = min(one.seconds for name, one in entries.items() if CONTENDERS[name].hook)
+        verdicts[f"{problem}, {case}: {aim} times DDP"] = aim * offbeat_s <= entries[DDP].seconds
+        verdicts[f"{problem}, {case}: ahead of PyTorch"] = offbeat_s < pytorch_s
+    return verdicts
+
+
+def check_extrapolation(search: Search, standings: Standings) -> None:
+    """Run DDP and the best of its remedies in full, and compare with the extrapolated times."""
+    entries = standings["slow links"]
+    baselines = [name for name in entries if CONTENDERS[name].hook]
+    for name in (DDP, min(baselines, key=lambda name: entries[name].seconds)):
+        entry = entries[name]
+        run = Run(search.problem, name, "slow links", entry.lr, entry.steps, SEEDS[0])
+        full_s = search.measure(run).seconds
+        print(f"{name} on slow links: {full_s:.1f} s in full, {entry.seconds:.1f} s extrapolated")
+
+
+def check_moving_straggler(search: Search) -> bool:
+    """Return whether ranks rarely wait when the straggler moves from rank to rank."""
+    lr = search.tune_rate(ASYNC).lr
+    outcome = search.measure(Run(search.problem, ASYNC, "moving", lr, MOVING_STEPS, SEEDS[0]))
     print(
-        f"\n| {case.capitalize()} | Learning rate | Steps | Seconds | Range | vs. DDP | Predicted |"
+        f"With a moving straggler, ranks wait for {outcome.waiting_share:.1%} of the time, "
+        f"and spend {outcome.idle_share:.1%} outside their passes"
     )
-    print("|---" * 7 + "|")
-    for name, result in results.items():
-        ends = [Point(*curve[-1]) for curve in result["curves"]]
-        times_s = [end.seconds for end in ends]
-        mean_s = statistics.mean(times_s)
-        cells = [name, f"{tuned[name][0]:g}", f"{statistics.mean(end.step for end in ends):.0f}"]
-        cells += [f"{mean_s:.1f}", f"{min(times_s):.1f} to {max(times_s):.1f}"]
-        cells += [f"{ddp_s / mean_s:.1f}"]
-        cells += [f"{statistics.mean(result['predicted_s']):.1f}" if result["predicted_s"] else ""]
-        print(f"| {' | '.join(cells)} |")
+    return outcome.waiting_share < MAX_WAITING_SHARE
 
 
-def draw_race(cases: dict[str, Any], target: float, path: Path) -> None:
-    """Draw a bar for each contender's mean time, with its seeds and its prediction."""
-    figure = Figure(figsize=(10.5, 3.7), layout="constrained")
-    baselines = {contender.name for contender in BASELINES}
-    for axes, (case, results) in zip(figure.subplots(1, len(cases)), cases.items(), strict=True):
-        for row, (name, result) in enumerate(results.items()):
-            mean_s = compute_mean_s(result)
-            times_s = [Point(*curve[-1]).seconds for curve in result["curves"]]
-            axes.barh(row, mean_s, 0.7, color="#c4c4c4" if name in baselines else "#7ab8eb")
-            axes.plot(times_s, [row] * len(times_s), "k.", markersize=4, label="one seed")
-            if result["predicted_s"]:
-                predicted_s = statistics.mean(result["predicted_s"])
-                style: dict[str, Any] = {"color": "#d95f02", "markersize": 15, "markeredgewidth": 2}
-                axes.plot(predicted_s, row, "|", label="predicted", **style)
-            place: dict[str, Any] = {"xytext": (3, 0), "textcoords": "offset points"}
-            axes.annotate(f"{mean_s:.1f}", (0, row), va="center", **place)
-        labels = [name if name in baselines else f"offbeat: {name}" for name in results]
-        axes.set_yticks(range(len(results)), labels)
-        axes.set(title=TITLES[case], xlabel=f"seconds to {target:.0%} test accuracy")
-        axes.invert_yaxis()
-        axes.spines[["top", "right"]].set_visible(False)
-    handles, names = figure.axes[0].get_legend_handles_labels()
-    figure.legend(handles[:2], names[:2], loc="outside lower center", ncols=2, frameon=False)
-    figure.savefig(path, dpi=110)
+def check_computing_ranks(search: Search) -> None:
+    """Race two ranks that never sleep, with the global batch, rates and target of the eight."""
+    entries = {}
+    for name in (DDP, ASYNC):
+        tuned = search.tune_rate(name)._replace(case="computing", is_simulated=False)
+        run = search.find_length(tuned)
+        entries[name] = summarize_run(search, run) if run else Entry(tuned.lr)
+    print_table(search.problem, {"two computing ranks": entries})
+
+
+def run_quick_race() -> None:
+    """Compare DDP and async-diloco for a few steps, without tuning or a target."""
+    results = Results(None)
+    figures = {}
+    for name in (DDP, ASYNC):
+        run = Run("cnn", name, "both", PROBLEMS["cnn"].lr, QUICK_STEPS, SEEDS[0])
+        real = results.measure_run(run)
+        predicted_s = results.measure_run(run._replace(is_simulated=True)).seconds
+        figures[name] = {"loss": real.loss, "seconds": real.seconds, "predicted_s": predicted_s}
+    finish(figures, {"faster steps than DDP": figures[ASYNC]["seconds"] < figures[DDP]["seconds"]})
 
 
 def main() -> None:
     args = arguments(
         __doc__,
         picture={"type": Path, "default": Path("race.png")},
-        case={"help": "the arguments of one case as JSON, to run on this process's link"},
+        results={
+            "type": Path,
+            "default": Path("race.jsonl"),
+            "help": "keeps every run, so that none is repeated; delete it after changing the code",
+        },
+        untimed={"action": "store_true", "help": "stop after the first stage"},
     )
-    if args.case:
-        print(json.dumps(race_case(*json.loads(args.case))))
-        return
+    enter_cluster(RANKS)
     print(f"{where()}, torch {torch.__version__}")
-    target, seeds = (QUICK_TARGET, SEEDS[:1]) if args.quick else (TARGET, SEEDS)
-    contenders = dict.fromkeys(contender for case in CASES.values() for contender in case)
     if args.quick:
-        last = [DDP, *(case[-1] for case in CASES.values())]
-        tuned = {contender.name: (FIRST_LR, QUICK_STEPS) for contender in last}
-    else:
-        tuned = {contender.name: tune_rate(contender, target) for contender in contenders}
+        run_quick_race()
+        return
+    results = Results(args.results)
+    searches = {problem: Search(problem, results.measure_run) for problem in PROBLEMS}
+    for problem, search in searches.items():
+        print(f"{problem}: the target is a held-out loss of {search.target:.3f}")
+        tune_contenders(search)
+    if args.untimed:
+        return
 
-    cases = {}
+    problems = {}
     figures = {}
     targets = {}
-    for case in CASES:
-        command = [sys.executable, __file__, "--case", json.dumps([case, tuned, seeds, target])]
-        shaping = shape_switch(SLOW_RATE) if case == "slow link" else ""
-        cases[case] = results = run_in_namespace(command, shaping)
-        print_table(case, results, tuned)
-        times_s = {name: compute_mean_s(result) for name, result in results.items()}
-        figures[case] = {name: round(seconds, 2) for name, seconds in times_s.items()}
-        ours_s = min(times_s.get(one.name, math.inf) for one in CASES[case] if one.method)
-        targets[f"{case}: sooner than DDP"] = ours_s < times_s[DDP.name]
-    draw_race(cases, target, args.picture)
+    for problem, search in searches.items():
+        problems[problem] = standings = {
+            case: {name: time_contender(search, name, case) for name in list_contenders(case)}
+            for case in RACE_CASES
+        }
+        print_table(problem, standings)
+        targets |= judge_standings(problem, standings)
+        for case, entries in standings.items():
+            figures[f"{problem}, {case}"] = {
+                name: round(entry.seconds, 2) for name, entry in entries.items() if entry.steps
+            }
+    draw_race(problems, args.picture)
+    print()
+    targets["ranks rarely wait"] = check_moving_straggler(searches["transformer"])
+    check_extrapolation(searches["transformer"], problems["transformer"])
+    check_computing_ranks(searches["transformer"])
     finish(figures, targets)
 
 

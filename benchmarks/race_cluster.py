@@ -1,0 +1,107 @@
+"""The cluster of ``race.py``: gloo ranks on one switch, each in a network namespace of its own.
+
+All of it lives inside a private namespace, so it needs no root and changes nothing outside.
+"""
+
+import ctypes
+import gc
+import multiprocessing
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from multiprocessing.connection import wait
+from typing import TypeVar
+
+import torch.distributed as dist
+
+from offbeat.core.system import retain_freed_memory
+
+INSIDE = "OFFBEAT_RACE_NAMESPACE"  # an environment variable
+SUBNET = "192.0.2"
+STORE_PORT = 29500
+TIMEOUT = timedelta(seconds=60)
+BURST_BYTES = 3200  # two packets; an idle link lets this much pass at once
+
+T = TypeVar("T")
+
+
+def run_commands(lines: list[str]) -> None:
+    subprocess.run(["sh", "-ec", "\n".join(lines)], check=True)
+
+
+def enter_cluster(ranks: int) -> None:
+    """Restart this program in a private namespace, and build the switch there."""
+    if os.environ.get(INSIDE) != str(os.getpid()):
+        os.environ[INSIDE] = str(os.getpid())
+        os.execvp("unshare", ["unshare", "--map-root-user", "--net", "--mount", *sys.orig_argv])
+    lines = ["mount -t tmpfs none /run", "ip link add switch up type bridge"]
+    for rank in range(ranks):
+        lines += [
+            f"ip netns add rank{rank}",
+            f"ip link add port{rank} type veth peer name eth netns rank{rank}",
+            f"ip link set port{rank} master switch up",
+            f"ip -n rank{rank} address add {SUBNET}.{rank + 1}/24 dev eth",
+            f"ip -n rank{rank} link set eth up",
+            f"ip -n rank{rank} link set lo up",
+        ]
+    run_commands(lines)
+
+
+def shape_links(ranks: int, bandwidth: float | None) -> None:
+    """Limit each rank's link to ``bandwidth`` bytes per second in each direction."""
+    queue = "pfifo"
+    if bandwidth is not None:
+        queue = f"tbf rate {8 * bandwidth:.0f}bit burst {BURST_BYTES} latency 1s"
+    lines = [f"tc qdisc replace dev port{rank} root {queue}" for rank in range(ranks)]
+    lines += [f"tc -n rank{rank} qdisc replace dev eth root {queue}" for rank in range(ranks)]
+    run_commands(lines)
+
+
+def prepare_rank(rank: int) -> None:
+    """Move this process behind its link, with the same system settings for every contender."""
+    with open(f"/run/netns/rank{rank}") as file:
+        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0):
+            raise OSError(ctypes.get_errno(), f"cannot enter the namespace of rank {rank}")
+    os.environ["GLOO_SOCKET_IFNAME"] = "eth"
+    # With more ranks than cores, an all-reduce is much slower if gloo's threads preempt each other.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    retain_freed_memory()  # offbeat does this, so the baselines do too
+
+
+def run_ranks(function: Callable[[], T | None], ranks: int, bandwidth: float | None) -> T:
+    """Call ``function`` on each rank of a new gloo group, until one of them returns a result."""
+    context = multiprocessing.get_context("fork")  # the ranks need not load torch and the data
+    receiver, sender = context.Pipe(duplex=False)
+    store_is_open = context.Event()
+
+    def run_rank(rank: int) -> None:
+        gc.freeze()  # a collection would copy all inherited objects, in the middle of a run
+        prepare_rank(rank)
+        if rank > 0:
+            store_is_open.wait(TIMEOUT.seconds)
+        store = dist.TCPStore(
+            f"{SUBNET}.1", STORE_PORT, ranks, rank == 0, TIMEOUT, wait_for_workers=False
+        )
+        store_is_open.set()
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks, timeout=TIMEOUT)
+        if (result := function()) is not None:
+            sender.send(result)
+        time.sleep(TIMEOUT.seconds)  # the others may still need this rank's connections
+
+    shape_links(ranks, bandwidth)
+    processes = [context.Process(target=run_rank, args=(rank,)) for rank in range(ranks)]
+    for process in processes:
+        process.start()
+    try:
+        wait([receiver, *(process.sentinel for process in processes)])
+        if not receiver.poll():
+            raise ChildProcessError(f"a rank failed in {function}")
+        return receiver.recv()
+    finally:
+        for process in processes:
+            process.kill()
+        for process in processes:
+            process.join()

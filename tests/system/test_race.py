@@ -1,0 +1,34 @@
+"""The race of ``benchmarks/race.py`` runs, on stragglers and links that are as slow as stated."""
+
+import json
+import math
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from namespaces import needed
+
+import offbeat
+from offbeat.workers.data.images import load_images
+
+SCRIPT = Path(__file__).parents[2] / "benchmarks" / "race.py"
+
+
+@needed
+@pytest.mark.soak
+@pytest.mark.timeout(300)
+def test_the_quick_race_trains_on_a_slow_cluster(tmp_path):
+    pytest.importorskip("torch")
+    try:
+        load_images("fashion-mnist")
+    except offbeat.ConfigError as error:
+        pytest.skip(str(error))
+    output = subprocess.check_output([sys.executable, SCRIPT, "--quick"], cwd=tmp_path)
+    figures = json.loads(output.splitlines()[-1])["figures"]
+    ddp = figures["DDP"]
+    # Each of 24 steps waits 0.2 s for the stragglers, and 0.2 s for the links.
+    assert ddp["predicted_s"] == pytest.approx(24 * 0.4)
+    assert ddp["seconds"] > 0.9 * ddp["predicted_s"]
+    assert figures["async-diloco"]["seconds"] < ddp["seconds"]
+    assert all(one["loss"] < 0.8 * math.log(10) for one in figures.values())
