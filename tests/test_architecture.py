@@ -328,6 +328,8 @@ def test_every_test_asserts_something():
         for node in ast.walk(function):
             if isinstance(node, ast.Call):
                 yield getattr(node.func, "attr", getattr(node.func, "id", ""))
+                if ast.unparse(node.func) == "pool.run":  # which calls its argument on each rank
+                    yield ast.unparse(node.args[0])
             elif isinstance(node, ast.Assert):
                 yield "assert"
 

@@ -144,7 +144,7 @@ class OuterRounds(Gossip):
 @ALGORITHMS.register("async-diloco")
 def async_diloco(
     *,
-    lr: Positive = 1.0,
+    lr: Positive = 0.7,
     momentum: Fraction = 0.5,
     carry: Annotated[float, Field(gt=0, le=1)] = 0.5,
     weights: Weights = "steps",
@@ -159,7 +159,7 @@ def async_diloco(
     A round lasts as long as the fastest node needs for the run's local steps.
 
     Args:
-        lr: Outer learning rate.
+        lr: Outer learning rate. With momentum, 1 overshoots unless slow nodes damp the mean.
         momentum: Nesterov momentum of the outer step. DiLoCo's 0.9 is too much for a late one.
         carry: The factor of the steps that a node has taken while the mean was on its way.
         weights: "steps" trusts fast nodes more, which suits shuffled data. "equal" gives all the

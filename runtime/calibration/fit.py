@@ -84,10 +84,11 @@ def _simulate_stand_in(experiment: Experiment, gradients: int, **fleet: Any) -> 
         "evaluate": {},
         "stop": {"gradients": gradients},
     }
-    # Jobs take their recorded time, so one step is enough.
+    # Jobs take their recorded time, so one step for each is enough.
     needed = getattr(method, "compatible_work", ())
     if not needed or "local-steps" in needed:
-        table["work"] = "local-steps(steps=1)" if needed else "gradient"
+        steps = experiment.round_steps // experiment.work.steps  # a round may have several jobs
+        table["work"] = f"local-steps(steps={steps})" if needed else "gradient"
     if isinstance(method, Gossip):
         table |= {"topology": [experiment.topology], "replicas": experiment.replicas}
         table["mode"] = experiment.mode
@@ -180,7 +181,8 @@ def fit_costs(measured: Measurement, link: LinkTimes) -> Fit:
     remainder, uses = ("step_s", 1) if is_gossip else ("message_s", 4)
     method = measured.experiment.algorithm
     only_reduces = isinstance(method, Gossip) and not method.channels
-    if only_reduces and replay.real_s - linked_s > transfers_s:
+    hides_transfers = measured.experiment.has_outer_rounds
+    if only_reduces and not hides_transfers and replay.real_s - linked_s > transfers_s:
         # An all-reduce handles each segment while the next one travels, so a slower link will hide
         # some of that time. If this link hides it already, only the rest can be seen.
         timed["step_s"] = measure_mean_step(measured.experiment)
@@ -196,7 +198,8 @@ def fit_costs(measured: Measurement, link: LinkTimes) -> Fit:
     if timed_s > (1 + TOLERANCE) * replay.real_s:  # as when a GPU does what the host was timed for
         costs = reduce(_bisect(lambda share: replay.simulate(reduce(share)), replay.real_s, 1.0))
     elif timed_s < replay.real_s:
-        most_s = replay.real_s / uses
+        jobs_per_round = measured.experiment.round_steps // measured.experiment.work.steps
+        most_s = jobs_per_round * replay.real_s / uses
         costs = add(_bisect(lambda s: replay.simulate(add(s)), replay.real_s, most_s))
     else:
         costs = timed

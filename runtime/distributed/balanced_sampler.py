@@ -126,6 +126,11 @@ class BalancedBatchSampler(Sampler[list[int]]):
 
     def _after_step(self) -> None:
         """Measure the step that has ended, and choose the next batch size."""
+        if self._replica.is_closed:
+            if not self._given:  # the new stage has other batches
+                return
+            self._attach()
+            self._last_busy_s = None
         transport, progress = self._replica.transport, self._replica.progress
         node = transport.index
         balancer = self._balancer

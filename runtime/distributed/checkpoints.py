@@ -49,7 +49,7 @@ def save_state(
         if replica.uses_node:
             replica.loop.catch_up()
             entry |= replica.loop.state()
-            entry |= {"index": replica.transport.index, "optimizer": plain["state"]}
+            entry |= {"index": replica.transport.index, "optimizer": plain.get("state")}
         if replica.uses_node or is_for_accelerate:
             entry |= _copy_model(replica)
         entry |= {"steps": replica.steps, "bytes": replica.loop.node.counts["bytes"]}
@@ -114,7 +114,7 @@ def load_state(
         entry = entry if entry["steps"] else first[0]
         steps = steps[: sizes[0]]
     ranks.run_on_all(lambda: _check_same_checkpoint(replica, steps, sizes[0], indices))
-    if "optimizer" in entry:
+    if entry.get("optimizer") is not None and "param_groups" in plain:
         plain["state"] = _rename_state(entry["optimizer"], plain["param_groups"])
     ranks.run_on_all(lambda: optimizer.load_state_dict(plain))
     with replica.lock:

@@ -36,7 +36,10 @@ class Report(NamedTuple):
 
 
 class ConsistencyCheck:
-    """Compares the models of the ranks that ``averager`` connects."""
+    """Compares the models of the ranks that ``averager`` connects.
+
+    Unless it ``is_strict``, a difference is only logged: a method's own node adopts local edits.
+    """
 
     def __init__(
         self,
@@ -44,7 +47,10 @@ class ConsistencyCheck:
         transport: Transport,
         ranks: Ranks,
         averager: GradientAverager,
+        is_strict: bool,
     ) -> None:
+        self._is_strict = is_strict
+        self._has_warned = False
         self._parameters = parameters
         self._transport = transport
         self._ranks = ranks
@@ -109,11 +115,17 @@ class ConsistencyCheck:
     ) -> None:
         late = [report.was_late for report in reports]
         if not any(late):
-            raise ConfigError(
+            text = (
                 f'allreduce: the ranks no longer hold one model: "{name}" differs. Give all ranks '
                 "the same learning rate and the same calls of backward() and step(), accumulate "
                 "inside no_sync(), and load or edit weights on all of them."
             )
+            if self._is_strict:
+                raise ConfigError(text)
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("%s", text)
+            return
         source = late.index(min(late))
         tensors = list(map(get_local, self._parameters.trainable.values()))
         for optimizer in optimizers:

@@ -72,6 +72,7 @@ class DistributedOptimizer(Optimizer):
     # GradScaler then calls step() also when it found infinite gradients, so no rank misses a round.
     _step_supports_amp_scaling = True
 
+    optimizer: Optimizer | None
     defaults = _share("defaults")
     param_groups = _share("param_groups")
     state = _share("state")
@@ -176,7 +177,8 @@ class DistributedOptimizer(Optimizer):
 
     def _is_initializing_state(self) -> bool:
         """Return whether torch.distributed.checkpoint steps only to make the optimiser's state."""
-        return not self.state and checkpoints.is_called_by(checkpoints.TORCH_CHECKPOINT)
+        has_state = getattr(self._inner, "state", True)  # one that wraps others may have none
+        return not has_state and checkpoints.is_called_by(checkpoints.TORCH_CHECKPOINT)
 
     def _step_on_mean(
         self, replica: Replica, averager: GradientAverager, closure: Closure | None

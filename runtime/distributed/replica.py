@@ -98,7 +98,9 @@ class Replica:
         loop_class = OuterLoopNode if self.has_outer_rounds else LoopNode
         self.loop = loop_class(setup, transport, ranks, self.progress, optimizer)
         self._averager = GradientAverager(parameters, transport, ranks, self._start_averaging)
-        self._consistency = ConsistencyCheck(parameters, transport, ranks, self._averager)
+        self._consistency = ConsistencyCheck(
+            parameters, transport, ranks, self._averager, is_strict=optimizer is not None
+        )
         self.uses_node = optimizer is None or not setup.averages_gradients
         if self.uses_node:
             self.loop.start()

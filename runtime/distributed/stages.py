@@ -77,6 +77,7 @@ def open_replica(
         warn_of_launch_order(ranks.group, replica.transport.device)
     for old in earlier:
         old.successor = replica
+        replica.after_step = old.after_step  # the stage may begin in the middle of an epoch
         if _shares_steps(old, replica):
             _take_over_members(old, replica, unstarted)
     if optimizer is not None and not earlier:
@@ -117,7 +118,9 @@ def _take_over_members(old: Replica, new: Replica, unstarted: dict[int, Optimize
 def _warn_of_plain_state(replica: Replica, optimizer: Optimizer) -> None:
     """Warn if the optimiser has stepped before, and the method's outer momentum is missing."""
     has_stepped = any(
-        float(one.get("step", 1)) for one in optimizer.state.values() if isinstance(one, dict)
+        float(one.get("step", 1))
+        for one in getattr(optimizer, "state", {}).values()
+        if isinstance(one, dict)
     )
     is_plain = has_stepped and state_dicts.KEY not in optimizer.param_groups[0]
     if is_plain and replica.loop.anchors is not None and dist.get_rank() == 0:

@@ -34,14 +34,13 @@ def name_rank(rank: int) -> str:
 
 def add_entries(plain: Mapping[str, Any], entries: Mapping[str, Entry]) -> dict[str, Any]:
     """Return the state dict of a plain optimiser with the ``entries`` of some ranks."""
-    first_group, *other_groups = plain["param_groups"]
     stored = {name: (entry,) for name, entry in entries.items()}
     first = next(iter(entries.values()))
-    return {
-        **plain,
-        "param_groups": [{**first_group, KEY: stored}, *other_groups],
-        KEY: {key: first[key] for key in SUMMARY_KEYS if key in first},
-    }
+    summary = {key: first[key] for key in SUMMARY_KEYS if key in first}
+    if "param_groups" not in plain:  # an optimiser with a layout of its own
+        return {**plain, KEY: {**summary, KEY: stored}}
+    first_group, *other_groups = plain["param_groups"]
+    return {**plain, "param_groups": [{**first_group, KEY: stored}, *other_groups], KEY: summary}
 
 
 def split_entries(state_dict: Any) -> tuple[dict[str, Any], dict[str, Entry]]:
@@ -50,15 +49,23 @@ def split_entries(state_dict: Any) -> tuple[dict[str, Any], dict[str, Entry]]:
     Raises:
         ConfigError: It is no optimiser's state, or a later release wrote it.
     """
-    if not isinstance(state_dict, Mapping) or not state_dict.get("param_groups"):
+    if not isinstance(state_dict, Mapping) or not state_dict.keys() & {"param_groups", KEY}:
         raise ConfigError(
             "load_state_dict: this is not the state of a DistributedOptimizer. Pass what its "
             "state_dict() returned."
         )
     plain = dict(state_dict)
-    plain["param_groups"] = groups = [dict(group) for group in plain["param_groups"]]
-    summary = plain.pop(KEY, {"format": FORMAT})
-    entries = {name: one[0] for group in groups for name, one in group.pop(KEY, {}).items()}
+    if groups := [dict(group) for group in plain.get("param_groups", ())]:
+        plain["param_groups"] = groups
+    summary = dict(plain.pop(KEY, {"format": FORMAT}))
+    places = [*groups, summary]
+    stored = {name: one for place in places for name, one in place.pop(KEY, {}).items()}
+    entries = {name: one[0] for name, one in stored.items()}
+    if any("node" in one[0] and not isinstance(one, tuple) for one in stored.values()):
+        raise ConfigError(
+            "load_state_dict: the state has been flattened and rebuilt, which loses parts of it. "
+            "With torch.distributed.checkpoint, leave full_state_dict and broadcast_from_rank0 off."
+        )
     if (newest := max(one["format"] for one in (summary, *entries.values()))) > FORMAT:
         raise ConfigError(
             f"load_state_dict: the state has format {newest}, but this release reads "

@@ -1,5 +1,6 @@
 """Shares the batches of an epoch among ranks of unequal speed, by a counter in the store."""
 
+import math
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -9,7 +10,7 @@ from offbeat.core.errors import ComputeError
 
 MAX_CLAIM = 16  # batches at a time
 END_SHARE = 4  # a rank claims at most this fraction of its part of the rest
-NEGLIGIBLE = 0.05  # the share of a step that a claim may take, without being made in advance
+NEGLIGIBLE = 0.01  # the share of a step that a claim may take, without being made in advance
 
 
 class Tickets:
@@ -31,13 +32,16 @@ class Tickets:
         self._held = self._taken = 0
         self._thread = ThreadPoolExecutor(1)
         self._claim: Future[int] | None = None
-        self._claim_s = 0.0  # how long the last one took
+        self._claim_s = 0.0  # the longest that one has taken
         self._taken_s = time.monotonic()
 
     def take(self, share: float) -> bool:
         """Return whether this rank, which takes about ``share`` of all batches, gets another."""
         before_s, self._taken_s = self._taken_s, time.monotonic()
-        size = max(1, min(MAX_CLAIM, self._taken, int(self._unclaimed * share / END_SHARE)))
+        delay = self._claim_s / max(self._taken_s - before_s, 1e-9)  # of a claim, in steps
+        is_distant = delay > NEGLIGIBLE
+        fitting = min(MAX_CLAIM, self._taken, int(self._unclaimed * share / END_SHARE))
+        size = max(1, min(fitting, math.ceil(4 * delay)))  # half of them outlast two claims
         if not self._held:
             self._held = self._claim.result() if self._claim else self._add(size)
             self._claim = None
@@ -46,8 +50,12 @@ class Tickets:
             return False
         self._held -= 1
         self._taken += 1
-        is_slow = self._claim_s > NEGLIGIBLE * (self._taken_s - before_s)
-        if self._claim is None and self._held <= size // 2 and (size > 1 or is_slow):
+        if (
+            self._claim is None
+            and self._held <= size // 2
+            and is_distant
+            and (fitting or delay > 1)
+        ):
             self._claim = self._thread.submit(self._add, size)
         return True
 
@@ -63,5 +71,5 @@ class Tickets:
                 f"epoch(): the process group's store is gone, so rank 0 has ended. After a break, "
                 f"call optimizer.synchronize() on every rank. The backend reports: {error}"
             ) from error
-        self._claim_s = time.monotonic() - began_s
+        self._claim_s = max(self._claim_s, time.monotonic() - began_s)
         return max(0, size + min(0, self._unclaimed))

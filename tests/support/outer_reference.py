@@ -38,7 +38,7 @@ VARIANTS = {
     ),
     "diloco": (
         f"diloco(allreduce=ring, compressor='topk({TOP})', warmup_steps=3)",
-        {"compress": keep_largest, "warmup": 3, "lr": 0.7, "momentum": 0.9},
+        {"compress": keep_largest, "warmup": 3, "momentum": 0.9},
         1e-10,
     ),
 }
@@ -63,7 +63,7 @@ def read_counts(trace, rounds, nodes=N):
     )
 
 
-def train_by_hand(counts, lr=1.0, momentum=0.5, is_equal=False, compress=None, warmup=0):
+def train_by_hand(counts, lr=0.7, momentum=0.5, is_equal=False, compress=None, warmup=0):
     """Return the nodes' models ``[n, d]``. The ``counts`` include the rounds of the warm-up."""
     _, inputs, targets = make_problem()
     models = [make_problem()[0] for _ in range(N)]

@@ -439,6 +439,12 @@ def local_steps(folder: Path) -> int:
         raise ConfigError(f"{path}: is beside a trace, but was not written by the run that made it")
     if run["algorithm"].get("dylu") and "moments" not in run.get("record", {}):
         raise ConfigError(f"{path}: {UNKNOWN_STEPS}")  # the first release did not mark uneven jobs
+    method = run["algorithm"]
+    has_outer_options = "compressor" in method or method.get("warmup_steps")
+    if method.get("name") == "async-diloco" or (
+        method.get("name") == "diloco" and has_outer_options
+    ):
+        return 1  # a round has several jobs
     try:
         with forbid_code():  # the folder may be someone else's
             return int(WORK.table(run["work"]).steps)

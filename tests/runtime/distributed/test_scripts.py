@@ -160,6 +160,10 @@ def change_stages(rank):
     assert_same(model, right)
 
 
+def test_a_new_stage_starts_from_the_mean_and_close_frees_the_model(pool):
+    pool.run(change_stages)
+
+
 def start_stage_from_first_rank(rank):
     model = make_model()
     train(model, [wrap(model)], 4)
@@ -175,6 +179,11 @@ def start_stage_from_first_rank(rank):
         if replica() is None:
             break
     assert replica() is None
+
+
+@pytest.mark.wide
+def test_a_new_stage_takes_what_only_rank_0_has_loaded(pool):
+    pool.run(start_stage_from_first_rank)
 
 
 def make_optimizers(model):
@@ -201,6 +210,11 @@ def use_two_optimizers(rank):
         assert optimizers[0].bytes_sent == exchanges * 2 * (N - 1) / N * flatten(model).nbytes
 
 
+@pytest.mark.wide
+def test_two_optimisers_share_their_communication_and_resume(pool):
+    pool.run(use_two_optimizers)
+
+
 def add_second_layers(rank):
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
@@ -224,6 +238,11 @@ def add_second_layers(rank):
     assert_same(model, right)
 
 
+@pytest.mark.wide
+def test_a_second_layer_of_communication_is_refused(pool):
+    pool.run(add_second_layers)
+
+
 def average_teacher(rank):
     for is_frozen in (True, False):
         right, student = make_model(), make_model()
@@ -244,6 +263,11 @@ def average_teacher(rank):
             assert_same(*teachers)
         assert_same(teachers[1], own)
         assert_same(student, right)
+
+
+@pytest.mark.wide
+def test_a_teacher_is_averaged_and_gets_no_momentum(pool):
+    pool.run(average_teacher)
 
 
 # -- Ranks that do different things ------------------------------------------------------------
@@ -273,6 +297,11 @@ def miss_backward_passes(rank):
     assert_same(model, right)
 
 
+@pytest.mark.wide
+def test_a_rank_whose_backward_pass_fails_takes_the_clipped_gradient(pool):
+    pool.run(miss_backward_passes)
+
+
 def checkpoint_reentrantly(rank):
     def run(uses_offbeat):
         torch.manual_seed(0)
@@ -299,6 +328,11 @@ def checkpoint_reentrantly(rank):
     assert optimizer.bytes_sent == 3 * 2 * (N - 1) / N * flatten(model).nbytes
 
 
+@pytest.mark.wide
+def test_reentrant_checkpointing_needs_one_all_reduce_per_step(pool):
+    pool.run(checkpoint_reentrantly)
+
+
 def accumulate_around_an_evaluation(rank):
     right, model = make_model(), make_model()
     wrapper, plain = DDP(right), torch.optim.SGD(right.parameters(), lr=0.1)
@@ -316,11 +350,21 @@ def accumulate_around_an_evaluation(rank):
     assert optimizer.bytes_sent == 2 * (N - 1) / N * flatten(model).nbytes
 
 
+@pytest.mark.wide
+def test_ddps_sync_flag_holds_and_an_evaluation_leaves_the_gradients(pool):
+    pool.run(accumulate_around_an_evaluation)
+
+
 def drift_apart(rank):
     model = make_model()
     inner = torch.optim.SGD(model.parameters(), lr=0.1 if rank else 0.09)
     with pytest.raises(offbeat.ConfigError, match="no longer hold one model"):
         train(model, [wrap(model, "allreduce", inner)], 50)
+
+
+@pytest.mark.wide
+def test_models_that_drift_apart_are_an_error(pool):
+    pool.run(drift_apart)
 
 
 # -- What DDP users have -----------------------------------------------------------------------
@@ -356,37 +400,34 @@ def mix_precisions(rank):
     assert model[0].tolist() == [1 - 1 / 64] * 3
 
 
+@pytest.mark.wide
+def test_mixed_parameters_train_with_a_state_in_float32(pool):
+    pool.run(mix_precisions)
+
+
 def call_own_methods(rank):
     class WithModes(torch.optim.SGD):
         def eval(self):
             self.mode = "eval"
+
+        def state_dict(self):
+            return {"mode": self.mode}
+
+        def load_state_dict(self, state):
+            self.loaded = state
 
     model = make_model()
     optimizer = wrap(model, DILOCO, WithModes(model.parameters(), lr=0.1))
     optimizer.eval()
     assert optimizer.mode == optimizer.optimizer.mode == "eval"
     assert not hasattr(optimizer, "train")
+    optimizer.load_state_dict(save_and_load(optimizer.state_dict()))
+    assert optimizer.loaded == {"mode": "eval"}
 
 
-@pytest.mark.each(6)
-@pytest.mark.parametrize(
-    "script",
-    [
-        change_stages,
-        start_stage_from_first_rank,
-        use_two_optimizers,
-        add_second_layers,
-        average_teacher,
-        miss_backward_passes,
-        checkpoint_reentrantly,
-        accumulate_around_an_evaluation,
-        drift_apart,
-        mix_precisions,
-        call_own_methods,
-    ],
-)
-def test_a_script_passes_its_checks_on_all_ranks(script, pool):
-    pool.run(script)
+@pytest.mark.wide
+def test_the_optimisers_own_methods_and_state_layout_are_kept(pool):
+    pool.run(call_own_methods)
 
 
 # -- Changes from outside a step ---------------------------------------------------------------

@@ -98,6 +98,13 @@ def test_compressed_updates_converge_with_less_traffic(compressor):
     assert found.final["bytes"] < 0.5 * exact.final["bytes"]
 
 
+@pytest.mark.parametrize("method", ["async-diloco", "diloco(allreduce=ring, warmup_steps=2)"])
+def test_its_trace_gives_another_run_its_step_times(method, tmp_path):
+    train(method, "4 2.0", rounds=4, folder=tmp_path)
+    fleet = {"workers": 4, "speeds": f"trace('{tmp_path / 'trace.jsonl'}')"}
+    assert train("allreduce", fleet, rounds=5, work=None).final["time_s"] == 10
+
+
 def test_a_compressor_that_adds_traffic_is_reported(caplog):
     train("async-diloco(compressor='topk(0.5)')", rounds=2)
     assert caplog.text.count("more traffic than an uncompressed") == 1
