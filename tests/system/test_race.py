@@ -9,22 +9,18 @@ from pathlib import Path
 import pytest
 from namespaces import needed
 
-import offbeat
-from offbeat.workers.data.images import load_images
+from offbeat.workers.data.images import SYSTEM_FOLDERS
 
 SCRIPT = Path(__file__).parents[2] / "benchmarks" / "race.py"
+IMAGES = Path(SYSTEM_FOLDERS["fashion-mnist"])
 
 
 @needed
 @pytest.mark.soak
-@pytest.mark.timeout(300)
+@pytest.mark.skipif(not IMAGES.exists(), reason="needs the package dataset-fashion-mnist")
 def test_the_quick_race_trains_on_a_slow_cluster(tmp_path):
     pytest.importorskip("torch")
-    try:
-        load_images("fashion-mnist")
-    except offbeat.ConfigError as error:
-        pytest.skip(str(error))
-    output = subprocess.check_output([sys.executable, SCRIPT, "--quick"], cwd=tmp_path)
+    output = subprocess.check_output([sys.executable, SCRIPT, "--quick"], cwd=tmp_path, timeout=300)
     figures = json.loads(output.splitlines()[-1])["figures"]
     ddp = figures["DDP"]
     # Each of 24 steps waits 0.2 s for the stragglers, and 0.2 s for the links.
