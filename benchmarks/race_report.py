@@ -65,7 +65,11 @@ def print_table(problem: str, standings: Standings) -> None:
         steps = join_values([str(entry.steps or "-") for entry in own])
         print_row(name, rates, steps, *(format_entry(one, name) for one in standings.values()))
         if all(entry.predicted_s for entry in own):
-            print_row(f"*{name}, predicted*", "", "", *(f"*{one.predicted_s:.1f}*" for one in own))
+            cells = [
+                f"*{one[name].predicted_s:.1f}*" if name in one else ""
+                for one in standings.values()
+            ]
+            print_row(f"*{name}, predicted*", "", "", *cells)
 
 
 def draw_case(axes: Axes, entries: dict[str, Entry]) -> None:

@@ -86,6 +86,9 @@ CONTENDERS = {
         method="allreduce", is_balanced=True, cases=("stragglers", "both")
     ),
     ASYNC: Contender(method="async-diloco", local_steps=8),
+    "async-diloco, bf16": Contender(
+        method="async-diloco(compressor='bf16')", local_steps=8, cases=("slow links",)
+    ),
 }
 
 
