@@ -72,7 +72,7 @@ PARTS = (
         {
             "seed": 1,
             "task": DIGITS,
-            "algorithm": ["diloco(allreduce=ring)", "async-diloco"],
+            "algorithm": ["diloco(allreduce=ring, momentum=0.5)", "async-diloco"],
             "work": "local-steps(adamw(lr=0.03), steps=8)",
             "fleet": {"workers": 8, "stragglers": "2x4", "latency_s": 0.28},
             "stop": {"seconds": 200},

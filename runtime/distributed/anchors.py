@@ -13,7 +13,6 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.allreduce import AllReduceSGD
 from offbeat.algorithms.gossip.async_diloco import OuterRounds
-from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.distributed.edits import EditDetector
 from offbeat.runtime.distributed.parameters import LoopParameters
@@ -31,7 +30,7 @@ class Fields(NamedTuple):
 FIELDS = {
     "slowmo": Fields(("z",), ("slow",)),
     "noloco": Fields(("x",), ("m",)),
-    "relaysgd": Fields(),  # older models are on their way through the tree
+    "relaysgd": Fields(),  # older models are on their way through the tree, so it must restart
 }
 
 
@@ -62,16 +61,15 @@ class Anchors:
         self.unequal: set[int] = set()
         self._frozen: set[int] = set()
 
-    def reset_replaced(self, node: Any, foreign: Collection[int]) -> None:
-        """Restart the replaced parameters. An unwrapped optimiser trains the ``foreign`` ones."""
+    def reset_replaced(self, node: Any, foreign: Collection[int]) -> bool:
+        """Restart the replaced parameters, and return whether there are any.
+
+        An unwrapped optimiser trains the ``foreign`` ones, so changes to those alone do not count.
+        """
         if not (replaced := self.detector.take_replaced()).difference(foreign):
-            return
-        if not self.fields.models:
-            raise ConfigError(
-                "the parameters were loaded or modified between two steps, which this method "
-                "cannot follow. Create a new DistributedOptimizer after such a change."
-            )
+            return False
         self._reset(node, replaced)
+        return True
 
     def set_frozen(self, node: Any, frozen: Collection[int]) -> None:
         """Restart the parameters that were frozen or unfrozen since the last call."""

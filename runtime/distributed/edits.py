@@ -16,6 +16,7 @@ from offbeat.runtime.distributed.parameters import LoopParameters, sample_entrie
 
 SAMPLED_ENTRIES = 512  # of each parameter
 MAX_HABITUAL_STEPS = 4  # the size of an edit after every step, relative to that step
+ROUNDING = 1e-5  # of a parameter's largest entry: what swapping by arithmetic and back may leave
 
 
 class EditDetector:
@@ -28,6 +29,8 @@ class EditDetector:
         self._was_edited = torch.zeros(len(self._trainable), dtype=torch.bool, device=self._device)
         self._is_replaced = torch.zeros_like(self._was_edited)
         self._is_first = True
+        shares = [max(ROUNDING, torch.finfo(dtype).eps) for dtype in parameters.dtypes]
+        self._rounding = torch.tensor(shares, device=self._device)
 
     def _sample(self) -> Tensor:
         return sample_entries(self._trainable, SAMPLED_ENTRIES)
@@ -39,6 +42,7 @@ class EditDetector:
         edit = now - after
         size = edit.abs().amax(1)
         is_beyond_step = (edit * (now - before)).amax(1) > 0
+        is_beyond_step &= size > self._rounding * after.abs().amax(1)
         is_small = size <= MAX_HABITUAL_STEPS * (after - before).abs().amax(1)
         self._is_replaced = self._is_replaced | (is_beyond_step & ~(is_small & self._was_edited))
         self._was_edited = (size > 0) | self._is_first

@@ -20,7 +20,7 @@ from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.anchors import Anchors, find_fields
 from offbeat.runtime.distributed.node import DistributedNode
-from offbeat.runtime.distributed.parameters import LoopParameters, get_local
+from offbeat.runtime.distributed.parameters import LoopParameters, compute_checksums, get_local
 from offbeat.runtime.distributed.progress import Progress
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.settings import Setup
@@ -103,7 +103,9 @@ class LoopNode:
 
     def _replace_node(self) -> None:
         self.node.discard_messages()
+        counts = self.node.counts
         self.node = self._make_node()
+        self.node.counts = counts
 
     def start(self) -> None:
         """Start the method from the parameters, and load its first point. All ranks must."""
@@ -152,7 +154,9 @@ class LoopNode:
 
     def _reset_anchors(self) -> None:
         if self.anchors is not None:
-            self.anchors.reset_replaced(self.node.node, self._foreign)
+            is_replaced = self.anchors.reset_replaced(self.node.node, self._foreign)
+            if is_replaced and not self.anchors.fields.models:
+                self._restart_or_refuse()
             self.anchors.set_frozen(self.node.node, self._frozen)
             self._follow_model(self.anchors)
 
@@ -293,18 +297,41 @@ class LoopNode:
         change: Any = parameters.subtract_from(point)
         if self._unwritten:
             change = parameters.replace_pieces(change, self._unwritten, None)
-        self._was_modified = (change.abs() > 0).any() | self._was_modified  # NaN is no edit
-        if is_on_host or (self.node.round + 1) % EDIT_CHECK_ROUNDS == 0:
-            self._check_not_modified()
+        is_modified = (change.abs() > 0).any()  # NaN is no edit
+        if not is_on_host:
+            self._was_modified = is_modified | self._was_modified
+            if (self.node.round + 1) % EDIT_CHECK_ROUNDS == 0:
+                self._check_not_modified()
+        elif is_modified:
+            self._restart_or_refuse()
+
+    def restart_if_loaded(self, has_changed: bool) -> bool:
+        """Start again if all ranks have changed to the same parameters, and return whether so."""
+        tensors = [get_local(p) for p in self._parameters.trainable.values()]
+        own = compute_checksums(tensors) if has_changed else None
+        with self._transport.waiting_for(None):
+            checksums = self._ranks.gather(own)
+        is_loaded = has_changed and all(theirs == own for theirs in checksums)
+        if is_loaded:
+            self.start()
+        return is_loaded
+
+    def _restart_or_refuse(self) -> None:
+        self._progress.wait_for_all(lambda kind: self._refuse_edit())  # if others just go on
+        if not self.restart_if_loaded(has_changed=True):
+            self._refuse_edit()
 
     def _check_not_modified(self) -> None:
         was_modified, self._was_modified = bool(self._was_modified), False
         if was_modified:
-            raise ConfigError(
-                f"the parameters were modified between two steps, which "
-                f"{get_method_name(self._method)} cannot follow with these settings. Create a new "
-                "DistributedOptimizer after such a change, or use dsgd or choco with an optimizer."
-            )
+            self._refuse_edit()
+
+    def _refuse_edit(self) -> None:
+        raise ConfigError(
+            f"the parameters were modified between two steps, which "
+            f"{get_method_name(self._method)} cannot follow with these settings. Create a new "
+            "DistributedOptimizer after such a change, or use dsgd or choco with an optimizer."
+        )
 
     def read_model(self) -> Tensor:
         """Return this node's model, which for a few methods is not the point of its gradient."""

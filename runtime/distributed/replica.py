@@ -222,14 +222,9 @@ class Replica:
         """Start the method again, if all ranks have loaded the same weights before any step."""
         self._has_started = True
         self.progress.count_exchange(START)
-        parameters = self.parameters
-        checksums = None
-        if may_restart and parameters.differ_from(self.loop.points[0]):
-            checksums = compute_checksums([get_local(p) for p in parameters.trainable.values()])
-        with self.transport.waiting_for(None):
-            all_checksums = self.ranks.gather(checksums)
-        if checksums is not None and all(theirs == checksums for theirs in all_checksums):
-            self.loop.start()
+        self.loop.restart_if_loaded(
+            may_restart and self.parameters.differ_from(self.loop.points[0])
+        )
 
     def average_loss(self, loss: Any) -> Any:
         """Return the mean of the ranks' losses, so that a line search decides alike on all."""
@@ -407,10 +402,12 @@ class Replica:
         with self.lock, parameters.preserved(frozen) as own, parameters.keeping_gradients():
             self._load_mean(frozen)
             self.own_parameters = own
+            writes = parameters.count_writes()
             try:
                 yield
             finally:
                 self.own_parameters = None
+                self._writes += parameters.count_writes() - writes  # those are undone
 
     @property
     def can_communicate(self) -> bool:
@@ -440,6 +437,12 @@ class Replica:
         self.loop.node.discard_messages()
         first, *others = self.ranks.gather(parameters.count_writes() != self._writes)
         if first and not any(others):  # as before DDP, only rank 0 has loaded weights
+            if others and self.uses_node and self.steps and self.transport.index == 0:
+                self.warn_once(
+                    "only the first rank has written to the model since the last step, so all "
+                    "continue with its weights, and not with the mean. To get the mean, swap or "
+                    "edit weights on all ranks, or after close()."
+                )
             for tensor in parameters.list_state():
                 self.transport.broadcast(tensor)
         elif self.steps:

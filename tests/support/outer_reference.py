@@ -100,7 +100,7 @@ def train_by_hand(counts, lr=0.7, momentum=0.5, is_equal=False, compress=None, w
     return np.stack([flatten(model) for model in models])
 
 
-def check_run(result, variant):
+def assert_equals_plain_loop(result, variant):
     """Assert that a run equals the plain loop with its recorded step counts, and return those."""
     _, options, tolerance = VARIANTS[variant]
     counts = read_counts(result.trace, result.final["step"])
@@ -110,10 +110,10 @@ def check_run(result, variant):
     return counts
 
 
-def check_live_run(variant, fleet, folder, **options):
+def assert_live_run_is_exact(variant, fleet, folder, **options):
     """Assert that a resumed run on real processes equals the plain loop, and its own replay."""
     options |= {"stop": {"steps": 5}, "folder": folder, **SETTINGS}
     offbeat.run(make_task(), VARIANTS[variant][0], fleet, **options)
     result = offbeat.resume(folder, overrides=["stop.steps=8"], task=make_task(), progress=False)
-    assert len(check_run(result, variant)) == 8
+    assert len(assert_equals_plain_loop(result, variant)) == 8
     np.testing.assert_array_equal(offbeat.replay(folder, task=make_task()).x, result.x)

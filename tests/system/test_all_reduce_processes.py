@@ -9,7 +9,7 @@ import numpy as np
 import psutil
 import pytest
 from baselines import BASELINES
-from outer_reference import PAIRS, check_live_run
+from outer_reference import PAIRS, assert_live_run_is_exact
 from peering import Ring, table
 from torch_models import build
 
@@ -155,7 +155,7 @@ def test_a_lost_folder_is_refused_if_each_node_has_its_own_state(tmp_path):
     ("variant", "fleet"), [("plain", "4 real"), ("top-k, warm-up", "4 0.01 stragglers=1x4")]
 )
 def test_async_diloco_equals_a_plain_loop_and_replays(variant, fleet, tmp_path):
-    check_live_run(variant, fleet, tmp_path, engine="zmq")
+    assert_live_run_is_exact(variant, fleet, tmp_path, engine="zmq")
 
 
 OUTER_ROUNDS = f"async-diloco(compressor='topk(5)', warmup_steps=2, step_counts={PAIRS})"

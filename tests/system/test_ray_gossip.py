@@ -11,7 +11,7 @@ import pytest
 import ray
 from baselines import BASELINES
 from canonical import METHODS, N, canonical
-from outer_reference import check_live_run
+from outer_reference import assert_live_run_is_exact
 
 import offbeat
 from offbeat.algorithms.gossip import ad_psgd, dsgt
@@ -341,4 +341,6 @@ def test_a_driver_that_is_killed_is_resumed(method, mode, tmp_path):
 @pytest.mark.wide
 @pytest.mark.parametrize("variant", ["plain", "top-k, warm-up"])
 def test_async_diloco_equals_a_plain_loop_and_replays(variant, tmp_path):
-    check_live_run(variant, "4 0.01 stragglers=1x4", tmp_path, engine="ray(workers_per_actor=2)")
+    assert_live_run_is_exact(
+        variant, "4 0.01 stragglers=1x4", tmp_path, engine="ray(workers_per_actor=2)"
+    )

@@ -15,7 +15,7 @@ from outer_reference import (
     PAIRS,
     SETTINGS,
     VARIANTS,
-    check_run,
+    assert_equals_plain_loop,
     make_task,
     train_by_hand,
 )
@@ -294,7 +294,7 @@ def test_the_torch_engine_equals_a_plain_loop_after_a_resume(variant, pool, tmp_
     method, _, tolerance = VARIANTS[variant]
     pool.run(run_on_engine, method, tmp_path / "run", {})
     result = offbeat.resume(tmp_path / "run", task=make_task())
-    assert len(check_run(result, variant)) == 8
+    assert len(assert_equals_plain_loop(result, variant)) == 8
     replayed = offbeat.replay(tmp_path / "run", task=make_task())
     np.testing.assert_allclose(replayed.x, result.x, rtol=0, atol=tolerance)
 

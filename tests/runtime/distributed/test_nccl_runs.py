@@ -11,7 +11,15 @@ import pytest
 import torch
 import torch.distributed as dist
 from gossip_ranks import METHODS, N, Trainer, flatten, make_problem, supports
-from outer_reference import LOCAL_STEPS, LR, SETTINGS, VARIANTS, check_run, make_task, train_by_hand
+from outer_reference import (
+    LOCAL_STEPS,
+    LR,
+    SETTINGS,
+    VARIANTS,
+    assert_equals_plain_loop,
+    make_task,
+    train_by_hand,
+)
 from strict_group import HostClock, StrictGroup, open_strict_group, open_strict_world, simulate_cuda
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -317,7 +325,10 @@ def test_the_torch_engine_equals_the_simulator(name, own_pool):
 def test_async_diloco_on_the_torch_engine_equals_a_plain_loop(variant, own_pool, tmp_path):
     options = SETTINGS | {"stop": {"steps": 5}, "folder": tmp_path / "run"}
     own_pool.run(run_strictly, VARIANTS[variant][0], options)
-    assert len(check_run(offbeat.resume(tmp_path / "run", task=make_task()), variant)) == 5
+    assert (
+        len(assert_equals_plain_loop(offbeat.resume(tmp_path / "run", task=make_task()), variant))
+        == 5
+    )
 
 
 def make_straggling_task(rank):

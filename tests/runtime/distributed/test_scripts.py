@@ -451,6 +451,9 @@ def edit_in_mid_round(rank, method, edit):
         with optimizer.averaged():
             assert_same(model, make_model(7))
         model.load_state_dict(own)
+    elif edit == "round":  # as when a schedule-free optimiser returns from eval()
+        for p in (*model.parameters(), *right.parameters()):
+            p.data.mul_(1 + 1e-6)
     elif edit != "clamp":
         reference.restart(right[0].parameters())
     for one, stepped in ((right, reference), (model, optimizer)):
@@ -463,8 +466,8 @@ def edit_in_mid_round(rank, method, edit):
     assert_same(model, right)
 
 
-@pytest.mark.each(10)
-@pytest.mark.parametrize("edit", ["shrink", "load", "freeze", "swap", "clamp"])
+@pytest.mark.each(12)
+@pytest.mark.parametrize("edit", ["shrink", "load", "freeze", "swap", "round", "clamp"])
 @pytest.mark.parametrize("method", [DILOCO, "diloco(allreduce=ring, compressor=identity)"])
 def test_an_edit_restarts_the_outer_momentum_unless_it_is_part_of_a_step(method, edit, pool):
     pool.run(edit_in_mid_round, method, edit)
@@ -487,6 +490,22 @@ def load_late(rank, name):
 @pytest.mark.parametrize("name", [name for name in METHODS if name != "adom-plus"])
 def test_weights_loaded_before_the_first_step_are_the_start(name, pool):
     pool.run(load_late, name)
+
+
+def load_in_mid_run(rank, name):
+    right, late = (Trainer(rank, name, "ring") for _ in range(2))
+    late.run(4)
+    late.model.load_state_dict(make_model().state_dict())
+    late.optimizer.state.clear()
+    right.run(4)
+    late.run(4)
+    assert_same(late.model, right.model)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", ["relaysgd", "exact-diffusion", "dsgt, overlapped", "custom"])
+def test_a_method_that_cannot_follow_loaded_weights_starts_again_from_them(name, pool):
+    pool.run(load_in_mid_run, name)
 
 
 def load_and_freeze(rank, method, wraps):

@@ -5,7 +5,14 @@ import random
 import numpy as np
 import pytest
 from canonical import canonical, experiment
-from outer_reference import PAIRS, SETTINGS, VARIANTS, check_run, make_task, read_counts
+from outer_reference import (
+    PAIRS,
+    SETTINGS,
+    VARIANTS,
+    assert_equals_plain_loop,
+    make_task,
+    read_counts,
+)
 from torch_models import build
 
 import offbeat
@@ -30,7 +37,7 @@ def train(method="async-diloco", fleet=8, task="quadratic(20, noise=0.1)", round
 def test_it_equals_a_plain_loop_and_resumes_and_replays_bitwise(variant, tmp_path):
     method = VARIANTS[variant][0]
     whole = train(method, UNEVEN, make_task(), 7, **SETTINGS)
-    check_run(whole, variant)
+    assert_equals_plain_loop(whole, variant)
     train(method, UNEVEN, make_task(), 4, folder=tmp_path, **SETTINGS)
     resumed = offbeat.resume(tmp_path, overrides=["stop.steps=7"], task=make_task(), progress=False)
     np.testing.assert_array_equal(resumed.x, whole.x)
