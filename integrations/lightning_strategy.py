@@ -164,7 +164,14 @@ class GossipStrategy(DDPStrategy):
         self._sample = None
         self._is_training = False
 
-    def teardown(self) -> None:
+    def on_train_start(self) -> None:
+        """Open the optimisers again, since a tuner trains several times within one ``fit``."""
+        for optimizer in self.optimizers:
+            optimizer._reopen()
+        self._is_training = True
+        self._final_state = None
+
+    def on_train_end(self) -> None:
         """Leave the mean model in the module, and keep this rank's state for later checkpoints."""
         if self._is_training:
             self._wait_for_ranks()
@@ -173,6 +180,11 @@ class GossipStrategy(DDPStrategy):
             self._is_training = False
             for optimizer in self.optimizers:
                 optimizer.close()
+
+    def teardown(self) -> None:
+        """Release the devices."""
+        if self._is_training:  # ``fit`` loaded a checkpoint, and had nothing left to do
+            self.on_train_end()
         super().teardown()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:

@@ -260,7 +260,11 @@ class JobRates(ScheduledRates):
     """
 
     def __init__(
-        self, rates: ScheduledRates, first: int, progress: RunProgress, counts_run_steps: bool
+        self,
+        rates: ScheduledRates,
+        first: int,
+        progress: RunProgress,
+        counts_run_steps: bool = False,
     ) -> None:
         self._rates = rates
         self._first = first

@@ -97,6 +97,7 @@ class RankPool:
         module = sys.modules[function.__module__]
         cloudpickle.register_pickle_by_value(module)
         request = cloudpickle.dumps((function, arguments))
+        cloudpickle.unregister_pickle_by_value(module)  # or it would affect later tests
         for connection in self._connections:
             connection.send_bytes(request)
         results = {}

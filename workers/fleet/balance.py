@@ -40,8 +40,8 @@ STARVED_SHARE = 0.1  # of the samples of the worker with the most
 class BatchRule:
     """Smaller batches for slower workers, so that all finish together."""
 
-    weights_by_samples: bool = False
     spec: Spec | None = None
+    weights_by_samples: bool = False
 
 
 @dataclass
@@ -61,7 +61,7 @@ def batch(weights: Literal["equal", "samples"] | None = None) -> BatchRule:
         weights: "samples" weights each result by its samples, which is best for shuffled data.
             "equal", the default, keeps the weight of slow workers, for those with different data.
     """
-    return BatchRule(weights == "samples")
+    return BatchRule(weights_by_samples=weights == "samples")
 
 
 @BALANCE.register("deadline")
