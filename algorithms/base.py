@@ -13,13 +13,14 @@ Base = TypeVar("Base")
 
 COMPATIBLE_WORK = RenamedAttribute("needs", "compatible_work")
 
-OptimizerUse = Literal["step", "outer", "mean"] | None
+OptimizerUse = Literal["step", "outer", "mean", "tracked", "server"] | None
 """How a method treats the update of a run's ``optimizer``.
 
 "step": the update is the local step itself, so the method's ``lr`` is set to 1. "outer": the
 method's ``lr`` is that of an outer optimiser, and stays. "mean": the workers send plain gradients,
-and the method applies its ``mean_optimizer`` to their all-reduced mean. None: the method is its own
-optimiser.
+and the method applies its ``mean_optimizer`` to their all-reduced mean. "tracked": likewise, but
+each node has an optimiser, which steps on its estimate of that mean. "server": the server's
+optimiser steps on what the method passes to ``server.apply``. None: the method is its own.
 """
 
 ALGORITHMS = Registry(

@@ -168,9 +168,9 @@ class MeanStepper(Protocol):
         """Return the state of a new optimiser."""
 
     def step_in_place(
-        self, x: ArrayT, gradient: ArrayT, state: dict[str, Any], index: int
+        self, x: ArrayT, gradient: ArrayT, state: dict[str, Any], index: int | None = None
     ) -> ArrayT:
-        """Return the model after step number ``index``, and update ``state``."""
+        """Return the model after step ``index``, by default this round's, and update ``state``."""
 
 
 SETUP = RenamedMethod("meet", "setup", ("topology", "task"))
@@ -217,7 +217,7 @@ class Gossip(ABC):
     allreduce_scheme: Scheme | None = None
     """How ``node.all_reduce`` communicates: "ring", "tree" or "halving"; None if it is not used."""
     mean_optimizer: MeanStepper | None = None
-    """The run's ``optimizer``, which the runtime sets if ``optimizer_use`` is "mean"."""
+    """The run's ``optimizer``, if ``optimizer_use`` is "mean" or "tracked"."""
     needs_work_lr = False
     """Whether the runtime must keep ``work_lr`` up to date."""
     work_lr = 1.0

@@ -14,6 +14,10 @@ Both travel during a gradient: that of X leaves before it, and that of V is not 
 We initialise M_0 = V_0 = g(X_0). With M_0 = 0, as in the authors' logistic regression code,
 mean(V) = mean(M) never holds and the method converges to a wrong point.
 
+With a run's ``optimizer``, its step on V replaces -lr V, which the paper's theory does not cover.
+M then takes the place of the optimiser's own momentum, and like that it starts from zero:
+M_0 = V_0 = lam g(X_0). MoTEF-VR corrects no error in M_0, so it keeps g(X_0).
+
 The theory assumes a symmetric W. Otherwise the fixed point is the same, but it may be unstable.
 Without compression, for f = L/2 |x|^2 and an eigenvalue l of W, disagreement evolves like z^k with
 
@@ -32,13 +36,14 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
-from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node
+from offbeat.algorithms.gossip.tracking import Tracking
 from offbeat.core.registry import Positive, Share
 
 __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
 
 
-class MoTEF(Gossip):
+class MoTEF(Tracking):
     """Momentum tracking with compression and error feedback. ``lam = 1`` gives BEER."""
 
     capabilities = ELEMENTWISE
@@ -53,16 +58,18 @@ class MoTEF(Gossip):
         self.lam = lam
 
     def init(self, node: Node) -> NDArray:
+        self._init_optimizer(node)
         node.publish("x", node.x)
         return node.x
 
     def begin(self, node: Node, gradient: NDArray) -> None:
-        """Initialise the momentum and its tracker: M_0 = V_0 = g(X_0)."""
-        node.m = node.v = gradient
+        """Initialise the momentum and its tracker: M_0 = V_0 = g(X_0), or lam times that."""
+        starts_from_zero = self.mean_optimizer is not None and self.points == 1
+        node.m = node.v = self.lam * gradient if starts_from_zero else gradient
 
     def ask(self, node: Node) -> NDArray:
         """Mix with the neighbours, and return where the next gradient is computed."""
-        node.x = node.x + self.gamma * node.mix("x") - self.lr * node.v
+        node.x = self._descend(node, node.x + self.gamma * node.mix("x"))
         node.publish("x", node.x)
         return node.x
 

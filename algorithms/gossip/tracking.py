@@ -8,6 +8,7 @@ mean(V) = mean(G), or mean(U), holds at all times, so non-IID data causes no bia
 first order needs lr L < 1 + lambda_n(W). If W has eigenvalues far from the real line, as on a
 directed ring, lr must be smaller; the analysis in ``motef.py`` applies with gamma = 1. Some papers
 use the name adapt-then-combine for V <- (V + G_new - G_old) W, which needs two exchanges per round.
+With a run's ``optimizer``, its step on V replaces -lr V. The papers' theory does not cover that.
 
 Di Lorenzo and Scutari, NEXT, 2016 (arXiv:1602.00591); Pu and Nedic, Distributed Stochastic Gradient
 Tracking Methods, Math. Programming 2021 (arXiv:1805.11454). Takezawa et al., Momentum Tracking,
@@ -17,7 +18,7 @@ code starts from one exact average of the first gradients.
 
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.algorithms.gossip.dsgd import Order
 from offbeat.core.registry import Fraction, Positive
@@ -25,7 +26,24 @@ from offbeat.core.registry import Fraction, Positive
 __all__ = ["DSGT", "dsgt", "momentum_tracking"]
 
 
-class DSGT(Gossip):
+class Tracking(Gossip):
+    """A method whose nodes step on ``node.v``, their estimate of the mean gradient."""
+
+    optimizer_use: OptimizerUse = "tracked"
+    lr: float
+
+    def _init_optimizer(self, node: Node) -> None:
+        if self.mean_optimizer is not None:
+            node.optimizer_state = self.mean_optimizer.init_state(node.x)
+
+    def _descend(self, node: Node, x: NDArray) -> NDArray:
+        """Return x - lr V, or ``x`` after the step of the run's optimiser on V."""
+        if self.mean_optimizer is None:
+            return x - self.lr * node.v
+        return self.mean_optimizer.step_in_place(x, node.v, node.optimizer_state)
+
+
+class DSGT(Tracking):
     """Tracks the nodes' mean gradient, or their mean momentum if ``momentum`` is not zero."""
 
     capabilities = ELEMENTWISE
@@ -45,6 +63,7 @@ class DSGT(Gossip):
         return () if self.adapt_first else ("v",)
 
     def init(self, node: Node) -> NDArray:
+        self._init_optimizer(node)
         if not self.adapt_first:
             node.publish("x", node.x)
         return node.x
@@ -60,7 +79,7 @@ class DSGT(Gossip):
             node.x = node.average("x")
             node.v = node.average("v")
         else:
-            node.x = node.average("x") - self.lr * node.v
+            node.x = self._descend(node, node.average("x"))
             node.publish("x", node.x)
         return node.x
 
@@ -74,7 +93,7 @@ class DSGT(Gossip):
 
     def _publish(self, node: Node) -> None:
         if self.adapt_first:
-            node.x = node.x - self.lr * node.v
+            node.x = self._descend(node, node.x)
             node.publish("x", node.x)
         node.publish("v", node.v)
 

@@ -7,6 +7,7 @@ Islamov, Safaryan, Alistarh, AISTATS 2024 (arXiv:2310.20452). Every method of th
 They differ only in which worker gets the job that replaces the one just applied. A job carries the
 model from the moment it is *assigned*, and a busy worker queues it. With ``wait`` = b, results are
 applied as they arrive, and after b of them b new jobs are assigned with the same model.
+With a run's ``optimizer``, the server takes its step on g instead, which the theory does not cover.
 
 The authors' released simulator computes a reassigned job on the wrong worker's data, and never
 starts a job that was queued on a busy worker. We reproduce neither. Which of the waiting and
@@ -14,7 +15,15 @@ shuffle-once variants the paper runs asynchronously is UNVERIFIED against its fu
 """
 
 from offbeat.algorithms.server.contract import ALGORITHMS
-from offbeat.algorithms.server.method import Finisher, Method, Permuted, Schedule, StepSize, Uniform
+from offbeat.algorithms.server.method import (
+    Finisher,
+    GradientMethod,
+    Method,
+    Permuted,
+    Schedule,
+    StepSize,
+    Uniform,
+)
 from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = [
@@ -39,7 +48,7 @@ def pure(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
         lr: Learning rate.
         wait: Number of results to collect before assigning new jobs. With n, this is minibatch SGD.
     """
-    return Method(Schedule(Finisher(), wait), [StepSize(lr)])
+    return GradientMethod(Schedule(Finisher(), wait), [StepSize(lr)])
 
 
 @ALGORITHMS.register("random")
@@ -51,7 +60,7 @@ def random(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
         wait: Number of results to collect before assigning new jobs. Their workers are drawn
             with replacement (UNVERIFIED against the paper).
     """
-    return Method(Schedule(Uniform(), wait), [StepSize(lr)])
+    return GradientMethod(Schedule(Uniform(), wait), [StepSize(lr)])
 
 
 @ALGORITHMS.register("shuffled")
@@ -62,7 +71,7 @@ def shuffled(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
         lr: Learning rate.
         wait: Number of results to collect before assigning new jobs.
     """
-    return Method(Schedule(Permuted(), wait), [StepSize(lr)])
+    return GradientMethod(Schedule(Permuted(), wait), [StepSize(lr)])
 
 
 @ALGORITHMS.register("shuffle-once")
@@ -73,7 +82,7 @@ def shuffle_once(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
         lr: Learning rate.
         wait: Number of results to collect before assigning new jobs.
     """
-    return Method(Schedule(Permuted(once=True), wait), [StepSize(lr)])
+    return GradientMethod(Schedule(Permuted(once=True), wait), [StepSize(lr)])
 
 
 @ALGORITHMS.register("minibatch")
@@ -84,7 +93,7 @@ def minibatch(*, lr: Positive = 0.1, batch: PositiveInt | None = None) -> Method
         lr: Learning rate of each gradient, so a round moves the model by lr times their sum.
         batch: Number of workers per round. None uses all workers.
     """
-    return Method(Schedule(Permuted(period=batch), batch, synchronous=True), [StepSize(lr)])
+    return GradientMethod(Schedule(Permuted(period=batch), batch, synchronous=True), [StepSize(lr)])
 
 
 @ALGORITHMS.register("random-reshuffling")
@@ -95,7 +104,7 @@ def random_reshuffling(*, lr: Positive = 0.1, batch: PositiveInt = 1) -> Method:
         lr: Learning rate of each gradient.
         batch: Number of workers per round.
     """
-    return Method(Schedule(Permuted(), batch, synchronous=True), [StepSize(lr)])
+    return GradientMethod(Schedule(Permuted(), batch, synchronous=True), [StepSize(lr)])
 
 
 @ALGORITHMS.register("shuffle-once-sgd")
@@ -106,7 +115,7 @@ def shuffle_once_sgd(*, lr: Positive = 0.1, batch: PositiveInt = 1) -> Method:
         lr: Learning rate of each gradient.
         batch: Number of workers per round.
     """
-    return Method(Schedule(Permuted(once=True), batch, synchronous=True), [StepSize(lr)])
+    return GradientMethod(Schedule(Permuted(once=True), batch, synchronous=True), [StepSize(lr)])
 
 
 @ALGORITHMS.register("sgd")
@@ -116,4 +125,4 @@ def sgd(*, lr: Positive = 0.1) -> Method:
     Args:
         lr: Learning rate.
     """
-    return Method(Schedule(Uniform(), synchronous=True), [StepSize(lr)])
+    return GradientMethod(Schedule(Uniform(), synchronous=True), [StepSize(lr)])

@@ -15,7 +15,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
-from offbeat.algorithms.server.method import Finisher, Method, Rule, Schedule, StepSize
+from offbeat.algorithms.server.method import (
+    Finisher,
+    GradientMethod,
+    Method,
+    Rule,
+    Schedule,
+    StepSize,
+)
 from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = ["DelayAdaptive", "delay_adaptive"]
@@ -25,6 +32,7 @@ __all__ = ["DelayAdaptive", "delay_adaptive"]
 class DelayAdaptive(Rule):
     """Scales an update of staleness tau by min(1, concurrency / tau)."""
 
+    scales_rate = True
     concurrency: int | None = None  # None: the number of workers
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
@@ -46,4 +54,4 @@ def delay_adaptive(*, lr: Positive = 0.1, concurrency: PositiveInt | None = None
         concurrency: The staleness tau_C up to which updates get the full step. None uses the
             number of workers.
     """
-    return Method(Schedule(Finisher()), [DelayAdaptive(concurrency), StepSize(lr)])
+    return GradientMethod(Schedule(Finisher()), [DelayAdaptive(concurrency), StepSize(lr)])

@@ -8,7 +8,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeGuard
 
 import numpy as np
 from numpy.typing import NDArray
@@ -257,10 +257,39 @@ class Method(Algorithm):
         self.schedule.joined(server, worker, lost)
 
 
+class GradientMethod(Method):
+    """A ``Method`` whose workers send gradients, so that a run's ``optimizer`` can step on them.
+
+    Adam would undo a factor on its gradient. So rules with ``scales_rate`` scale its step instead.
+    """
+
+    optimizer_use = "server"
+
+    def _step(self, server: Any, update: Update, g: NDArray, rules: Sequence[Rule]) -> None:
+        if not getattr(server, "has_optimizer", False):
+            super()._step(server, update, g, rules)
+            return
+        lr_factor: Any = 1.0
+        for rule in rules:
+            if getattr(rule, "scales_rate", False):
+                lr_factor = rule(server, update, lr_factor)
+            elif (transformed := rule(server, update, g)) is None:
+                return
+            else:
+                g = transformed
+        server.apply(g, float(lr_factor))
+
+
+def has_plain_schedule(method: Any) -> TypeGuard[Method]:
+    """Return whether ``method`` consists only of its rules and a ``Schedule``."""
+    return type(method) in (Method, GradientMethod) and type(method.schedule) is Schedule
+
+
 @dataclass
 class StepSize(Rule):
     """Multiplies the update by the learning rate ``lr``."""
 
+    scales_rate = True
     lr: float
     # Unused. Earlier checkpoints have it, and loading accepts only declared attributes.
     scale: NDArray | None = field(default=None, init=False)
@@ -268,7 +297,7 @@ class StepSize(Rule):
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
         if isinstance(g, np.ndarray):
             return np.asarray(self.lr, g.dtype) * g
-        return float(self.lr) * g  # a tensor
+        return float(self.lr) * g  # a tensor or a number
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
         """Transform the updates ``g [k, d]``, of staleness ``tau [k]``, in place."""

@@ -11,6 +11,7 @@ from offbeat.algorithms.server.method import (
     Buffer,
     DiscardStale,
     Finisher,
+    GradientMethod,
     Method,
     Schedule,
     StepSize,
@@ -29,4 +30,4 @@ def rennala(*, lr: Positive = 0.1, batch: PositiveInt = 8) -> Method:
         batch: Number of gradients per step.
     """
     fresh = DiscardStale(threshold=1)
-    return Method(Schedule(Finisher()), [fresh, Buffer(batch), StepSize(lr)])
+    return GradientMethod(Schedule(Finisher()), [fresh, Buffer(batch), StepSize(lr)])

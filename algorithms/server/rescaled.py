@@ -12,7 +12,14 @@ from dataclasses import dataclass, field
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
-from offbeat.algorithms.server.method import Finisher, Method, Rule, Schedule, StepSize
+from offbeat.algorithms.server.method import (
+    Finisher,
+    GradientMethod,
+    Method,
+    Rule,
+    Schedule,
+    StepSize,
+)
 from offbeat.core.registry import Positive
 
 __all__ = ["Rescale", "rescaled"]
@@ -22,6 +29,7 @@ __all__ = ["Rescale", "rescaled"]
 class Rescale(Rule):
     """Scales an update by s_i / mean_j s_j, where s_i is worker i's mean job time so far."""
 
+    scales_rate = True
     seconds: dict[int, float] = field(default_factory=dict)  # worker -> s_i
     total: float = 0.0  # sum of all s_i
 
@@ -39,4 +47,4 @@ def rescaled(*, lr: Positive = 0.1) -> Method:
     Args:
         lr: Learning rate of a worker with the mean compute time.
     """
-    return Method(Schedule(Finisher()), [Rescale(), StepSize(lr)])
+    return GradientMethod(Schedule(Finisher()), [Rescale(), StepSize(lr)])

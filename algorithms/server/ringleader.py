@@ -47,6 +47,8 @@ class GradientTable:
 class Ringleader(Algorithm):
     """Ringleader ASGD with learning rate ``lr``: fills a gradient table, then takes n steps."""
 
+    optimizer_use = "server"
+
     def __init__(self, lr: float) -> None:
         self.lr = lr
         self.table = GradientTable()  # the current round

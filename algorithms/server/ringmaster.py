@@ -16,6 +16,8 @@ __all__ = ["Ringmaster", "ringmaster"]
 class Ringmaster(Algorithm):
     """Asynchronous SGD with a staleness threshold. ``ringmaster`` describes the arguments."""
 
+    optimizer_use = "server"
+
     def __init__(self, lr: float, threshold: int, stop_stale: bool) -> None:
         self.lr = lr
         self.threshold = threshold

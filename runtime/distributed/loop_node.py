@@ -5,6 +5,7 @@ Messages that the method does not need yet travel during the next forward and ba
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
 from copy import copy
 from statistics import fmean
 from typing import Any
@@ -20,13 +21,16 @@ from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.anchors import Anchors, find_fields
 from offbeat.runtime.distributed.node import DistributedNode
-from offbeat.runtime.distributed.parameters import LoopParameters, compute_checksums, get_local
+from offbeat.runtime.distributed.parameters import compute_checksums, get_local
 from offbeat.runtime.distributed.progress import Progress
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state_dicts import convert_to_arrays, convert_to_tensors
 from offbeat.runtime.distributed.transport import Transport
+from offbeat.runtime.experiment.momentum import replaces_momentum
+from offbeat.runtime.experiment.training import STEPPED_BY_METHOD, find_optimizer_use
 from offbeat.runtime.gossip.node.network import Network
+from offbeat.workers.work.optimizers.momentum import without_momentum
 
 # These methods step from ``node.x``, which is also their gradient's point, unless their order is
 # combine-then-adapt. Others step from further vectors, and would lose or repeat a change to it.
@@ -82,7 +86,9 @@ class LoopNode:
         self._ranks = ranks
         self._progress = progress
         self._optimizer = optimizer
-        self.takes_gradients = optimizer is None or self._method.optimizer_use == "mean"
+        self.takes_gradients = (
+            optimizer is None or find_optimizer_use(self._method) in STEPPED_BY_METHOD
+        )
         self.node = self._make_node()
         self.anchors: Anchors | None = None
         self._frozen: Collection[int] = ()
@@ -96,7 +102,7 @@ class LoopNode:
         experiment = copy(self._experiment)
         experiment._set("algorithm", copy(self._method))
         if self._optimizer is not None and self.takes_gradients:
-            experiment._set("mean_optimizer", _MeanStep(self._parameters, self._optimizer))
+            experiment._set("mean_optimizer", _WrappedStep(self._step_optimizer))
         node = self.node_class(Network(experiment), self._transport)
         node.is_contribution_mean = self._is_given_means
         return node
@@ -247,6 +253,28 @@ class LoopNode:
             anchors.average_unequal(node.node, self._transport)
             self._follow_model(anchors)
 
+    def _step_optimizer(self, x: Array, gradient: Array) -> Array:
+        """Return ``x`` after the wrapped optimiser's step on a gradient that the method chose."""
+        if self._held_point is not None:  # the loop is using the parameters
+            return x
+        optimizer = self._optimizer
+        assert optimizer is not None
+        parameters = self._parameters
+        parameters.write(x, self._frozen)
+        own_gradients = [(p, p.grad) for p in parameters.trainable.values()]
+        try:
+            for p, piece in parameters.split(gradient):
+                p.grad = torch.empty_like(p) if p.requires_grad else None
+                if p.grad is not None:
+                    get_local(p.grad).copy_(piece)
+            with without_momentum(optimizer) if replaces_momentum(self._method) else nullcontext():
+                optimizer.step()
+        finally:
+            for p, own in own_gradients:
+                p.grad = own
+        stepped = parameters.read_since(x)
+        return stepped if is_tensor(x) else to_numpy(stepped)
+
     def _describe_divergence(self) -> Exception:
         what = f"the model or the gradient of rank {dist.get_rank()}"
         return make_divergence_error(what, f"in round {self.node.round}")
@@ -370,24 +398,19 @@ class LoopNode:
             self.anchors.restore(state["anchors"])
 
 
-class _MeanStep:
-    """The wrapped optimiser, as the ``mean_optimizer`` of a custom method. It has its own state."""
+class _WrappedStep:
+    """The wrapped optimiser as a method's ``mean_optimizer``. It has its own state and schedule."""
 
-    def __init__(self, parameters: LoopParameters, optimizer: Optimizer) -> None:
-        self._parameters = parameters
-        self._optimizer = optimizer
+    def __init__(self, step: Callable[[Array, Array], Array]) -> None:
+        self._step = step
 
     def init_state(self, x: Array) -> dict[str, Array]:
         return {}
 
     def step(self, x: Array, gradient: Array, state: Any, index: int) -> tuple[Array, Any]:
-        return self.step_in_place(x, gradient, state, index), state
+        return self._step(x, gradient), state
 
-    def step_in_place(self, x: Array, gradient: Array, state: Any, index: int) -> Array:
-        parameters = self._parameters
-        parameters.write(x)
-        for p, piece in parameters.split(gradient):
-            p.grad = torch.empty_like(p)
-            get_local(p.grad).copy_(piece)
-        self._optimizer.step()
-        return parameters.read() if is_tensor(x) else to_numpy(parameters.read())
+    def step_in_place(
+        self, x: Array, gradient: Array, state: Any, index: int | None = None
+    ) -> Array:
+        return self._step(x, gradient)

@@ -55,7 +55,8 @@ class DistributedOptimizer(Optimizer):
     Args:
         model: The module. If it is wrapped in DistributedDataParallel or ``fully_shard`` over a
             subgroup, the ranks of that subgroup are one node.
-        optimizer: Takes the local steps. None for a method that makes its own, such as "motef".
+        optimizer: Takes the local steps; with "motef", on the tracked gradient and without its own
+            momentum. None leaves the step to the method.
         algorithm: "async-diloco", or a synchronous gossip or all-reduce method, as a spec string or
             a ``Gossip``.
         topology: The graph, in any form that ``offbeat.run`` takes. Methods that only all-reduce
@@ -129,7 +130,8 @@ class DistributedOptimizer(Optimizer):
             raise ConfigError(
                 f"{call}: this DistributedOptimizer was closed, or another DistributedOptimizer "
                 "has taken over its model. Use the new one. To train one model with several "
-                "optimisers, wrap each with the same model, method, topology and local_steps."
+                "optimisers, wrap each with the same model, method, topology and local_steps; "
+                "motef, beer and dsgt take only one."
             )
         return self._replica
 

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch import nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
@@ -19,6 +19,7 @@ from offbeat.runtime.distributed.ranks import find_island
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.experiment.momentum import fit_momentum, replaces_momentum
 from offbeat.runtime.experiment.training import adapt_to_optimizer, find_optimizer_use
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.topologies import Topology
@@ -71,10 +72,11 @@ def make_setup(
     if optimizer is not None:
         check_optimized_parameters(optimizer, parameters)
         check_local_optimizer(optimizer, method, find_island(model))
+    notes = [note, *(() if optimizer is None else fit_momentum(method, optimizer, nodes))]
     experiment = make_experiment(method, topology, parameters, nodes, seed, local_steps)
     Network(experiment)  # the method's own checks of the graph
     if dist.get_rank() == 0:
-        for text in filter(None, [note, *experiment.notes]):
+        for text in filter(None, [*notes, *experiment.notes]):
             log.warning("%s", text)
     settings = describe_settings(experiment, parameters, optimizer, local_steps)
     return Setup(parameters, experiment, settings)
@@ -124,6 +126,15 @@ def make_method(
         raise ConfigError(
             f"local_steps: {name} averages every gradient. Leave local_steps out, or use "
             '"local-sgd(allreduce=ring)".'
+        )
+    if use == "tracked" and local_steps > 1:
+        raise ConfigError(
+            f'local_steps: {name} tracks every gradient. Leave local_steps out, or use "choco".'
+        )
+    if use == "tracked" and isinstance(optimizer, LBFGS | SparseAdam):
+        raise ConfigError(
+            f"optimizer: {type(optimizer).__name__} cannot step on the one dense gradient that "
+            f'{name} tracks. Use another optimiser, or "choco".'
         )
     return adapt_to_optimizer(method)
 
@@ -196,6 +207,7 @@ def describe_settings(
         "the world size": experiment.fleet.workers,
         "optimizer": None if optimizer is None else type(optimizer).__name__,
         "algorithm": str(method.spec) if method.spec else _describe_object(method),
+        **({"the momentum's lam": method.lam} if optimizer and replaces_momentum(method) else {}),
         "topology": _describe_graph(experiment.topology),
         "local_steps": steps,
         "seed": experiment.seed,

@@ -116,7 +116,7 @@ def find_remote_worker_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error for each setting that a worker started with ``offbeat join`` would refuse."""
     if isinstance(experiment.algorithm, Gossip) or experiment.own_loops:
         return
-    for setting in ("optimizer", "scheduler"):
+    for setting in () if experiment.has_server_optimizer else ("optimizer", "scheduler"):
         given = getattr(experiment, setting)
         # Only the server needs the schedule of its own steps, but workers read the whole table.
         if given is not None and not given.portable:

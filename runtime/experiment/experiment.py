@@ -18,7 +18,7 @@ from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit
 from offbeat.core.names import match_names
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.core.state import hash_state
-from offbeat.runtime.experiment import checks, files, metrics, training
+from offbeat.runtime.experiment import checks, files, metrics, momentum, training
 from offbeat.runtime.experiment.checks import MODES
 from offbeat.runtime.experiment.components import (
     T,
@@ -43,6 +43,7 @@ from offbeat.workers.work.configured import (
     configure_work,
     find_gradient_clip,
     make_mean_optimizer,
+    select_gradient_work,
 )
 from offbeat.workers.work.contract import as_work, gradient
 
@@ -76,7 +77,7 @@ class Experiment(ExperimentFields):
         engine: Where gradients are computed: in this process, on Ray or over ZeroMQ.
         clock: What orders the arrivals, "virtual" or "real". By default the engine's usual one.
         pace: The time scale under a real clock: real seconds per second of the fleet.
-        optimizer: A torch optimiser for the workers' steps.
+        optimizer: A torch optimiser for the steps of the workers, the nodes or the server.
         scheduler: The learning-rate schedule.
         weight_decay: The coefficient of L2 weight decay.
         buffers: Whether BatchNorm statistics and other buffers stay "local" or are "average"d.
@@ -260,11 +261,22 @@ class Experiment(ExperimentFields):
             plain = WorkSettings(weight_decay=0.0 if self.optimizer else self.weight_decay)
             self._set("warmup_work", configure_work(gradient(), self.task, plain))
         of_gradients = WorkSettings(
-            balanced=applied.balanced, weights_by_samples=applied.weights_by_samples
+            averaged_by_server=applied.averaged_by_server,
+            balanced=applied.balanced,
+            weights_by_samples=applied.weights_by_samples,
         )
-        if self.optimizer is not None and self.algorithm.optimizer_use == "mean":
-            self._set("mean_optimizer", make_mean_optimizer(self.work, self.task, applied))
-            work: Any = configure_work(gradient(), self.task, of_gradients)
+        use = training.find_optimizer_use(self.algorithm)
+        if self.optimizer is not None and use in training.STEPPED_BY_METHOD:
+            has_momentum = not momentum.replaces_momentum(self.algorithm)
+            optimizer = make_mean_optimizer(self.work, self.task, applied, use, has_momentum)
+            self._set("mean_optimizer", optimizer)
+            if use != "mean":
+                template = optimizer.steps.build_optimizer()
+                self.notes.extend(
+                    momentum.fit_momentum(self.algorithm, template, self.fleet.workers)
+                )
+            given = select_gradient_work(self.work, use)
+            work: Any = configure_work(given, self.task, of_gradients)
         elif self.mean_clip is not None:
             work = configure_work(gradient(), self.task, of_gradients)
         else:
@@ -324,7 +336,10 @@ class Experiment(ExperimentFields):
             return table
         applied_to_mean = ("optimizer", "scheduler", "weight_decay")
         table = {key: value for key, value in table.items() if key not in applied_to_mean}
-        return table | {"work": component_to_table(gradient())}
+        work = select_gradient_work(
+            self.given_work, "server" if self.has_server_optimizer else None
+        )
+        return table | {"work": component_to_table(work)}
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that determine the results, by dotted key.

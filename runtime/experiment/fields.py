@@ -59,9 +59,15 @@ class ExperimentFields:
     worker_names: tuple[str, ...] | None = field(default=None, init=False)
     """The site of each worker, if the data, the topology or the trace name the sites."""
     mean_optimizer: "MeanOptimizer | None" = field(default=None, init=False)
-    """The optimiser, if the method applies it to the mean gradient instead of the workers."""
+    """The optimiser, if the method takes its steps instead of the workers."""
     warmup_work: Work | None = field(default=None, init=False)
     """Computes the plain gradients of a method's ``warmup_steps``."""
+
+    @property
+    def has_server_optimizer(self) -> bool:
+        """Whether the server takes the optimiser's steps."""
+        use = training.find_optimizer_use(self.algorithm)
+        return self.optimizer is not None and use == "server"
 
     @property
     def has_outer_rounds(self) -> bool:
@@ -200,4 +206,5 @@ class ExperimentFields:
             return None
         if self.scheduler.unit == "epochs":
             return gradients / training.count_epoch_gradients(self.task, self.work, "scheduler")
-        return gradients / (step_gradients if self.schedules_method else self.task.workers)
+        counts_method_steps = self.schedules_method or self.has_server_optimizer
+        return gradients / (step_gradients if counts_method_steps else self.task.workers)

@@ -12,17 +12,25 @@ from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.algorithms.server.fedavg import SampledRounds
 from offbeat.algorithms.server.method import BarrierMean, Buffer
 from offbeat.core.errors import ConfigError
+from offbeat.core.state import hash_state, is_offbeat_class
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.tasks.isolation import guarded
+from offbeat.workers.tasks.isolation import guarded, is_builtin
 from offbeat.workers.work.configured import find_local_epochs
 from offbeat.workers.work.contract import Work
 
 Rule = TypeVar("Rule", Stop, Evaluate)
+STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
 
 
 def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
     """Return how ``method`` treats the update of a torch optimiser; None if it takes none."""
+    if method.optimizer_use in ("tracked", "server"):
+        # A user's subclass may take a step of its own, which would then have a learning rate of 1.
+        owner = next(cls for cls in type(method).__mro__ if "optimizer_use" in vars(cls))
+        is_inherited = is_offbeat_class(owner) and "optimizer_use" not in vars(method)
+        if (is_inherited and not is_builtin(method)) or getattr(method, "momentum", 0):
+            return "outer" if "local-steps" in method.compatible_work else None
     return method.optimizer_use or ("outer" if "local-steps" in method.compatible_work else None)
 
 
@@ -39,7 +47,7 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
         raise ConfigError(
             f"optimizer: {name} is its own optimiser and cannot use another. Remove optimizer, and "
             "set the method's lr and the run's weight_decay and scheduler; or choose a method that "
-            f"takes local steps, such as dsgd, choco, local-sgd or diloco.{declare}"
+            f"takes one, such as motef, dsgt, choco, shuffled or diloco.{declare}"
         )
     if use == "outer":
         return method, ""
@@ -54,6 +62,13 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
         factory = ALGORITHMS[spec.name]
         default = signature(factory).parameters["lr"].default
         adapted = factory(**{**spec.options, "lr": 1.0})
+        if method.optimizer_use != adapted.optimizer_use:  # the user has declared it
+            adapted.optimizer_use = method.optimizer_use
+        elif use == "server" and hash_state(method) != hash_state(factory(**spec.options)):
+            raise ConfigError(
+                f"optimizer: this {name} was modified after it was created, and the change would "
+                "be lost. Pass an unmodified one, or remove optimizer."
+            )
     else:
         lr = default = getattr(method, "lr", 1.0)
         adapted = copy(method)

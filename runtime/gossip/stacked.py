@@ -34,7 +34,12 @@ from offbeat.core.tensors import concatenate, get_device, get_namespace, is_tens
 from offbeat.core.trial import BATCHES
 from offbeat.runtime.gossip.mixing import MixingProduct, add_rows, scale_rows
 from offbeat.runtime.gossip.node.items import load_vector
-from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
+from offbeat.runtime.gossip.node.method_node import (
+    OPTIMIZER_STATE,
+    ChannelState,
+    MethodNode,
+    copy_optimizer_state,
+)
 from offbeat.runtime.gossip.node.network import RoundGraph
 from offbeat.runtime.gossip.node.parts import MessagePart
 from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
@@ -326,7 +331,7 @@ class Shares(StackedChannel):
 
 
 # The method's fields, and each channel's value and sizes.
-Snapshot = tuple[dict[str, NDArray], list[tuple[NDArray | None, NDArray]]]
+Snapshot = tuple[dict[str, Any], list[tuple[NDArray | None, NDArray]]]
 
 
 class StackedNodes(MethodNode):
@@ -356,12 +361,18 @@ class StackedNodes(MethodNode):
 
     def snapshot(self) -> Snapshot:
         """Return the state that ``revert`` restores."""
-        return self.fields(), [(wire.value, np.copy(wire.sizes)) for wire in self._lines.values()]
+        values = [(wire.value, np.copy(wire.sizes)) for wire in self._lines.values()]
+        return copy_optimizer_state(self.fields()), values
 
     def revert(self, snapshot: Snapshot, nodes: NDArray) -> None:
         """Undo a round for the unavailable nodes in the mask ``nodes``."""
         fields, values = snapshot
         for key, old in fields.items():
-            setattr(self, key, _choose_rows(nodes, old, getattr(self, key)))
+            new = getattr(self, key)
+            if key == OPTIMIZER_STATE:
+                for name, rows in new.items():
+                    new[name] = _choose_rows(nodes, load_vector(old[name], get_device(rows)), rows)
+            else:
+                setattr(self, key, _choose_rows(nodes, old, new))
         for wire, (value, sizes) in zip(self._lines.values(), values, strict=True):
             wire.revert(value, sizes, nodes)

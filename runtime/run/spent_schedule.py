@@ -55,15 +55,16 @@ def _find_rates(
     experiment: Experiment, step_gradients: int
 ) -> tuple[Callable[[int], float], float] | None:
     """Return the learning rate by position, and the run's gradients per position."""
+    in_epochs = experiment.scheduler is not None and experiment.scheduler.unit == "epochs"
+    is_gossip = isinstance(experiment.algorithm, Gossip)
+    method_unit = 1 if in_epochs and not is_gossip else step_gradients
     if (schedule := experiment.bind_method_schedule()) is not None:
-        assert experiment.scheduler is not None
-        by_gradients = experiment.scheduler.unit == "epochs"
-        is_gossip = isinstance(experiment.algorithm, Gossip)
-        return schedule.factor, 1 if by_gradients and not is_gossip else step_gradients
+        return schedule.factor, method_unit
     shards = experiment.task.workers
     for layer in iter_layers(experiment.work):
         if isinstance(layer, ScheduledWork):
             return layer.rates.factor, shards
     mean = experiment.mean_optimizer
     rule = innermost(experiment.work) if mean is None else mean.steps
-    return (partial(rule.rate, step=0), shards) if isinstance(rule, LocalSteps) else None
+    unit = method_unit if experiment.has_server_optimizer else shards
+    return (partial(rule.rate, step=0), unit) if isinstance(rule, LocalSteps) else None

@@ -59,6 +59,7 @@ class ServerState:
         "transfer_model",
         "x",
     )
+    has_optimizer = False
 
     def __init__(self, x: NDArray, scheduler: JobScheduler, records: Records, seed: int) -> None:
         x.flags.writeable = False

@@ -31,12 +31,13 @@ from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.runtime.server.context import ScheduledServerState, ServerState
 from offbeat.runtime.server.linked import LinkedScheduler
 from offbeat.runtime.server.live import LiveScheduler
+from offbeat.runtime.server.optimizer import OptimizingServerState
 from offbeat.runtime.server.placement import choose_device, fetch_tensors, move_rules
 from offbeat.runtime.server.progress import ServerProgress
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
 from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks, LoopCallbacks, find_obstacle
 from offbeat.workers.fleet.traces import UNEVEN
-from offbeat.workers.run_progress import PROGRESS
+from offbeat.workers.run_progress import PROGRESS, RunProgress
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.torch.scope import use_scope
 from offbeat.workers.work.compressed import Compressed
@@ -78,14 +79,19 @@ class ServerLoop(Loop):
 
         self._lr_schedule = experiment.bind_method_schedule()
         server_class = ServerState if self._lr_schedule is None else ScheduledServerState
+        if experiment.mean_optimizer is not None:
+            server_class = OptimizingServerState
         x = self.task.initial(experiment.seed)
         self.server = server_class(x, workers, records, experiment.seed)
         if isinstance(self.server, ScheduledServerState):
             self.server.lr_factor = self._find_lr_factor
+        if isinstance(self.server, OptimizingServerState):
+            assert experiment.mean_optimizer is not None
+            self.server.set_optimizer(experiment.mean_optimizer, self._locate_step)
         self._positions: ServerProgress | None = None
         if experiment.schedule_follows_run:
             self._positions = ServerProgress(experiment, self.length)
-            if self._lr_schedule is None:
+            if server_class is ServerState:  # the workers follow the schedule
                 workers.mark_job = self._mark_job
                 self.server.find_total_steps = self._estimate_total_steps
         self.attackers = self.server.attackers = experiment.fleet.liars()
@@ -148,10 +154,13 @@ class ServerLoop(Loop):
     def _find_lr_factor(self) -> float:
         """Return the schedule's factor for the next server step."""
         assert self._lr_schedule is not None
-        progress = None
-        if self._positions is not None:
-            progress = self._positions.locate_step(self.step, self.gradients, self.time_s)
-        return self._lr_schedule.factor(self.step, progress)
+        return self._lr_schedule.factor(self.step, self._locate_step())
+
+    def _locate_step(self) -> RunProgress | None:
+        """Return the run's progress at the next server step, if the schedule follows that."""
+        if self._positions is None:
+            return None
+        return self._positions.locate_step(self.step, self.gradients, self.time_s)
 
     def _mark_job(self, job: Job) -> None:
         # A replay knows the times of arrivals, but not of every assignment.
@@ -436,6 +445,8 @@ class ServerLoop(Loop):
         state = super().state()
         if self._device is not None:
             state["loop"] = fetch_tensors(state["loop"], {id(self.server.x): self.x})
+        if isinstance(self.server, OptimizingServerState):
+            state["optimizer"] = self.server.dump_optimizer()
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -443,4 +454,6 @@ class ServerLoop(Loop):
         self.server.x = state["x"]
         self.server.x.flags.writeable = False
         self.server.step = state["step"]
+        if isinstance(self.server, OptimizingServerState):
+            self.server.load_optimizer(state["optimizer"])
         self._move_to_device()

@@ -20,11 +20,10 @@ from offbeat.algorithms.server.delay_adaptive import DelayAdaptive
 from offbeat.algorithms.server.method import (
     Buffer,
     DiscardStale,
-    Method,
     Rule,
-    Schedule,
     StalenessWeight,
     StepSize,
+    has_plain_schedule,
 )
 from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.runtime.api import api
@@ -104,7 +103,7 @@ def _find_obstacle_in_parts(table: Table) -> str | None:
         return "the fleet has Byzantine workers"
     if not is_builtin(ALGORITHMS[table["algorithm"]["name"]]):
         return "the method is not built in"
-    if type(method) is not Method or type(method.schedule) is not Schedule:
+    if not has_plain_schedule(method):
         return "the method has its own way of assigning jobs"
     *rules, last_rule = method.rules
     if type(last_rule) is not StepSize or any(type(rule) not in STACKABLE_RULES for rule in rules):

@@ -242,8 +242,8 @@ def test_the_trainer_trains_again_and_hands_the_model_to_ddp(pool, tmp_path):
 
 def test_the_trainer_refuses_a_method_without_an_optimizer(pool, tmp_path):
     def create(rank):
-        with pytest.raises(offbeat.ConfigError, match="motef makes its own step"):
-            make_trainer("motef", tmp_path, Regressor())
+        with pytest.raises(offbeat.ConfigError, match="cedas makes its own step"):
+            make_trainer("cedas", tmp_path, Regressor())
 
     pool.run(create)
 

@@ -50,6 +50,8 @@ METHODS = {
     "deepsqueeze": ("deepsqueeze(lr=0.05, compressor='topk(0.5)')", False, 1),
     "beer": ("beer(lr=0.05, compressor='randk(0.5)')", False, 1),
     "motef": ("motef(lr=0.05, gamma=0.3, compressor='topk(0.25)')", False, 1),
+    "motef, AdamW": ("motef(gamma=0.3, compressor='topk(0.25)')", True, 1),
+    "dsgt, AdamW": ("dsgt", True, 1),
     "motef-vr": ("motef-vr(lr=0.05, gamma=0.3)", False, 1),
     "graph-scaffnew": ("graph-scaffnew(lr=0.05, p=0.6)", False, 1),
     "sparta": ("sparta(share=0.3)", True, 1),

@@ -18,6 +18,7 @@ ADAMW = {"optimizer": "AdamW(lr=1e-3)"}
 # With two nodes: the settings, and the models that a job's messages amount to in both directions.
 RUNS = {
     "motef": ({"algorithm": MOTEF, "topology": "complete"}, 0.2),
+    "motef, AdamW": ({"algorithm": MOTEF, "topology": "complete"} | ADAMW, 0.2),
     "dsgd": ({"algorithm": "dsgd", "topology": "complete"} | ADAMW, 2),
     "allreduce": ({"algorithm": "allreduce"} | ADAMW, 2),
 }

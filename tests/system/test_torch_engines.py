@@ -15,6 +15,7 @@ from offbeat.runtime.engines.ray.start import start
 ADAMW = partial(torch.optim.AdamW, lr=0.01, eps=1e-3)
 COMMON = {"fleet": "3 1..2", "optimizer": ADAMW, "scheduler": "cosine(total=20)", "pace": 0.002}
 GOSSIP = {"algorithm": "dsgd", "topology": "ring"}
+CLIPPED = "local-steps(steps=1, clip=1.0)"
 CASES = {
     "gossip, averaged": GOSSIP | {"buffers": "average"},
     "server, averaged": {"algorithm": "diloco", "work": "local-steps(steps=2)"},
@@ -22,10 +23,14 @@ CASES = {
     "overlapped gossip": GOSSIP | {"algorithm": "choco(order=overlapped)", "buffers": "average"},
     "compressed, local": {"algorithm": "local-sgd", "buffers": "local"}
     | {"work": "compressed(bf16, local-steps(steps=2))"},
+    "tracked": GOSSIP | {"algorithm": "motef(compressor='randk(0.5)')", "work": CLIPPED},
+    "on the server": {"algorithm": "random-reshuffling", "work": CLIPPED},
 }
 ASYNCHRONOUS = {
     "server": {"algorithm": "delayed-nesterov", "work": "local-steps(steps=2)"},
     "gossip": GOSSIP | {"algorithm": "ad-psgd", "buffers": "average"},
+    "tracked": GOSSIP | {"algorithm": "motef", "mode": "asynchronous"},
+    "on the server": {"algorithm": "shuffled", "work": "compressed(bf16)"},
     "push": GOSSIP | {"algorithm": "gradient-push", "mode": "asynchronous", "buffers": "average"},
 }
 ENGINES = [

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.base import OptimizerUse
 from offbeat.algorithms.compression import Message
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
@@ -24,11 +25,13 @@ from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import (
+    Gradient,
     Work,
     WorkerState,
     as_work,
     get_server_input_shapes,
     get_update_size,
+    gradient,
     iter_layers,
     make_worker_state,
     updated,
@@ -47,6 +50,12 @@ __all__: list[str] = []
 
 AVERAGE = "buffers.average"  # the server's input to a job: the workers' mean buffers
 MIN_FACTOR = 1e-3  # of a learning rate that control variates divide by
+CLIP_EPS = 1e-6  # as in ``clip_grad_norm_``
+METHODS_WITH_LOCAL_STEPS: dict[OptimizerUse, str] = {
+    "mean": "local-sgd(allreduce=ring)",
+    "tracked": "choco",
+    "server": "delayed-nesterov",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,28 +141,84 @@ def _add_balance(work: Work, task: Task, settings: WorkSettings) -> Work:
     return BalancedWork(work, task.resizable_batch, has_server, settings.weights_by_samples)
 
 
-def make_mean_optimizer(work: Work, task: Task, settings: WorkSettings) -> "MeanOptimizer":
-    """Return the run's optimiser for a method that applies it to the all-reduced gradient.
+def make_mean_optimizer(
+    work: Work,
+    task: Task,
+    settings: WorkSettings,
+    use: OptimizerUse = "mean",
+    has_momentum: bool = True,
+) -> "MeanOptimizer":
+    """Return the run's optimiser for a method that takes its steps, instead of the workers.
+
+    Args:
+        work: The work as it was given.
+        task: The run's task.
+        settings: The optimiser, with its schedule and weight decay.
+        use: The method's ``optimizer_use``.
+        has_momentum: False turns the optimiser's momentum off.
 
     Raises:
         ConfigError: The work takes several local steps, or cannot use the optimiser.
     """
-    from offbeat.workers.work.mean_optimizer import MeanOptimizer  # these import torch
-    from offbeat.workers.work.torch_steps import TorchSteps
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer, NodeOptimizers
+    from offbeat.workers.work.torch_steps import TorchSteps  # both import torch
 
     assert settings.optimizer is not None
     work = as_work(work)
-    like = _check_takes_optimizer(work)
-    if like.steps > 1 or innermost(work) is not work:
+    like = copy(_check_takes_optimizer(work))
+    is_wrapped = innermost(work) is not work and select_gradient_work(work, use) is not work
+    if like.steps > 1 or like.epochs is not None or is_wrapped:
         raise ConfigError(
-            "work: this method applies the optimiser to the mean of plain gradients. Leave work "
-            'out, or clip with "local-steps(steps=1, clip=1.0)". For several local steps, use '
-            '"local-sgd(allreduce=ring)".'
+            "work: this method applies the optimiser to plain gradients. Leave work out, or clip "
+            'with "local-steps(steps=1, clip=1.0)". For several local steps, use '
+            f'"{METHODS_WITH_LOCAL_STEPS[use]}".'
         )
+    if use == "tracked":
+        like.clip = None  # the workers clip
     steps = TorchSteps(
-        like, guarded(task), settings.optimizer, settings.scheduler, settings.weight_decay, 0
+        like,
+        guarded(task),
+        settings.optimizer,
+        settings.scheduler,
+        settings.weight_decay,
+        first_draw=0,
+        has_momentum=has_momentum,
+        epoch_steps=guarded(task).gradients_per_epoch if use == "server" else None,
     )
-    return MeanOptimizer(steps)
+    return NodeOptimizers(steps) if use == "tracked" else MeanOptimizer(steps)
+
+
+def select_gradient_work(work: Work, use: OptimizerUse) -> Work:
+    """Return what the workers do of ``work``, if the method takes the optimiser's steps."""
+    if use == "server" and innermost(work).is_plain_gradient:
+        return work  # which may compress
+    if use == "tracked" and (norm := find_gradient_clip(work)) is not None:
+        return ClippedGradient(norm)
+    return gradient()
+
+
+class ClippedGradient(Gradient):
+    """A worker's gradient after ``clip_grad_norm_``."""
+
+    def __init__(self, norm: float) -> None:
+        self.norm = norm
+
+    def update(
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
+    ) -> tuple[NDArray, NDArray]:
+        losses, gradients = task.gradient(x, worker, draw)
+        weights = np.ones(len(x)) if task.worker_weights is None else task.worker_weights[worker]
+        clipped = []
+        for g, weight in zip(gradients, weights.tolist(), strict=True):
+            length = (g * g).sum() ** 0.5 + CLIP_EPS
+            clipped.append(g[None] * (weight * self.norm / length).clip(max=1))
+        return losses, concatenate(clipped)
 
 
 def _bind_to_task(work: Work, task: Task) -> Work:

@@ -1,6 +1,8 @@
-"""A run's torch optimiser, applied to the nodes' mean gradient. Importing this imports torch."""
+"""A run's torch optimiser, where the method takes its steps. Importing this imports torch."""
 
 from typing import cast
+
+import torch
 
 from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.errors import ConfigError
@@ -15,14 +17,15 @@ __all__: list[str] = []
 class MeanOptimizer:
     """Steps a model that all nodes share. It takes one node's ``[d]``, or equal rows ``[n, d]``.
 
-    Given tensors on the task's device, it returns tensors and has its moments there. Its step
-    counts are always a NumPy array.
+    Given tensors on the task's device, it returns tensors. Its moments are on that device, and its
+    step counts are a NumPy array.
 
     Args:
         steps: The optimiser, with the run's schedule, clipping and weight decay.
 
     Attributes:
         progress: How far the run has come at the next step, if the schedule follows that.
+        round: The current round of the node that steps next.
 
     Raises:
         ConfigError: The optimiser needs more than one gradient per step.
@@ -31,11 +34,12 @@ class MeanOptimizer:
     def __init__(self, steps: TorchSteps) -> None:
         if steps.needs_closure:
             raise ConfigError(
-                "optimizer: it evaluates the loss again within a step, which an all-reduce of one "
-                "gradient cannot provide. Use another optimiser, or local-sgd."
+                "optimizer: it evaluates the loss again within a step, but this method gives it "
+                "one gradient. Use another optimiser, or local-sgd."
             )
         self.steps = steps
         self.progress: RunProgress | None = None
+        self.round = 0
 
     def init_state(self, x: Array) -> WorkerState:
         """Return the state of a new optimiser."""
@@ -53,24 +57,54 @@ class MeanOptimizer:
         state = copy_rows(state)
         return self.step_in_place(x, gradient, state, index), state
 
-    def step_in_place(self, x: ArrayT, gradient: ArrayT, state: WorkerState, index: int) -> ArrayT:
-        """Return the model after step number ``index``, and update ``state``.
+    def step_in_place(
+        self,
+        x: ArrayT,
+        gradient: ArrayT,
+        state: WorkerState,
+        index: int | None = None,
+        lr_factor: float = 1.0,
+    ) -> ArrayT:
+        """Return the model after step ``index``, by default this round's, and update ``state``.
 
-        ``x`` and ``gradient`` are unchanged. Entries of ``state`` that are read-only, or on the
-        host while ``x`` is a tensor, are replaced; the others are modified.
+        ``x`` and ``gradient`` are unchanged. Entries of ``state`` that are read-only, or not on the
+        model's device, are replaced; the others are modified. ``lr_factor`` scales the step.
         """
-        if is_tensor(x) and TENSORS in state and not is_tensor(state[TENSORS]):
-            state[TENSORS] = as_declared(x.new_tensor(state[TENSORS]))
+        if TENSORS in state and not is_tensor(state[TENSORS]):
+            if is_tensor(x):
+                state[TENSORS] = as_declared(x.new_tensor(state[TENSORS]))
+            elif self.steps.device.type != "cpu":
+                state[TENSORS] = as_declared(torch.tensor(state[TENSORS], device=self.steps.device))
         for name, values in state.items():
             if not is_tensor(values) and not values.flags.writeable:
                 state[name] = values.copy()
+        index = self.round if index is None else index
+        step = self._step_vector if x.ndim == 1 else self._step_rows
+        stepped = cast(ArrayT, step(x, gradient, state, index))
+        return stepped if lr_factor == 1 else x + lr_factor * (stepped - x)
+
+    def _step_vector(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
         rows = {name: values[None] for name, values in state.items()}
-        stepped = self.steps.apply_gradient(
-            _select_first(x), _select_first(gradient), rows, index, self.progress
-        )
-        if x.ndim > 1:
-            stepped = get_namespace(x).tile(stepped, (len(x), 1))
-        return cast(ArrayT, stepped)
+        return self.steps.apply_gradient(x, gradient, rows, index, self.progress)
+
+    def _step_rows(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
+        stepped = self._step_vector(x[0], gradient[0], state, index)
+        return get_namespace(x).tile(stepped, (len(x), 1))
+
+
+class NodeOptimizers(MeanOptimizer):
+    """One optimiser for each node, which steps on that node's estimate of the mean gradient."""
+
+    def init_state(self, x: Array) -> WorkerState:
+        """Return the state of a new optimiser, or of one for each row of ``x``."""
+        return super().init_state(x) if x.ndim == 1 else self.steps.init_state(len(x), x[0])
+
+    def _step_rows(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
+        stepped = get_namespace(x).empty_like(x)
+        for node in range(len(x)):
+            own = {name: rows[node] for name, rows in state.items()}
+            stepped[node] = self._step_vector(x[node], gradient[node], own, index)
+        return stepped
 
 
 def _select_first(x: Array) -> Array:

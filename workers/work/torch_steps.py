@@ -6,7 +6,7 @@ A worker's rows of state are the optimiser's storage: it steps on views of them,
 import inspect
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -35,6 +35,7 @@ from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
+from offbeat.workers.work.optimizers.momentum import without_momentum
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.optimizers.torch_state import SharedOptimizer, StateLayout
 from offbeat.workers.work.steps import LocalSteps
@@ -59,6 +60,8 @@ class TorchSteps(LocalSteps):
         scheduler: Its schedule, or None.
         weight_decay: The factor of the parameters that is added to each gradient.
         first_draw: The minibatch index of a worker's first local step.
+        has_momentum: False turns the optimiser's momentum off, for a method that has its own.
+        epoch_steps: Its steps in an epoch; by default those of one worker.
 
     Raises:
         ConfigError: The optimiser cannot be made, cannot step, or has state that cannot be kept.
@@ -72,7 +75,10 @@ class TorchSteps(LocalSteps):
         scheduler: LRSchedule | None,
         weight_decay: float,
         first_draw: int,
+        has_momentum: bool = True,
+        epoch_steps: float | None = None,
     ) -> None:
+        self._has_momentum = has_momentum
         unwrapped: Any = task.task if isinstance(task, Guarded) else task
         self._factory = optimizer
         self._model = (
@@ -102,7 +108,7 @@ class TorchSteps(LocalSteps):
         self.first_draw = first_draw
         self.local_epochs = like.local_epochs
         if scheduler is not None:
-            per_epoch = like.count_epoch_steps(task)
+            per_epoch = epoch_steps or like.count_epoch_steps(task)
             self.lr_schedule = scheduler.bind(per_epoch, 1.0, partial(self._build, self._model))
         if None in self._initial_rates:
             self._leave_rates_to_optimizer(type(template).__name__)
@@ -118,6 +124,15 @@ class TorchSteps(LocalSteps):
         vars(self).update(state, _optimizers=WeakKeyDictionary())
 
     # -- The optimiser -------------------------------------------------------------------------
+
+    @property
+    def device(self) -> torch.device:
+        """Where the optimiser steps."""
+        return self._model.device
+
+    def build_optimizer(self) -> Optimizer:
+        """Return a new optimiser, whose options show those of the run."""
+        return self._build(self._model)
 
     def _build(self, model: TorchModel) -> Optimizer:
         """Return a new optimiser for ``model``, which may be a replica.
@@ -271,7 +286,8 @@ class TorchSteps(LocalSteps):
             loss = optimizer.step(closure)  # type: ignore[arg-type, assignment]
         else:
             loss = closure()
-            optimizer.step()
+            with nullcontext() if self._has_momentum else without_momentum(optimizer):
+                optimizer.step()
         return loss
 
     # -- Work ----------------------------------------------------------------------------------

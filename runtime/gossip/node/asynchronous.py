@@ -52,7 +52,7 @@ from offbeat.runtime.gossip.node.items import (
     decode_items,
     load_vector,
 )
-from offbeat.runtime.gossip.node.method_node import MethodNode
+from offbeat.runtime.gossip.node.method_node import MethodNode, copy_optimizer_state
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode
 from offbeat.runtime.gossip.node.synchronous import GOT
@@ -217,7 +217,7 @@ class PairChannels(MethodNode):
     def state(self) -> dict[str, Any]:
         held = {name: getattr(self, name) for name in self._HELD}
         frames = {name: coded and coded.frame for name, coded in self._coded.items()}
-        parts = {"fields": self.fields(), "held": held, "frames": frames}
+        parts = {"fields": copy_optimizer_state(self.fields()), "held": held, "frames": frames}
         return {name: dump_state(part) for name, part in parts.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:

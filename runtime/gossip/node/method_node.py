@@ -16,6 +16,14 @@ if TYPE_CHECKING:
     import torch
 
 
+OPTIMIZER_STATE = "optimizer_state"  # the one field of a node that changes in place
+
+
+def copy_optimizer_state(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a node's fields in a form that its later steps do not change."""
+    return {name: deepcopy(one) if name == OPTIMIZER_STATE else one for name, one in fields.items()}
+
+
 class ChannelState(ABC, Stateful):
     """The state of one channel, for one node or for all."""
 
@@ -153,11 +161,8 @@ class MethodNode(Stateful):
             line.move_to(device, moved)
 
     def _dump_fields(self) -> dict[str, Any]:
-        """Return the method's state as a tree. An optimiser's is copied: it changes in place."""
-        return {
-            name: deepcopy(tree) if name == "optimizer_state" else tree
-            for name, tree in super().state().items()
-        }
+        """Return the method's state as a tree."""
+        return copy_optimizer_state(super().state())
 
     def state(self) -> dict[str, Any]:
         lines = {name: line.state() for name, line in self._lines.items()}

@@ -247,6 +247,7 @@ class Network:
         self.is_builtin = is_builtin(algorithm)
         declared = get_declared(algorithm)
         self.is_elementwise = self.is_builtin and declared is not None and declared.elementwise
+        self.is_elementwise &= experiment.mean_optimizer is None  # which steps on whole tensors
         if not self.is_builtin:
             algorithm = copy_instance(algorithm, shared)
             adopt_class_state(algorithm, shared, task.dim)
@@ -290,6 +291,7 @@ class Network:
             self._algorithm.lr = self._lr * factor  # type: ignore[attr-defined]
         if self.experiment.mean_optimizer is not None:
             self.experiment.mean_optimizer.progress = progress
+            self.experiment.mean_optimizer.round = k
         if self._algorithm.needs_work_lr:
             work = innermost(self.experiment.work)
             if isinstance(work, LocalSteps):  # the last step of job k + 1; job 0 is reserved

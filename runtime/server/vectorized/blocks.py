@@ -19,7 +19,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server import Algorithm, Server
-from offbeat.algorithms.server.method import Finisher, Method, Permuted, Schedule, Uniform, stacks
+from offbeat.algorithms.server.method import (
+    Finisher,
+    Method,
+    Permuted,
+    Schedule,
+    Uniform,
+    has_plain_schedule,
+    stacks,
+)
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.in_process import InProcessBackend
 from offbeat.runtime.compute.jobs import Job
@@ -52,6 +60,8 @@ def find_obstacle(
     """
     if isinstance(server, ScheduledServerState):
         return "the server follows a learning-rate schedule"
+    if server.has_optimizer:
+        return "the server has a torch optimiser"
     if isinstance(experiment.task, TorchTask):
         return "the gradients of a torch model dominate the time"
     if type(scheduler) is not VirtualScheduler:
@@ -62,7 +72,7 @@ def find_obstacle(
         return "jobs are computed in other processes"
     if not scheduler.work.is_plain_gradient:
         return "a job is more than one gradient"
-    if type(method) is not Method or type(method.schedule) is not Schedule:
+    if not has_plain_schedule(method):
         return "the algorithm assigns jobs by its own logic"
     if type(method.schedule.order) not in (Finisher, Uniform, Permuted):
         return "the choice of the next worker cannot be computed in advance"

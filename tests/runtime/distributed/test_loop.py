@@ -201,7 +201,15 @@ def edit_parameters(rank, name, graph, own_step=None):
 
 
 EDITABLE = ["motef", "dsgd", "dsgd, local steps", "dsgd, overlapped", "dsgd, own step", "dsgt"]
-EDITABLE += ["choco", "choco, overlapped", "beer", "motef-vr", "sparta"]
+EDITABLE += [
+    "choco",
+    "choco, overlapped",
+    "beer",
+    "motef-vr",
+    "sparta",
+    "motef, AdamW",
+    "dsgt, AdamW",
+]
 EDITABLE += ["gradient-push", "gossip-pga", "local-sgd", "deepsqueeze"]
 OWN_STEPS = [name for name, (_, wraps, _) in METHODS.items() if not wraps]
 

@@ -39,7 +39,7 @@ def simulate(name, graph):
 
 # After a step, the parameters are the next point. These methods move their mean in ``ask``, or
 # take a first gradient, so the same model is reached one step sooner or later.
-EXTRA_STEPS = {"dsgt": 1, "noloco": -1, "exact-diffusion": -1}
+EXTRA_STEPS = {"dsgt": 1, "dsgt, AdamW": 1, "noloco": -1, "exact-diffusion": -1}
 
 
 @pytest.mark.each(13)

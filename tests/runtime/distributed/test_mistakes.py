@@ -60,7 +60,8 @@ ON_ALL_RANKS = {
     "is asynchronous, and DistributedOptimizer runs": lambda: {"algorithm": "ad-psgd"},
     "needs a parameter server": lambda: {"algorithm": "fedbuff"},
     "Use offbeat.join": lambda: {"algorithm": "diloco"},
-    "motef makes its own step": lambda: {"algorithm": "motef"},
+    "cedas makes its own step": lambda: {"algorithm": "cedas"},
+    "motef tracks every gradient": lambda: {"algorithm": "motef", "local_steps": 2},
     "5 nodes": lambda: {"topology": lambda k: nx.cycle_graph(5)},
     "averages every gradient": lambda: {"algorithm": "allreduce", "local_steps": 2},
 }

@@ -348,9 +348,9 @@ def test_resume_asks_for_a_factory_that_cannot_be_stored(tmp_path):
 
 
 MISTAKES = [
-    ({"algorithm": "motef", "optimizer": SGD}, "motef is its own optimiser"),
-    ({"algorithm": "dsgt", "optimizer": SGD}, "dsgt is its own optimiser"),
-    ({"algorithm": "shuffled", "topology": None, "optimizer": SGD}, "shuffled is its own optim"),
+    ({"algorithm": "cedas", "optimizer": SGD}, "cedas is its own optimiser"),
+    ({"algorithm": "momentum-tracking", "optimizer": SGD}, "tracking is its own optimiser"),
+    ({"algorithm": "scaffold", "topology": None, "optimizer": SGD}, "scaffold is its own optim"),
     ({"algorithm": "dsgd(momentum=0.9)", "optimizer": SGD}, "momentum in the optimiser only"),
     ({"optimizer": SGD, "work": "local-steps(adamw)"}, "names an inner optimiser too"),
     ({"optimizer": SGD, "work": "fedprox"}, "an update rule of its own"),

@@ -1,0 +1,95 @@
+"""Keeps the momentum of a run's optimiser from coming on top of its method's."""
+
+from typing import TYPE_CHECKING, TypeGuard
+
+from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.motef import MoTEF
+from offbeat.algorithms.server import Algorithm
+from offbeat.algorithms.server.method import DiscardStale
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.experiment.training import find_optimizer_use
+from offbeat.workers.work.optimizers.momentum import find_momentum
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+DEFAULT_LAM = 0.1
+USUAL_AGE = 9.0  # the mean age, in steps, of the gradients in a momentum of 0.9
+MAX_EXCESS = 0.25  # of a momentum over the suitable one, without a warning
+
+
+def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[MoTEF]:
+    """Return whether the method's momentum takes the place of the optimiser's."""
+    return isinstance(method, MoTEF) and method.lam < 1 and find_optimizer_use(method) == "tracked"
+
+
+def suggest_momentum(concurrency: int) -> float:
+    """Return the momentum for a server's optimiser with that many jobs in flight.
+
+    A momentum beta makes gradients beta / (1 - beta) steps old on average, and the other jobs add
+    one step each.
+
+    >>> [suggest_momentum(n) for n in (1, 2, 4, 8, 16)]
+    [0.9, 0.9, 0.9, 0.7, 0.0]
+    """
+    age = max(0.0, USUAL_AGE - (concurrency - 1))
+    return round(age / (1 + age), 1)
+
+
+def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: int) -> list[str]:
+    """Give MoTEF the optimiser's momentum, and return the notes on momentum for any method.
+
+    Args:
+        method: What ``adapt_to_optimizer`` returned. It is changed in place.
+        optimizer: The run's optimiser, which is only read.
+        workers: The size of the fleet.
+
+    Raises:
+        ConfigError: The optimiser does not work without its momentum.
+    """
+    if replaces_momentum(method):
+        return _move_momentum(method, optimizer)
+    if find_optimizer_use(method) != "server":
+        return []
+    concurrency = _count_concurrent_jobs(method, workers)
+    momentum = find_momentum(optimizer)
+    suitable = suggest_momentum(concurrency)
+    if concurrency == 1 or momentum <= suitable + MAX_EXCESS:
+        return []
+    betas = optimizer.param_groups[0].get("betas")
+    option = f"betas=[{suitable}, {float(betas[1]):g}]" if betas else f"momentum={suitable}"
+    return [
+        f"optimizer: the delays of {concurrency} workers already act as momentum, so a momentum of "
+        f"{momentum:g} on top usually trains worse. Try {option}."
+    ]
+
+
+def _move_momentum(method: MoTEF, optimizer: "Optimizer") -> list[str]:
+    name = get_method_name(method)
+    kind = type(optimizer).__name__
+    momentum = find_momentum(optimizer)
+    if "train_mode" in optimizer.param_groups[0] or momentum >= 1:  # the first is schedule-free
+        raise ConfigError(
+            f"optimizer: {name} replaces the optimiser's momentum by a moving average, which this "
+            f'{kind} does not allow. Use another optimiser, or "choco".'
+        )
+    if not momentum:
+        return []
+    if method.spec is not None and method.lam == DEFAULT_LAM:
+        method.lam = round(1 - momentum, 12)
+    return [
+        f"{name}: its tracked momentum (lam={method.lam:g}) replaces that of {kind} "
+        f"({momentum:g}), so that momentum does not apply twice."
+    ]
+
+
+def _count_concurrent_jobs(method: Algorithm | Gossip, workers: int) -> int:
+    """Return one more than the usual staleness of the gradients that the server applies."""
+    limits = [workers, getattr(method, "threshold", workers)]
+    rules = getattr(method, "rules", ())
+    limits += [rule.threshold for rule in rules if isinstance(rule, DiscardStale)]
+    plan = getattr(method, "schedule", None)
+    if getattr(plan, "synchronous", False):
+        limits.append(getattr(plan, "wait", None) or workers)
+    return min(limits)

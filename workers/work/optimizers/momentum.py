@@ -1,0 +1,56 @@
+"""Reads the momentum of a torch optimiser, and turns it off for a method that has its own."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+__all__: list[str] = []
+
+
+def _read_momentum(options: Mapping[str, Any]) -> float:
+    if "betas" in options:
+        return float(options["betas"][0])
+    return float(options.get("momentum") or options.get("beta1") or 0.0)
+
+
+def find_momentum(optimizer: "Optimizer") -> float:
+    """Return the largest momentum, or Adam's beta1, that a parameter group was created with."""
+    # A scheduler that cycles the momentum has overwritten that of the groups.
+    groups = [
+        optimizer.defaults if "max_momentum" in one else one for one in optimizer.param_groups
+    ]
+    return max(map(_read_momentum, groups))
+
+
+def _list_changes(optimizer: "Optimizer", group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options with which ``group`` takes steps of the same length without momentum."""
+    from torch.optim import SGD, RMSprop
+
+    momentum = _read_momentum(group)
+    if not momentum:
+        return {}
+    if "betas" in group:
+        first, *others = group["betas"]
+        return {"betas": (0 * first, *others)}  # it may be a tensor
+    changes = {key: type(group[key])() for key in ("momentum", "beta1", "nesterov") if key in group}
+    if isinstance(optimizer, SGD | RMSprop):  # their momentum is a sum, and not an average
+        changes["lr"] = group["lr"] * (1 - group.get("dampening", 0)) / (1 - momentum)
+    return changes
+
+
+@contextmanager
+def without_momentum(optimizer: "Optimizer") -> Iterator[None]:
+    """Within the block, the optimiser takes its gradients to be moving averages already."""
+    originals = []
+    for group in optimizer.param_groups:
+        changes = _list_changes(optimizer, group)
+        originals.append((group, {key: group[key] for key in changes}))
+        group.update(changes)
+    try:
+        yield
+    finally:
+        for group, options in originals:
+            group.update(options)
