@@ -31,6 +31,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.topologies.convert import TopologyLike
 from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.links import describe_switch
 from offbeat.workers.tasks import Task
 
 SECONDS = 8.0  # per method
@@ -89,7 +90,7 @@ def calibrate(
         StorageError: ``out`` cannot be written.
         ComputeError: The worker processes failed.
     """
-    is_file = isinstance(task, Path) or (isinstance(task, str) and task.endswith(".toml"))
+    is_file = isinstance(task, Path) or (isinstance(task, str) and task.lower().endswith(".toml"))
     table = read_experiment(Path(str(task))) if is_file else {"task": task}
     given = {"algorithm": algorithm, "topology": None if topology is None else [topology]}
     table |= {key: value for key, value in (given | settings).items() if value is not None}
@@ -187,18 +188,12 @@ def summarize(measurements: Sequence[Measurement], links: Sequence[LinkTimes]) -
     for measured in measurements:
         if not isinstance(measured.experiment.algorithm, Gossip) and "evaluation_s" not in costs:
             costs["evaluation_s"] = _round(measure_evaluation(measured.experiment))
-    bandwidth = _round(link.bandwidth)
     mean = [_round(seconds) for seconds in speeds.mean]
     sigma = [round(one, 3) for one in speeds.sigma]
     fleet = {
         "workers": first.fleet.workers,
         "speeds": f"calibrated(mean={mean}, sigma={sigma})",
-        "links": {
-            "name": "direct",
-            "latency_s": _round(link.latency_s),
-            "bandwidth": bandwidth,
-            "shared": {"server": bandwidth},
-        },
+        "links": describe_switch(_round(link.bandwidth), _round(link.latency_s)),
         "costs": costs | {"methods": methods},
     }
     if (fixed_cost := measure_fixed_cost(first)) is not None:
@@ -268,7 +263,7 @@ def _describe_fit(measured: Measurement, fit: Fit) -> list[str]:
 
 def _check_output(path: Path, overwrite: bool) -> None:
     """Raise now if the file could not or should not be written after the measurements."""
-    if path.suffix != ".toml":
+    if path.suffix.lower() != ".toml":
         raise ConfigError(f'{path}: the name of a fleet file ends in ".toml".')
     try:
         if path.exists() and not (path.is_file() and HEADER.encode() in path.read_bytes()):

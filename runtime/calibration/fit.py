@@ -27,6 +27,7 @@ from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.run.records import get_column
+from offbeat.workers.fleet.links import describe_switch
 from offbeat.workers.fleet.speeds import Clock, Law
 
 STAND_IN_PARAMETERS = 1024
@@ -131,7 +132,7 @@ class _Replay:
         self._scale, down_scale = real_bytes / small_bytes
         up = link.bandwidth / float(self._scale)
         down = link.bandwidth / float(down_scale)
-        self._links = {"name": "direct", "latency_s": link.latency_s, "bandwidth": up}
+        self._links = describe_switch(up, link.latency_s)
         self._links |= {"down": down, "shared": {"server": [down, up]}}
 
     def simulate(self, costs: CostTable) -> float:

@@ -17,6 +17,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
 from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.jobs import Job, JobOptions
@@ -29,6 +30,9 @@ from offbeat.workers.fleet.traffic import Traffic
 
 MODEL = 0  # offsets of a worker's two lines
 UPDATE = 1
+# With ``sharing="tcp"``, each message draws its weight on shared links from these. Their range was
+# fitted to real runs of two to eight workers behind a link of 100 Mbit/s.
+TCP_WEIGHTS = (1, 2, 4, 8)
 
 
 class LinkedScheduler(JobScheduler):
@@ -41,6 +45,7 @@ class LinkedScheduler(JobScheduler):
         super().__init__(experiment, backend)
         assert experiment.fleet.links is not None
         self._links = experiment.fleet.links
+        self._sharing_seed = experiment.seed
         self._unit_jitter = replace(experiment.fleet.timing(experiment.seed, 0), jitter_s=1.0)
         self._region_of = {
             worker: region
@@ -123,7 +128,12 @@ class LinkedScheduler(JobScheduler):
             else:
                 nbytes = self._count_update_bytes(job)
         route = self._find_route(line)
-        self.traffic.send(now_s, line, (line, key), nbytes, route.bandwidth, route.shared)
+        weight = 1
+        if route.shared and self._links.sharing == "tcp":
+            number = self.model_transfers if line >= 2 * self.n else abs(key)  # tokens repeat
+            generator = rng(self._sharing_seed, "link share", line, number)
+            weight = TCP_WEIGHTS[generator.integers(len(TCP_WEIGHTS))]
+        self.traffic.send(now_s, line, (line, key), nbytes, route.bandwidth, route.shared, weight)
 
     def _count_update_bytes(self, job: Job) -> int:
         return self.store.count_upload_bytes(job)

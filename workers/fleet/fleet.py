@@ -287,7 +287,7 @@ class Fleet:
 
 def _parse_start(start: str, text: str) -> dict[str, Any]:
     """Return the options before the ``key=value`` pairs of a fleet's ``text``."""
-    if start.strip().endswith(".toml"):
+    if start.strip().lower().endswith(".toml"):
         return {FILE_KEY: start.strip()}
     workers, _, law = start.partition(" ")
     try:
@@ -303,7 +303,7 @@ def expand_file_spec(given: object) -> object:
     """Return the options of a path or spec string that names a fleet file; else ``given``."""
     if isinstance(given, Path):
         return {FILE_KEY: str(given)}
-    if isinstance(given, str) and ".toml" in given and not given.startswith(TRACE_PREFIX):
+    if isinstance(given, str) and ".toml" in given.lower() and not given.startswith(TRACE_PREFIX):
         options = Fleet.parse_options(given)
         return options if FILE_KEY in options else given
     return given

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from heapq import heappop, heappush
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from pydantic import Discriminator, Field, Tag
 
@@ -27,6 +27,7 @@ LINKS = Registry("network", group="offbeat.links")
 SERVER = -1  # the server's endpoint; that of region r's server is SERVER - 1 - r
 Delay = Annotated[float, Field(ge=0, le=MAX_DURATION_S, allow_inf_nan=False)]
 Rate = Annotated[float, Field(ge=1 / MAX_DURATION_S, allow_inf_nan=False)]
+Sharing = Literal["fair", "tcp"]
 T = TypeVar("T")
 
 
@@ -65,6 +66,7 @@ class Links(ABC):
     """
 
     spec: Spec | None = None
+    sharing: Sharing | None = None  # of shared links among a server's messages; None is "fair"
 
     def __init__(
         self, capacity: Sequence[float], lossy: bool, regions: Sequence[Sequence[int]] = ()
@@ -191,6 +193,7 @@ def direct(
     regions: dict[str, Members | list[NonNegativeInt]] | None = None,
     server: str | NonNegativeInt | None = None,
     shared: dict[str, Rate | list[Rate]] | None = None,
+    sharing: Sharing | None = None,
 ) -> Links:
     """Each endpoint has its own link; traffic that enters or leaves a region may share another.
 
@@ -209,8 +212,10 @@ def direct(
             only the
             workers' links count.
         shared: For a region or "server", the total bytes per second across its border: one
-            number for
-            both directions, or [out, in].
+            number for both directions, or [out, in].
+        sharing: How messages to and from a server divide a shared link. "fair", the default:
+            equally, which keeps equal workers in step. "tcp": in random shares, so that workers
+            drift apart and use both directions at once, as real ones do.
     """
     up = math.inf if bandwidth is None else bandwidth
     tables = {"latency_s": latency_s, "jitter_s": jitter_s, "loss": loss, "bandwidth": up}
@@ -219,7 +224,20 @@ def direct(
         name: members if isinstance(members, list) else [*named(str(members), "regions")]
         for name, members in (regions or {}).items()
     }
-    return Direct(tables, workers, server, shared or {})
+    links = Direct(tables, workers, server, shared or {})
+    links.sharing = sharing
+    return links
+
+
+def describe_switch(bandwidth: float, latency_s: float = 0.0) -> dict[str, Any]:
+    """Return the table of a TCP network in which each worker and the server has one such link."""
+    return {
+        "name": "direct",
+        "latency_s": latency_s,
+        "bandwidth": bandwidth,
+        "shared": {"server": bandwidth},
+        "sharing": "tcp",
+    }
 
 
 COLUMNS = {
@@ -311,7 +329,11 @@ class Routed(Links):
 
 @LINKS.register("graph")
 def graph(
-    file: File, workers: list[str] | None = None, server: str = "server", loss: Fraction = 0.0
+    file: File,
+    workers: list[str] | None = None,
+    server: str = "server",
+    loss: Fraction = 0.0,
+    sharing: Sharing | None = None,
 ) -> Links:
     """A network of shared links from a file; messages take the route with the least latency.
 
@@ -321,8 +343,11 @@ def graph(
         workers: The node of each worker; by default "0", "1" and so on.
         server: The server's node.
         loss: Probability that a gossip message is lost.
+        sharing: How messages to and from a server divide a link, as in ``direct``.
     """
-    return Routed(file, workers, server, loss)
+    links = Routed(file, workers, server, loss)
+    links.sharing = sharing
+    return links
 
 
 def network(given: object) -> object:

@@ -393,7 +393,7 @@ def periodic(period_s: Positive = 100.0, slowdown: Positive = 3.0, mean: Seconds
 def _list_trace_files(path: Path) -> Iterator[Path]:
     """Yield the files of a trace: itself, and for a run's trace also the run's settings."""
     yield (place := trace_file(path))
-    if place.suffix == ".jsonl":
+    if place.suffix.lower() == ".jsonl":
         yield place.parent / "experiment.toml"
 
 

@@ -118,7 +118,7 @@ def recorded_workers(path: Path) -> int:
     """Return the number of workers in a trace; for a run, one more than the highest index."""
     path = trace_file(path)
     names = {job.worker for job in _read_jobs(path)}
-    return 1 + max(int(name) for name in names) if path.suffix == JSONL else len(names)
+    return 1 + max(int(name) for name in names) if path.suffix.lower() == JSONL else len(names)
 
 
 def read_worker_names(path: Path) -> list[str]:
@@ -137,7 +137,7 @@ def _read_jobs(path: Path) -> list[TracedJob]:
     """Detect a file's format and return its jobs, sorted by start."""
     text = read_text(path)
     found: Iterable[TracedJob]
-    if path.suffix == JSONL:
+    if path.suffix.lower() == JSONL:
         found = _read_run_jobs(path, text)
     elif text.lstrip()[:1] in ("[", "{"):
         found = _read_json_jobs(path, text)

@@ -27,8 +27,7 @@ class Traffic(Stateful):
     """The messages in transit in a fleet.
 
     A *line* is one sender's queue, which transmits one message at a time. Messages of different
-    lines
-    share links.
+    lines share links.
 
     Args:
         capacity: Bytes per second of each shared link.
@@ -56,8 +55,16 @@ class Traffic(Stateful):
         nbytes: float,
         bandwidth: float = math.inf,
         shared: tuple[int, ...] = (),
+        weight: int = 1,
     ) -> None:
-        """Queue a message on ``line``; ``through`` returns its ``key`` when it has been sent."""
+        """Queue a message on ``line``; ``through`` returns its ``key`` when it has been sent.
+
+        It gets the share of ``weight`` messages on every shared link.
+        """
+        if weight > 1:  # that many equal parts: follow one, which loads the links for all
+            nbytes /= weight
+            bandwidth /= weight
+            shared *= weight
         self._advance(now_s)
         queue = self.lines.setdefault(line, [])
         queue.append((key, nbytes, bandwidth, shared))
@@ -227,7 +234,8 @@ def fair(count: Mapping[Kind, int], capacity: Sequence[float]) -> dict[Kind, flo
         waiting = [kind for kind in count if kind not in rates]
         load = Counter[int]()
         for kind in waiting:
-            load.update(dict.fromkeys(kind[1], count[kind]))
+            for link in kind[1]:
+                load[link] += count[kind]
         share, bottleneck = min((max(0.0, left[link]) / n, link) for link, n in load.items())
         # Fix the rates of the kinds that cannot use their share, or else of the bottleneck's.
         settled = [kind for kind in waiting if kind[0] <= share]

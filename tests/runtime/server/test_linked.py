@@ -18,6 +18,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.run.records import get_column
 from offbeat.runtime.server.linked import LinkedLiveScheduler
+from offbeat.workers.fleet.links import describe_switch
 from offbeat.workers.tasks import quadratic
 
 TASK = "quadratic(5, noise=0.3)"
@@ -90,6 +91,23 @@ def test_workers_share_the_server_port():
     )
 
 
+@pytest.mark.parametrize(
+    ("method", "workers", "job_s", "real_s"),
+    [("shuffled", 2, 0.024, 0.186), ("pure", 8, 0.605, 0.866), ("minibatch", 4, 0.104, 0.643)],
+)
+def test_tcp_sharing_predicts_recorded_runs_behind_a_slow_link(method, workers, job_s, real_s):
+    """``real_s`` is the time per job on ZeroMQ at 100 Mbit/s, where a message took 86 ms."""
+
+    def predict(links):
+        fleet = {"workers": workers, "speeds": job_s, "links": links}
+        result = offbeat.run(TASK, method, fleet, stop={"gradients": 200}, evaluate={})
+        return np.diff(get_column(result.trace, "time_s")[workers - 1 :: workers])[7:].mean()
+
+    links = describe_switch(40 / 0.086)
+    assert predict(links) == pytest.approx(real_s, rel=0.15)
+    assert predict(links | {"sharing": "fair"}) == pytest.approx(job_s + 2 * workers * 0.086)
+
+
 SERVED = [
     ("random", {}),
     ("ringmaster", {}),
@@ -103,9 +121,10 @@ SERVED = [
 @pytest.mark.each(10)
 @pytest.mark.parametrize("away", ["", "lose", "pause"])
 @pytest.mark.parametrize(("method", "options"), [*SERVED, *GOSSIP])
-def test_resumed_and_replayed_runs_are_byte_identical(method, options, away, tmp_path):
-    whole = run(method, options, away, tmp_path / "whole", 90)
-    run(method, options, away, tmp_path / "cut", 31)
+@pytest.mark.parametrize("sharing", ["fair", "tcp"])
+def test_resumed_and_replayed_runs_are_byte_identical(method, options, away, sharing, tmp_path):
+    whole = run(method, options, away, tmp_path / "whole", 90, sharing)
+    run(method, options, away, tmp_path / "cut", 31, sharing)
     for steps in (32, 90):
         cut = offbeat.resume(tmp_path / "cut", overrides=[f"stop.gradients={steps}"])
     np.testing.assert_array_equal(cut.x, whole.x)
@@ -116,10 +135,10 @@ def test_resumed_and_replayed_runs_are_byte_identical(method, options, away, tmp
     np.testing.assert_array_equal(again.x, whole.x)
 
 
-def run(method, options, away, folder, gradients):
+def run(method, options, away, folder, gradients, sharing):
     made = method if "topology" in options else make(method)
     outages = [offbeat.Outage(worker=w, from_s=2.0 + w, to_s=5.0 + w) for w in (1, 6)]
-    fleet = offbeat.Fleet.parse(UNEQUAL)
+    fleet = offbeat.Fleet.parse(UNEQUAL.replace("direct(", f"direct(sharing={sharing!r}, "))
     if away:
         fleet = offbeat.Fleet(**{**vars(fleet), "outages": outages, "on_outage": away})
     ends = {"stop": {"gradients": gradients}, "evaluate": {"gradients": 10}, "seed": 3}

@@ -95,6 +95,16 @@ def test_a_line_sends_one_message_at_a_time():
     assert (traffic.next_s, traffic.through()) == (14.5, ["e"])
 
 
+@pytest.mark.parametrize(("own_bandwidth", "first_s"), [(math.inf, 5.0), (4.0, 10.0)])
+def test_a_weighted_message_gets_its_share_up_to_its_own_bandwidth(own_bandwidth, first_s):
+    """Weights of 4 and 1 divide 10 bytes per second as 8 and 2, and the link is never idle."""
+    traffic = Traffic([10.0])
+    traffic.send(0.0, 0, "heavy", 40.0, own_bandwidth, (0,), weight=4)
+    traffic.send(0.0, 1, "light", 80.0, shared=(0,))
+    found = [(traffic.next_s, traffic.through()) for _ in range(2)]
+    assert found == [(first_s, ["heavy"]), (12.0, ["light"])]
+
+
 def test_an_older_round_goes_first():
     """Node 1 starts its old round during node 0's new one, which gets the remaining capacity."""
     layers, route = Layers([10.0]), [Route(shared=(0,))]
