@@ -206,13 +206,6 @@ class GossipDriver(RecoveringLoop):
     def close(self) -> None:
         self._backend.close()
 
-    def _start(self) -> None:
-        def launch() -> None:
-            self._launch()
-            self._fetch_stopped(self._save is not None or self._saves_in_memory)
-
-        self._call_with_recovery(launch)
-
     def _launch(self) -> None:
         """Start all processes and wait until their nodes are ready and paused."""
         began_s = time.monotonic()

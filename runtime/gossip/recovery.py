@@ -78,12 +78,30 @@ class RecoveringLoop(GossipLoop):
         self._rollbacks = 0  # since the run last got further
 
     @abstractmethod
+    def _launch(self) -> None:
+        """Start all processes, and wait until their nodes are ready."""
+
+    @abstractmethod
+    def _fetch_stopped(self, with_states: bool) -> None:
+        """Fetch the models of the stopped nodes, and perhaps their states for a checkpoint."""
+
+    @abstractmethod
     def _stop_processes(self, lost: NodeLost) -> None:
         """Kill all processes and forget their progress; raise ComputeError to end the run."""
 
     @abstractmethod
     def _load(self, state: Mapping[str, Any]) -> None:
         """Load the subclass's part of a checkpoint. The processes start later."""
+
+    def _start(self) -> None:
+        def launch() -> None:
+            self._launch()
+            began_s = time.monotonic()
+            self._fetch_stopped(self._save is not None or self._saves_in_memory)
+            # Every checkpoint repeats this transfer, which on slow links takes several rounds.
+            self._saves.expect_duration(time.monotonic() - began_s)
+
+        self._call_with_recovery(launch)
 
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(_copy_mutable_parts(state))

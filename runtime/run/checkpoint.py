@@ -116,6 +116,10 @@ class SaveSchedule:
             self.wait_s = min(self.every_s, max(2 * self.wait_s, took_s / MAX_SAVING_SHARE))
             self.wait_s = max(self.wait_s, self._min_wait_s)
 
+    def expect_duration(self, seconds: float) -> None:
+        """Postpone the next save, by at most ``every_s``, because it will take ``seconds``."""
+        self.wait_s = max(self.wait_s, min(self.every_s, seconds / MAX_SAVING_SHARE))
+
     def finish_pending(self) -> None:
         """Wait for the background save, if any, and treat its failure as ``attempt`` does."""
         if self.pending is None:

@@ -101,13 +101,6 @@ class RankDriver(RecoveringLoop):
     def _is_finite(self) -> bool:
         return bool(np.isfinite(self.models()).all())
 
-    def _start(self) -> None:
-        def launch() -> None:
-            self._launch()
-            self._fetch_stopped(self._save is not None or self._saves_in_memory)
-
-        self._call_with_recovery(launch)
-
     def _launch(self) -> None:
         if self._ranks is None:
             self._ranks = self._open_ranks(self.notes)
