@@ -6,6 +6,9 @@ noise. If that is correct with probability p, it stays correct within the radius
 p. Alfarra, Perez, Shulgin, Richtarik, Ghanem, Certified Robustness in Federated Learning, 2022
 (arXiv:2206.02535) apply this to global models, local models and mixtures of the two.
 
+Noise is added to the inputs only. So the certificate covers additive changes of an input in the L2
+norm, and neither rotations, translations and other deformations nor changes of the weights.
+
 Only certified *correct* predictions count, so no samples are spent on guessing the class first.
 """
 
@@ -86,6 +89,8 @@ def certify(
     own: bool = True,
 ) -> Certify:
     """The share of samples whose correct prediction is provably robust to small input changes.
+
+    It adds noise to the inputs only, and certifies no deformation and no change of the weights.
 
     Args:
         sigma: Standard deviation of the smoothing noise.
