@@ -191,11 +191,15 @@ def label_runs(experiments: Sequence[Experiment]) -> list[str]:
     """
     methods = label_specs([_get_spec(run.algorithm) for run in experiments])
     others = []
-    if all(run.topology is not None for run in experiments):
-        others.append(label_specs([_get_spec(run.topology) for run in experiments]))
+    graphs = label_specs([_get_spec(run.topology) for run in experiments if run.topology])
+    if len(set(graphs)) > 1:
+        others.append([graphs.pop(0) if run.topology else "" for run in experiments])
     others.append(label_specs([_get_factory_spec(run.optimizer) for run in experiments]))
     others.append(label_specs([_get_factory_spec(run.scheduler) for run in experiments]))
-    others.append(["asynchronous" if run.asynchronous else "synchronous" for run in experiments])
+    modes = ["asynchronous" if run.asynchronous else "synchronous" for run in experiments]
+    modes = [mode if run.topology else "" for mode, run in zip(modes, experiments, strict=True)]
+    if len(set(modes) - {""}) > 1:
+        others.append(modes)
     others.append(_label_balance(experiments))
     differing = [column for column in others if len(set(column)) > 1]
     labels: list[str] = []

@@ -115,7 +115,8 @@ def new(
 ) -> None:
     """Write a starter experiment, or a custom method with its tests."""
     if kind == "experiment":
-        path = Path(f"{(name or 'experiment').removesuffix('.toml')}.toml")
+        name = name or "experiment"
+        path = Path(name if name.lower().endswith(".toml") else f"{name}.toml")
         _create(path, EXPERIMENT.format(path=path))
         typer.echo(f"{path}: run it with: offbeat run {path}")
         return

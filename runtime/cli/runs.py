@@ -207,7 +207,7 @@ JOB_COUNTS = ("lost", "reassigned", "cancelled")
 
 def _print_results(results: dict[str, api.Result], folder: Path) -> None:
     """Print the table of results and notes on them, and write the picture."""
-    gossip = any(result.experiment.topology is not None for result in results.values())
+    gossip = all(result.experiment.topology is not None for result in results.values())
     left_out = {"gradients"} | ({"grad_norm", "staleness_max"} if gossip else set())
     splits = merge_splits(get_splits(result.experiment) for result in results.values())
     titles = list_columns(*(result.final for result in results.values()), splits=splits)

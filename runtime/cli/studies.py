@@ -146,6 +146,9 @@ def plan(
     out: Annotated[
         Path, typer.Option(help="The output folder. Simulations that it has are not repeated.")
     ] = Path("runs/plan"),
+    topology: Annotated[
+        str | None, typer.Option(help="The graph of gossip methods. The default is a ring.")
+    ] = None,
 ) -> None:
     """Predict a cluster's utilisation, traffic and run time, and recommend a setting."""
     from offbeat.runtime.studies import plan as planning
@@ -181,6 +184,7 @@ def plan(
         compressors,
         wanted=steps,
         rounds=rounds,
+        topology=topology,
     )
     best = planning.choose_setting(predictions, within)
     headings = ["method", "local steps", "compressor", "busy", "GB per day"]
@@ -189,7 +193,7 @@ def plan(
     console.print(build_table(headings, rows, text_columns=3))
     for name in dict.fromkeys(prediction.algorithm for prediction in predictions):
         print_plain(planning.describe_memory(name, int(parameters), cluster.workers))
-    planning.write_experiment(best, cluster, measure, out / "chosen.toml")
+    planning.write_experiment(best, cluster, measure, out / "chosen.toml", topology)
     print_plain(f"chosen (*): {out / 'chosen.toml'}")
     print_plain(f"picture: {planning.draw(predictions, best, out / 'plan.png')}")
 

@@ -28,6 +28,7 @@ from offbeat.runtime.experiment.components import (
 from offbeat.runtime.experiment.engines import ENGINES, Torch, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
 from offbeat.runtime.experiment.experiment import SAVING_KEYS, Experiment
+from offbeat.runtime.experiment.fitting import fit_settings
 from offbeat.runtime.experiment.method_costs import describe_fleet_use
 from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record, Stop
@@ -96,7 +97,30 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     # A run folder's own file, which has a format, spells out its options.
     release = table.get(defaults.KEY, defaults.CURRENT if "format" in table else None)
     with defaults.use(release or defaults.get_release()), input_rules.use(rules):
-        return _build_experiments(_add_earlier_settings(table))
+        return _build_comparison(_add_earlier_settings(table))
+
+
+def _build_comparison(table: Mapping[str, Any]) -> list[Experiment]:
+    """Build the experiments of all listed methods, each with the settings that apply to it."""
+    listed = _get_list(table, "algorithm", [])
+    if len(listed) < 2:
+        return _build_experiments(table)
+    try:
+        methods = [make_part(ALGORITHMS, one) for one in listed]
+        fits = [fit_settings(table, method, methods) for method in methods]
+    except ConfigError:
+        _build_experiments(table)  # reports it together with the table's other mistakes
+        raise
+    keys = {key for fit in fits for key in (*table, *fit.table)} - {"algorithm"}
+    if all(fit.table.get(key) is table.get(key) for fit in fits for key in keys):
+        return _build_experiments(table)
+    experiments: list[Experiment] = []
+    for fit in fits:
+        loaded = {"task": experiments[0].task} if experiments else {}
+        for experiment in _build_experiments(fit.table | loaded):
+            experiment.notes.extend(fit.notes)
+            experiments.append(experiment)
+    return experiments
 
 
 def _add_earlier_settings(table: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -45,6 +45,7 @@ class RunCollection:
         missing, wanted = study.plan(done)
         runs: list[RecordedRun] = []
         failed: list[RecordedRun] = []
+        tuned: list[tables.Row] = []
         hidden = study.labelled_keys
         for cell in wanted:
             if cell.key not in done:
@@ -55,19 +56,22 @@ class RunCollection:
                 if key not in hidden:
                     axes[key] = tables.format_axis_value(key, value)
             row = tables.build_row(line, study.target)
-            for key in study.tune.grid if study.tune else ():
-                row[key] = axes.pop(key)  # a tuned value is a result, not a setting
+            for key in study.tuned_keys:
+                row[key] = axes.pop(key, None)  # a tuned value is a result, not a setting
             run_folder = folder / FOLDERS / Path(line["cell"]).name
             run = RecordedRun(
                 axes, cell.seed, line, row, run_folder if run_folder.exists() else None
             )
             (failed if row["error"] else runs).append(run)
+            if not row["error"]:
+                tuned.append({**cell.axes, **axes})
         self.runs += runs
         self.failed += failed
         self.studies.append(study)
+        self.notes += sorted(study.notes)
         if runs and (tuning := describe_tuning(study, self.splits, self.directions)):
             self.notes.append(f"{study.name}: {tuning}" if named else tuning)
-        self.warnings += warn_of_edges(study, (run.row | run.axes for run in runs))
+        self.warnings += warn_of_edges(study, tuned)
         if missing:
             self.warnings.append(f"{len(missing):,} runs of {study.name} have not finished yet.")
         self.warnings += describe_corrected_cells(done)
@@ -104,8 +108,7 @@ class RunCollection:
     @property
     def tuned_keys(self) -> list[str]:
         """The keys that some study tuned."""
-        grids = [study.tune.grid for study in self.studies if study.tune]
-        return list(dict.fromkeys(key for grid in grids for key in grid))
+        return list(dict.fromkeys(key for study in self.studies for key in study.tuned_keys))
 
     @property
     def step_label(self) -> str:

@@ -157,7 +157,7 @@ class StudyResult:
         """
         study = self.study
         varied = study.shown_keys
-        tuned = list(study.tune.grid) if study.tune else []
+        tuned = study.tuned_keys
         present = {key for row in self.rows for key in row}
         if "goodput" in present and study.judge.by != "busy":
             present.discard("busy")  # nearly the same

@@ -16,17 +16,24 @@ import numpy as np
 from rich.table import Table
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.server import Algorithm
+from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.core.errors import ConfigError, Diverged, suggest_name
+from offbeat.core.logs import log
 from offbeat.core.randomness import rng
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.runtime.api import api
 from offbeat.runtime.api.scenes import find_assignment_times
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.components import make_fleet, make_part
+from offbeat.runtime.experiment.components import (
+    component_to_table,
+    make_fleet,
+    make_part,
+    make_work,
+)
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.fitting import fit_settings, needs_topology
 from offbeat.runtime.report import recorded
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import check_matches_checkpoint, check_trace
@@ -118,8 +125,13 @@ def predict(
     sizes = [_parse_size(text, recorded_size) for text in workers] or [recorded_size]
     # None stands for the recorded method or topology.
     methods: list[str | Algorithm | Gossip | None] = [*algorithms] or [None]
-    graphs: list[str | Topology | None] = [*topologies] or [None]
-    candidates = list(product(methods, graphs, sizes))
+    candidates = [
+        (method, graph, size)
+        for method in methods
+        for graph, size in product(_list_graphs(method, topologies), sizes)
+    ]
+    if topologies and all(graph is None for _, graph, _ in candidates):
+        raise ConfigError("topology: methods with a server have none. Add a gossip method.")
     if not table["algorithm"]["name"].startswith(PYTHON_OBJECT_PREFIX):
         candidates.insert(0, (None, None, recorded_size))
     elif not algorithms:
@@ -254,19 +266,48 @@ def _build_candidate(
     """Return the settings of a candidate, without its fleet and seed."""
     changed = {k: v for k, v in table.items() if k not in ("engine", "clock", "pace", "fleet")}
     if method is not None:
-        changed["algorithm"] = method
+        changed = _remove_implied_settings(changed)
     if isinstance(table["task"], Mapping):
         changed["task"] = {**table["task"], "workers": size}
     if topology is not None:
         changed["topology"] = topology
-    elif "topology" in table:
+    elif "topology" in changed:
         changed["topology"] = {k: v for k, v in table["topology"].items() if k != "n"}
     length_s = rows[-1]["time_s"]
     changed["stop"] = {"seconds": MAX_DURATION_FACTOR * length_s, goal.metric: goal.level}
     subset = {key: value for key, value in table.get("evaluate", {}).items() if key == "samples"}
     changed["evaluate"] = {"seconds": length_s / _count_evaluations(table, rows), **subset}
     changed["record"] = {"trace": False, "nodes": bool(metrics.parse_name(goal.metric)[2])}
-    return changed
+    if method is None:
+        return changed
+    fitted, notes = fit_settings(changed | {"fleet": size}, method)
+    for note in notes:
+        log.warning("%s", note)
+    return fitted
+
+
+def _remove_implied_settings(table: Settings) -> Settings:
+    """Return a run's stored settings without those that are just the defaults of its method."""
+    is_gossip = "topology" in table
+    implied: Settings = {"mode": "synchronous", "buffers": "local" if is_gossip else "average"}
+    method = None
+    if not table["algorithm"]["name"].startswith(PYTHON_OBJECT_PREFIX):
+        method = make_part(ALGORITHMS, table["algorithm"])
+    if isinstance(method, Gossip) and not method.synchronous:
+        implied["mode"] = "asynchronous"
+    if method is not None and is_gossip and not needs_topology(method):
+        implied["topology"] = table["topology"] if table["topology"]["name"] == "complete" else None
+    work = make_work(None, method, table["seed"], optimizer="optimizer" in table)
+    implied["work"] = component_to_table(work)
+    return {key: value for key, value in table.items() if value != implied.get(key)}
+
+
+def _list_graphs(
+    method: str | Algorithm | Gossip | None, topologies: Sequence[str | Topology]
+) -> Sequence[str | Topology | None]:
+    """Return the graphs to try with a method. None stands for the recorded one, or for none."""
+    has_server = method is not None and not isinstance(make_part(ALGORITHMS, method), Gossip)
+    return [None] if has_server or not topologies else topologies
 
 
 def _count_evaluations(table: Settings, rows: Sequence[Row]) -> int:

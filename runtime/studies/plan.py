@@ -1,44 +1,39 @@
 """Capacity planning: a fleet's utilisation, traffic and training time under each setting.
 
-A plan is a study of jobs that compute nothing, run by the real simulator. A small model stands in
-for the real one, on links that are slower by the same factor.
+A plan is a study of stand-ins for the real model, run by the real simulator.
 """
 
 from collections.abc import Mapping, Sequence
 from itertools import chain, product
-from math import ceil, hypot, inf, log
+from math import ceil, hypot, inf
 from pathlib import Path
 from timeit import Timer
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import tomli_w
 
 from offbeat.algorithms.base import get_method_name
-from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.core.errors import ConfigError
-from offbeat.core.randomness import rng
+from offbeat.core.registry import parse_call
 from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure, use_log_scale
-from offbeat.runtime.experiment.components import fleet_table, make_part
+from offbeat.runtime.experiment.components import component_to_table, fleet_table, make_part
+from offbeat.runtime.experiment.fitting import Method, fit_settings, needs_topology
 from offbeat.runtime.experiment.memory import estimate_memory
 from offbeat.runtime.experiment.method_costs import describe_calibration_gaps
+from offbeat.runtime.experiment.training import find_optimizer_use
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate
+from offbeat.runtime.studies.stand_in import STAND_IN_PARAMETERS, build_stand_in
 from offbeat.runtime.studies.study import Study
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks import TASKS, Task
 
-STAND_IN_PARAMETERS = 64  # parameters of the stand-in model
-MEASURED_SIZES = 2**20, 2**22  # vector sizes from which larger messages' sizes are extrapolated
 DAY_S = 86400.0
-RATES = {
-    "bandwidth",
-    "down",
-    "shared",
-}  # the keys of a fleet and its links that are in bytes per second
 METHODS = ("diloco", "async-local-sgd", "decoupled-diloco")
 STEPS = (1, 10, 100)
 COMPRESSOR_SPECS = ("identity", "topk(0.01)")
@@ -91,27 +86,6 @@ def measure_task(text: str) -> tuple[int, float]:
     return task.dim, seconds / count
 
 
-def estimate_message_bytes(compressor: str, parameters: int) -> float:
-    """Return the compressed size of a vector of normal values; very large ones are extrapolated.
-
-    Extrapolation follows a power law, so sizes that grow in steps, as those of ``natural`` do,
-    can be
-    off by up to an eighth.
-    """
-    operator = COMPRESSORS.parse(compressor)
-
-    def nbytes(count: int) -> int:
-        x = rng(0, "plan").standard_normal((1, count), np.float32)
-        return operator.compress(x, rng(0, "plan", 1)).nbytes
-
-    if parameters <= MEASURED_SIZES[1]:
-        return nbytes(parameters)
-    smaller, larger = MEASURED_SIZES
-    larger_bytes = nbytes(larger)
-    exponent = log(larger_bytes / nbytes(smaller)) / log(larger / smaller)
-    return float(larger_bytes * (parameters / larger) ** exponent)
-
-
 def plan(
     fleet: Fleet,
     parameters: int,
@@ -123,6 +97,7 @@ def plan(
     wanted: int = 100_000,
     rounds: int = 50,
     jobs: int = 2,
+    topology: str | None = None,
 ) -> list[Planned]:
     """Return a prediction for every combination of method, local steps and compressor.
 
@@ -139,38 +114,34 @@ def plan(
         wanted: The length of the planned run, in local steps per worker.
         rounds: The jobs per worker in the first, shortest simulations.
         jobs: The number of simulations at a time.
+        topology: The graph of gossip methods; by default a ring.
 
     Raises:
         ConfigError: A setting cannot be run.
     """
-    # The bytes of the real float32 model, divided by those of the float64 stand-in.
-    scale = 4 * parameters / 8 / STAND_IN_PARAMETERS
-    message_bytes = {c: estimate_message_bytes(c, parameters) / scale for c in compressors}
     seeds = min(SEEDS, max(MIN_SEEDS, MAX_JOBS // (rounds * fleet.workers)))
     timelines = [OutageTimeline(fleet, seed) for seed in range(seeds)] if fleet.unsteady else []
-    experiment = {
-        "task": f"quadratic({STAND_IN_PARAMETERS})",
-        "fleet": _scale_bandwidths(fleet_table(fleet), scale),
+    settings = _list_settings(algorithms, steps, compressors)
+    stand_ins = {
+        one: build_stand_in(_describe_method(one, topology), fleet, parameters, *one[1:])
+        for one in settings
     }
-    settings = [Setting(*setting) for setting in product(algorithms, steps, compressors)]
     pending = dict.fromkeys(settings, rounds)
     predictions: dict[Setting, Planned] = {}
     stage = 0
     while pending:
         columns = {
-            "algorithm": [one.algorithm for one in pending],
-            "work": [
-                f"costless({message_bytes[c]!r}, steps={h}, value=1e-15)" for _, h, c in pending
-            ],
-            "stop.gradients": [n * one.steps * fleet.workers for one, n in pending.items()],
+            key: [stand_ins[one].table.get(key, "") for one in pending]
+            for key in ("task", "algorithm", "topology", "work", "fleet")
         }
-        table = {"name": "plan", "experiment": experiment, "zip": [columns], "seeds": seeds}
+        columns["stop.gradients"] = [n * one.steps * fleet.workers for one, n in pending.items()]
+        table = {"name": "plan", "experiment": {}, "zip": [columns], "seeds": seeds}
         stage_folder = folder / f"longer-{stage}" if stage else folder
         lines = [line for _, line in run_study(Study(table), stage_folder, jobs=jobs)]
         for index, (setting, length) in enumerate(list(pending.items())):
             seed_lines = lines[index * seeds : (index + 1) * seeds]
             predictions[setting], error = _estimate(
-                setting, seed_lines, fleet.workers, scale, wanted, timelines
+                setting, seed_lines, fleet.workers, stand_ins[setting].scale, wanted, timelines
             )
             longest = min(ceil(wanted / setting.steps), MAX_JOBS // (seeds * fleet.workers))
             excess = error / TOLERANCE
@@ -181,6 +152,47 @@ def plan(
                 pending[setting] = min(longest, ceil(length * growth))
         stage += 1
     return [predictions[setting] for setting in settings]
+
+
+def _list_settings(
+    algorithms: Sequence[str], steps: Sequence[int], compressors: Sequence[str]
+) -> list[Setting]:
+    """Return the combinations. A method that cannot vary its steps or compressor has its own."""
+    settings = []
+    for text in algorithms:
+        method = ALGORITHMS.parse(text)
+        own_steps = [1] if _takes_single_gradients(method) else steps
+        own_compressors = compressors
+        if isinstance(method, Gossip) and method.spec is not None:
+            if "compressor" not in method.spec.options:
+                own_compressors = ["identity"]
+            elif "compressor" in parse_call(text, "algorithm")[2]:
+                own_compressors = [method.spec.options["compressor"]]
+        settings += [Setting(text, *rest) for rest in product(own_steps, own_compressors)]
+    return settings
+
+
+def _takes_single_gradients(method: Method) -> bool:
+    return isinstance(method, Gossip) and find_optimizer_use(method) not in ("step", "outer")
+
+
+def _describe_method(setting: Setting, topology: str | None) -> Table:
+    """Return the ``algorithm`` and ``topology`` of a setting. Gossip compresses in the method."""
+    method = ALGORITHMS.parse(setting.algorithm)
+    table: Table = {"algorithm": setting.algorithm}
+    if topology is not None and needs_topology(method):
+        table["topology"] = topology
+    own_compressor = method.spec.options.get("compressor") or "identity"
+    if own_compressor != setting.compressor and isinstance(method, Gossip):
+        table["algorithm"] = component_to_table(method) | {"compressor": setting.compressor}
+    return table
+
+
+def _count_traffic(final: Mapping[str, float]) -> float:
+    """Return the bytes of a simulation's finished jobs. Every message counts once."""
+    if "bytes_down" not in final:
+        return final["bytes"]
+    return final["bytes"] + final["bytes_down"] - 8 * STAND_IN_PARAMETERS * final["outstanding"]
 
 
 def _estimate(
@@ -204,41 +216,10 @@ def _estimate(
     rate, error, chance = estimate_rate(steps_made, times_s, wanted, timelines)
     duration_s = steps_made.sum() / rate  # of the same jobs, with the outages of the whole run
     busy_s = np.array([final["busy"] for final in finals]) @ times_s
-    sent = sum(
-        f["bytes"] + f["bytes_down"] - 8 * STAND_IN_PARAMETERS * f["outstanding"] for f in finals
-    )
+    sent = sum(map(_count_traffic, finals))
     day = float(sent * scale / duration_s * DAY_S)
     busy = min(1.0, float(busy_s / duration_s))
     return Planned(*setting, busy, day, wanted / rate, hypot(error, chance)), error
-
-
-def _scale_bandwidths(table: Table, factor: float) -> Table:
-    """Return the table of a fleet, or of its links, with every bandwidth divided by ``factor``."""
-    if (name := table.get("name", "direct")) != "direct":
-        raise ConfigError(f"links: a plan does not support {name}. Use direct(bandwidth=...).")
-
-    def divide(rate: Any) -> Any:
-        if isinstance(rate, Mapping):
-            return {region: divide(one) for region, one in rate.items()}
-        return [*map(divide, rate)] if isinstance(rate, list) else rate / factor
-
-    slower = {key: divide(table[key]) for key in RATES & table.keys()}
-    if "links" in table:
-        slower["links"] = _scale_bandwidths(table["links"], factor)
-    if "costs" in table:
-        slower["costs"] = _scale_byte_costs(table["costs"], factor)
-    return {**table, **slower}
-
-
-def _scale_byte_costs(costs: Table, factor: float) -> Table:
-    """Return a table of ``Costs`` in which each byte takes ``factor`` times as long."""
-    scaled = {**costs, "byte_s": costs["byte_s"] * factor} if "byte_s" in costs else dict(costs)
-    scaled.pop("parameters", None)  # which the stand-in does not have
-    scaled.pop("evaluation_s", None)  # a plan does not know how often the run will evaluate
-    if "methods" in costs:
-        methods = costs["methods"].items()
-        scaled["methods"] = {name: _scale_byte_costs(one, factor) for name, one in methods}
-    return scaled
 
 
 def describe_cost_gaps(
@@ -298,6 +279,9 @@ def format_row(prediction: Planned, best: bool) -> list[str]:
 def describe_memory(algorithm: str, parameters: int, workers: int) -> str:
     """Return a line with the peak memory of the server and of a training loop that uses Adam."""
     method = ALGORITHMS.parse(algorithm)
+    if isinstance(method, Gossip):
+        node = format_gigabytes(estimate_memory("peer", method, parameters, workers=workers))
+        return f"memory of {algorithm}: node with Adam {node} GB"
     server, worker = (
         format_gigabytes(estimate_memory(role, method, parameters, workers=workers))
         for role in ("server", "worker")
@@ -305,12 +289,19 @@ def describe_memory(algorithm: str, parameters: int, workers: int) -> str:
     return f"memory of {algorithm}: server {server} GB, worker with Adam {worker} GB"
 
 
-def write_experiment(prediction: Planned, fleet: Fleet, task: str | None, path: Path) -> None:
+def write_experiment(
+    prediction: Planned, fleet: Fleet, task: str | None, path: Path, topology: str | None = None
+) -> None:
     """Write the experiment file of a setting. Without a ``task``, the user must add one."""
+    method = ALGORITHMS.parse(prediction.algorithm)
     work = f"local-steps(sgd, steps={prediction.steps})"
-    if prediction.compressor != "identity":
+    if _takes_single_gradients(method):
+        work = "gradient"
+    elif prediction.compressor != "identity" and not isinstance(method, Gossip):
         work = f"compressed({prediction.compressor}, {work})"
-    parts = {"algorithm": prediction.algorithm, "work": work, "fleet": fleet_table(fleet)}
+    parts = _describe_method(Setting(*prediction[:3]), topology)
+    parts |= {"work": work, "fleet": fleet_table(fleet)}
+    parts = fit_settings(parts, parts["algorithm"]).table
     day = format_gigabytes(prediction.day)
     head = (
         f"# Busy {prediction.busy:.0%}, {day} GB per day. The learning rate still needs tuning.\n"

@@ -9,8 +9,10 @@ import hashlib
 import json
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -19,9 +21,11 @@ from offbeat.core import defaults, input_rules
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import forbid_code
 from offbeat.core.limits import MAX_CELLS, check_limit, check_nesting
-from offbeat.core.registry import AtLeastOne, Positive, Reads, Seed, settings
+from offbeat.core.logs import log
+from offbeat.core.registry import Positive, Reads, parse_call, settings
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.components import make_settings
+from offbeat.runtime.experiment.components import make_part, make_settings
+from offbeat.runtime.experiment.fitting import Method, fit_settings
 from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.overrides import check_unique_keys, set_key
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
@@ -30,6 +34,7 @@ from offbeat.runtime.studies import cell, judge
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY, infer_code_parts, make_part_key
 from offbeat.runtime.studies.fits import Bound
 from offbeat.runtime.studies.lines import VERSION, Done, Line, Table, read_cells
+from offbeat.runtime.studies.search import Search, Setting, Tune
 from offbeat.runtime.studies.stored import FILE, REVISION_KEY, read_study_table
 from offbeat.runtime.studies.study_table import (
     FACTORIES,
@@ -47,8 +52,6 @@ from offbeat.runtime.studies.study_table import (
     read_seeds,
 )
 from offbeat.runtime.studies.table import Row, build_row, format_axis_value
-
-Setting = dict[str, Any]  # one value for each varied key
 
 BUDGETS = ("steps", "seconds", "gradients", "epochs")  # the stop rules that halving can shorten
 SECTIONS = (
@@ -71,23 +74,11 @@ SECTIONS = (
 )
 
 
-@settings
-class Tune:
-    """The section ``[tune]``. Every setting gets the best of the same candidates, at the same cost.
+class _MissingTrialsError(Exception):
+    """Ends a search that needs ``cells``, which have not run yet."""
 
-    Args:
-        grid: Dotted keys and their candidates. Several keys are combined.
-        by: The column to optimise. By default it is the steps to the target, and then the mean
-            of the target's metric, or of the loss, over the last fifth of the run.
-        seeds: The seeds whose mean decides. By default it is the study's first.
-        halving: A factor for successive halving: all candidates run briefly, the best 1/halving of
-            them run halving times as long, and so on. By default all run in full.
-    """
-
-    grid: Grid
-    by: str | None = None
-    seeds: list[Seed] | None = None
-    halving: AtLeastOne | None = None
+    def __init__(self, cells: list["Cell"]) -> None:
+        self.cells = cells
 
 
 @settings
@@ -132,6 +123,7 @@ class Study:
         check_nesting("", table)
         self.source = table
         self._builds = build
+        self.notes: set[str] = set()  # on shared settings that some methods do without
         self.code_parts: dict[str, str] = {} if build else dict(get_section(table, CODE_PARTS_KEY))
         # The digest of each file that the cells read, by its path.
         self.files: dict[str, str] = {} if build else dict(get_section(table, "files"))
@@ -161,7 +153,10 @@ class Study:
         if "tune" in table:
             tune = dict(get_section(table, "tune"))
             tune["grid"] = read_grid(tune.get("grid", {}), "tune.grid")
+            if methods := get_section(tune, "methods"):
+                tune["methods"] = {name: read_grid(methods[name], "tune.grid") for name in methods}
             self.tune = Tune(**tune)
+            self.tune.check()
         self.judge = judge.Judge(self.target, self.tune.by if self.tune else None)
         self.limits = make_settings(Limits, table.get("limits", {}))
         self.bound = make_settings(Bound, table["bound"]) if "bound" in table else None
@@ -170,6 +165,8 @@ class Study:
         groups = self._check()
         if build:
             self._build(groups)
+            for note in sorted(self.notes):
+                log.warning("%s", note)
 
     @staticmethod
     def read(
@@ -208,7 +205,7 @@ class Study:
     def _check(self) -> list[Grid]:
         """Validate the grids and their size, and return the groups of varied keys."""
         groups = self._list_groups()
-        keys = [key for group in (*groups, self.tune.grid if self.tune else {}) for key in group]
+        keys = [key for group in groups for key in group] + self.tuned_keys
         if twice := {key for key in keys if keys.count(key) > 1}:
             raise ConfigError(
                 f"{min(twice)} is varied twice. Keep it in one of grid, zip and tune."
@@ -228,20 +225,25 @@ class Study:
                     f"zip: paired lists must have the same length, but have {lengths}."
                 )
             check_labels_differ(group)
-        if self.tune is not None and not self.tune.grid:
-            raise ConfigError('tune: name a key and its candidates, as grid."algorithm.lr" = [...]')
         settings_count = math.prod(len(next(iter(group.values()))) for group in groups)
         trials = 0
         if self.tune is not None:
-            trials = math.prod(map(len, self.tune.grid.values())) * len(self.tune.seeds or [0])
+            count = sum if self.tune.search == "local" else math.prod
+            candidates = max(count(map(len, grid.values())) for grid in self.tune.list_grids())
+            trials = candidates * len(self.tune.seeds or [0])
         sections = "grid, tune and seeds" if trials else "grid and seeds"
         check_limit(sections, settings_count * (len(self.seeds) + trials), MAX_CELLS, "cells")
+        if self.tune is not None and self.tune.methods:
+            names = {self._name_method(axes) for axes in self.settings()}
+            for name in self.tune.methods.keys() - names:
+                raise ConfigError(
+                    f'tune.methods: the study runs no method "{name}"{suggest_name(name, names)}'
+                )
         return groups
 
     def _build(self, groups: Sequence[Grid]) -> None:
         """Build every value of every axis once, with the first value of the other axes."""
         first = _combine([_split_grid(group)[0] for group in groups])
-        first |= self._list_candidates()[0]
         self._try_building(first)
         for group in groups:
             for values in _split_grid(group)[1:]:
@@ -250,7 +252,9 @@ class Study:
     def _try_building(self, axes: Mapping[str, Any]) -> None:
         """Build the experiment of one setting, so that its mistakes are reported now."""
         # Not ``_make_cell``: building may download data, which have no digest until then.
-        table = self._make_table(axes, self.seeds[0])
+        grid = self.tune.select_grid(self._name_method(axes)) if self.tune else {}
+        first_candidate = {key: values[0] for key, values in grid.items()}
+        table = self._make_table({**axes, **first_candidate}, self.seeds[0])
         self.judge.check(cell.build_experiment(table))
         cell.build_second_experiment(table)
         files.rewrite_paths(table, self._digest_file)
@@ -276,10 +280,14 @@ class Study:
         """Return what is varied, as groups of keys whose values are paired."""
         return [{key: values} for key, values in self.axes.items()] + self.zipped
 
-    def _list_candidates(self) -> list[Setting]:
-        """Return every combination of the tuned values."""
-        grid = self.tune.grid if self.tune else {}
-        return [dict(zip(grid, values, strict=True)) for values in product(*grid.values())]
+    def _name_method(self, axes: Mapping[str, Any]) -> str:
+        """Return the name of a setting's method, as ``[tune.methods]`` has it."""
+        if self.tune is None or not self.tune.methods:
+            return ""
+        given = axes.get("algorithm.name") or axes.get("algorithm") or self.base.get("algorithm")
+        if isinstance(given, Mapping):
+            return str(given.get("name"))
+        return parse_call(given, "algorithm")[0] if isinstance(given, str) else ""
 
     def _make_cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
         """Return the cell with these values, shortened to ``share`` of the full length."""
@@ -343,6 +351,7 @@ class Study:
         for key in (*FACTORIES, "topology", "work", "mode", "balance"):
             if table.get(key) == "":  # TOML has no null, so a grid uses this for none
                 del table[key]
+        table = self._fit_to_method(table, axes)
         table["seed"] = seed
         if share < 1:
             stop = table.get("stop", {})
@@ -354,6 +363,36 @@ class Study:
                     shortened if key in ("seconds", "epochs") else max(1, math.ceil(shortened))
                 )
         return table
+
+    @cached_property
+    def _compared_methods(self) -> list[Method]:
+        """The registered methods that the study varies."""
+        listed = [one for group in self._list_groups() for one in group.get("algorithm", ())]
+        methods = []
+        for given in listed:
+            if make_part_key("algorithm", given) is None:
+                with suppress(ConfigError):  # the grid completes it, or its cells report it
+                    methods.append(make_part(PARTS["algorithm"], given))
+        return methods
+
+    def _fit_to_method(self, table: Table, axes: Mapping[str, Any]) -> Table:
+        """Return a cell's table without the settings that are meant for the other methods."""
+        parts = {key: table.get(key) for key in ("algorithm", "work")}
+        # A report must find the same cells, and cannot run a user's file.
+        if len(self._compared_methods) < 2 or ".py:" in str(parts):
+            return table
+        try:
+            fitted, notes = fit_settings(table, table["algorithm"], self._compared_methods)
+        except ConfigError:  # the cell reports it when it is built
+            return table
+        varied = {key.partition(".")[0] for key in axes}
+        removed = table.keys() - fitted.keys()
+        if notes and varied & removed - {"topology"}:  # its row would name a value that it lacks
+            return table
+        if "topology" in fitted.keys() - table.keys():
+            fitted["topology"] = self._expand_part("topology", fitted["topology"])
+        self.notes.update(notes)
+        return fitted
 
     def _expand_part(self, part: str, given: object) -> object:
         """Return a part with its defaults. For a Python file that is not run, they are recorded."""
@@ -381,52 +420,44 @@ class Study:
         missing: dict[str, Cell] = {}
         wanted: list[Cell] = []
         for axes in self.settings():
-            chosen = axes
-            if self.tune is not None:
-                trials, best = self._tune_setting(axes, done)
-                missing |= {trial.key: trial for trial in trials}
-                if best is None:
-                    continue
-                chosen = axes | best
+            try:
+                chosen = axes | self._tune_setting(axes, done)
+            except _MissingTrialsError as needed:
+                missing |= {trial.key: trial for trial in needed.cells}
+                continue
             cells = [self._make_cell(chosen, seed) for seed in self.seeds]
             wanted += cells
             missing |= {run.key: run for run in cells if run.key not in done}
         return list(missing.values()), wanted
 
-    def _tune_setting(self, axes: Setting, done: Done) -> tuple[list[Cell], Setting | None]:
-        """Return a setting's missing trials and None, or no trials and its best tuned values."""
-        assert self.tune is not None
-        candidates = self._list_candidates()
-        shares = self._list_stage_lengths()
-        for share in shares:
+    def _tune_setting(self, axes: Setting, done: Done) -> Setting:
+        """Return a setting's best tuned values, or raise _MissingTrialsError."""
+
+        def read_lines(
+            candidates: Sequence[Setting], seeds: Sequence[int], share: float
+        ) -> list[list[Line]]:
             trials = [
-                [self._make_cell(axes | candidate, seed, share) for seed in self.tuning_seeds]
+                [self._make_cell(axes | candidate, seed, share) for seed in seeds]
                 for candidate in candidates
             ]
-            missing = [trial for cells in trials for trial in cells if trial.key not in done]
-            if missing:
-                return missing, None
-            scores = [self.judge.score([done[trial.key] for trial in cells]) for cells in trials]
-            ranking = sorted(range(len(candidates)), key=scores.__getitem__)
-            survivors = math.ceil(len(candidates) / (self.tune.halving or 1))
-            if share == shares[-1]:
-                survivors = 1
-            candidates = [candidates[index] for index in sorted(ranking[:survivors])]
-        return [], candidates[0]
+            if missing := [trial for cells in trials for trial in cells if trial.key not in done]:
+                raise _MissingTrialsError(missing)
+            return [[done[trial.key] for trial in cells] for cells in trials]
+
+        if self.tune is None:
+            return {}
+        method = self._name_method(axes)
+        return Search(self.tune, method, self.judge, self.seeds, read_lines).find_best()
+
+    @property
+    def tuned_keys(self) -> list[str]:
+        """The keys that are tuned for some method."""
+        return self.tune.list_keys() if self.tune else []
 
     @property
     def tuning_seeds(self) -> list[int]:
         """The seeds of the tuning trials: those of ``[tune]``, or else the study's first."""
         return (self.tune.seeds if self.tune else None) or self.seeds[:1]
-
-    def _list_stage_lengths(self) -> list[float]:
-        """Return the length of the runs at each stage of halving, as a share of the full length."""
-        assert self.tune is not None
-        eta = self.tune.halving
-        if eta is None or eta == 1:
-            return [1.0]
-        last_stage = int(math.log(len(self._list_candidates())) / math.log(eta) + 1e-9)
-        return [eta ** (stage - last_stage) for stage in range(last_stage + 1)]
 
     def edge(self, axes: Mapping[str, Any]) -> bool:
         """Return whether some tuned value in ``axes`` is at the edge of its candidates."""
@@ -437,16 +468,7 @@ class Study:
 
         Only candidates that are all numbers, and not all equal, have an edge.
         """
-        edges = {}
-        for key, candidates in self.tune.grid.items() if self.tune else ():
-            is_numeric = all(type(value) in (int, float) for value in candidates)
-            if not is_numeric or min(candidates) == max(candidates):
-                continue
-            if axes[key] == min(candidates):
-                edges[key] = "smallest"
-            elif axes[key] == max(candidates):
-                edges[key] = "largest"
-        return edges
+        return self.tune.find_edges(self._name_method(axes), axes) if self.tune else {}
 
 
 def _split_grid(group: Grid) -> list[Setting]:

@@ -125,6 +125,7 @@ def locate_files(table: Table, folder: Path) -> Table:
     grids = [located.get("grid")]
     if isinstance(located.get("tune"), dict):
         grids.append(located["tune"].get("grid"))
+        grids += get_section(located["tune"], "methods").values()
     if isinstance(located.get("zip"), list):
         grids += located["zip"]
     for grid in grids:

@@ -146,7 +146,7 @@ def write(rows: Sequence[Row], path: Path) -> Path:
         StorageError: The file cannot be written.
     """
     pyarrow = import_optional("pyarrow", "report", "a study's table")
-    if path.suffix not in (".csv", ".parquet"):
+    if path.suffix.lower() not in (".csv", ".parquet"):
         raise ConfigError(f"{path}: a study's rows can be written only as .csv or .parquet.")
     columns = {}
     for name in dict.fromkeys(name for row in rows for name in row):
@@ -156,13 +156,13 @@ def write(rows: Sequence[Row], path: Path) -> Path:
             values = [None if value is None else float(value) for value in values]
         elif len(types) > 1:  # an axis may have both numbers and text
             values = [None if value is None else str(value) for value in values]
-        if path.suffix == ".csv":
+        if path.suffix.lower() == ".csv":
             name = disarm_formula(name)
             values = list(map(disarm_formula, values))
         columns[name] = pyarrow.array(values, None if types else pyarrow.string())
     table = pyarrow.table(columns)
     try:
-        if path.suffix == ".csv":
+        if path.suffix.lower() == ".csv":
             import_optional("pyarrow.csv", "report", "a study's table").write_csv(table, path)
         else:
             import_optional("pyarrow.parquet", "report", "a study's table").write_table(table, path)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 
 from offbeat.runtime.experiment import metrics
+from offbeat.runtime.studies.search import is_rate
 from offbeat.runtime.studies.study import Study
 from offbeat.runtime.studies.table import Row, label_derived_columns, label_setting
 
@@ -27,10 +28,14 @@ def describe_tuning(
         label = labels.get(column) or f"final {metrics.describe(column, splits).column}"
         is_lower = study.judge.better(column, directions) == metrics.LOWER
         criteria.append(f'the {"lowest" if is_lower else "highest"} "{label}"')
-    text = f"Tuned {', '.join(study.tune.grid)} for each setting by {', then '.join(criteria)}, "
+    text = f"Tuned {', '.join(study.tuned_keys)} for each setting by {', then '.join(criteria)}, "
     text += f"on {_name_seeds(study.tuning_seeds)}"
     if study.tune.halving not in (None, 1):
         text += f", with successive halving by {study.tune.halving:g}"
+    if study.tune.search == "local":
+        text += ", one key at a time"
+    if study.tune.stable:
+        text += ", without values that diverge on any seed"
     text += f". The results are from {_name_seeds(study.seeds)}"
     if set(study.tuning_seeds) & set(study.seeds):
         return text + "; set tune.seeds to other seeds for an unbiased estimate."
@@ -55,9 +60,11 @@ def warn_of_edges(study: Study, rows: Iterable[Row]) -> list[str]:
             listed += f"; and {len(names) - MAX_NAMED_SETTINGS} more"
         where = f" for {listed}" if varied else ""
         direction = "smaller" if edge == "smallest" else "larger"
+        may_widen = study.tune is not None and not study.tune.widen and is_rate(key)
         warnings.append(
             f"The best {key} is at the edge of the grid{where}: {value:g} is the {edge} "
             f"candidate. Add {direction} values to [tune]."
+            + (" With widen = true, the study does that itself." if may_widen else "")
         )
     return warnings
 

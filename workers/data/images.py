@@ -67,7 +67,7 @@ class ImageFolder(NamedTuple):
 
 
 def _find_parquet_files(folder: Path, split: str) -> list[Path]:
-    return sorted(folder.glob(f"{split}*.parquet"))
+    return sorted(path for path in folder.glob(f"{split}*") if path.suffix.lower() == ".parquet")
 
 
 def _read_parquet_split(files: list[Path]) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:

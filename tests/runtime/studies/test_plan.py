@@ -11,7 +11,8 @@ from offbeat import ConfigError, Fleet, Outage
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.loading import from_table
-from offbeat.runtime.studies.plan import choose_setting, estimate_message_bytes, format_row, plan
+from offbeat.runtime.studies.plan import choose_setting, format_row, plan
+from offbeat.runtime.studies.stand_in import estimate_message_bytes
 
 
 @pytest.mark.wide
@@ -49,7 +50,7 @@ def test_a_synchronous_plan_matches_the_closed_form(network, tmp_path):
     ],
 )
 def test_sizes_of_large_messages_are_extrapolated(compressor, error, monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.studies.plan.MEASURED_SIZES", (2**16, 2**18))
+    monkeypatch.setattr("offbeat.runtime.studies.stand_in.MEASURED_SIZES", (2**16, 2**18))
     x = np.random.default_rng(1).standard_normal((1, 2**20)).astype(np.float32)
     measured = COMPRESSORS.parse(compressor).compress(x, np.random.default_rng(2)).nbytes
     assert estimate_message_bytes(compressor, 2**20) == pytest.approx(measured, rel=error)

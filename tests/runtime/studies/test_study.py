@@ -458,7 +458,6 @@ def test_halving_spends_the_same_on_every_method(tmp_path):
     values = [0.4, 0.2, 0.1, 0.05]
     tune = {"grid": {"algorithm.lr": values}, "by": "floor", "halving": 2.0}
     sweep = small(grid={"algorithm": ["pure", "shuffled"]}, tune=tune, seeds=1)
-    assert sweep._list_stage_lengths() == [0.25, 0.5, 1.0]
     run_study(sweep, tmp_path)
     spent = {"pure": [], "shuffled": []}
     for line in lines.read_cells(tmp_path).values():

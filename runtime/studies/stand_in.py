@@ -1,0 +1,135 @@
+"""Simulates a method's timing without its model.
+
+A small model stands in for the real one, on links that are slower by the same factor.
+"""
+
+from collections.abc import Mapping
+from math import ceil, log
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from offbeat.algorithms.base import ALGORITHMS, get_method_name
+from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.runtime.experiment.components import fleet_table, make_part
+from offbeat.runtime.experiment.fitting import fit_settings
+from offbeat.runtime.studies.lines import Table
+from offbeat.workers.fleet.fleet import Fleet
+
+STAND_IN_PARAMETERS = 64
+MEASURED_SIZES = 2**20, 2**22  # vector sizes from which larger messages' sizes are extrapolated
+RATES = {"bandwidth", "down", "shared"}  # the keys of fleets and links in bytes per second
+SUMMED_COMPRESSORS = "identity", "bf16"  # an all-reduce sends these in pieces
+OUTER_ENTRIES = 512  # at least, in a message of async-diloco
+
+
+class StandIn(NamedTuple):
+    """An experiment without a stop rule, and the real bytes that each of its bytes stands for."""
+
+    table: Table
+    scale: float
+
+
+def build_stand_in(
+    settings: Table, fleet: Fleet, parameters: int, steps: int, compressor: str = "identity"
+) -> StandIn:
+    """Return an experiment that takes as long as one with a large model.
+
+    Args:
+        settings: The ``algorithm``, and possibly a ``topology`` and ``balance``.
+        fleet: The real fleet.
+        parameters: The number of float32 parameters of the real model.
+        steps: The local steps between two messages.
+        compressor: That of a server's workers. A gossip method has its own.
+
+    Raises:
+        ConfigError: The method cannot take plain local steps, or the links cannot be scaled.
+    """
+    algorithm = settings["algorithm"]
+    method = make_part(ALGORITHMS, algorithm)
+    size = STAND_IN_PARAMETERS
+    if isinstance(method, Gossip):
+        assert method.spec is not None
+        if isinstance(
+            method, OuterRounds
+        ):  # its step counts must be a negligible part of a message
+            size = OUTER_ENTRIES * (fleet.workers if method.gathers_updates else 4)
+        if method.allreduce_scheme is not None:  # its pieces must be equal
+            size = fleet.workers * ceil(size / fleet.workers)
+        small = compressor = method.spec.options.get("compressor") or "identity"
+        if compressor not in SUMMED_COMPRESSORS:
+            # The real compressor's options may need a large model.
+            small = f"topk({min(size // 2, OUTER_ENTRIES)})"
+            algorithm = method.spec.table() | {"compressor": small}
+        message = COMPRESSORS.parse(small).compress(np.zeros((1, size)), rng(0, "plan"))
+        scale = estimate_message_bytes(compressor, parameters) / message.nbytes
+        task = f"quadratic({size}, spread=0)"  # it starts at its optimum, and cannot diverge
+        work = f"local-steps(steps={steps})" if steps > 1 or method.compatible_work else "gradient"
+    else:
+        scale = 4 * parameters / 8 / size  # the stand-in has float64
+        nbytes = estimate_message_bytes(compressor, parameters) / scale
+        task = f"quadratic({size})"
+        work = f"costless({nbytes!r}, steps={steps}, value=1e-15)"
+    changes = {"task": task, "work": work, "fleet": _scale_bandwidths(fleet_table(fleet), scale)}
+    table = fit_settings(settings | changes, algorithm).table
+    if "work" not in table:
+        raise ConfigError(
+            f"{get_method_name(method)} has its own kind of jobs, whose timing cannot be simulated "
+            "without the model. Simulate it with offbeat run."
+        )
+    return StandIn(table, scale)
+
+
+def estimate_message_bytes(compressor: str, parameters: int) -> float:
+    """Return the compressed size of a vector of normal values; very large ones are extrapolated.
+
+    Extrapolation follows a power law, so sizes that grow in steps, as those of ``natural`` do,
+    can be off by up to an eighth.
+    """
+    operator = COMPRESSORS.parse(compressor)
+
+    def nbytes(count: int) -> int:
+        x = rng(0, "plan").standard_normal((1, count), np.float32)
+        return operator.compress(x, rng(0, "plan", 1)).nbytes
+
+    if parameters <= MEASURED_SIZES[1]:
+        return nbytes(parameters)
+    smaller, larger = MEASURED_SIZES
+    larger_bytes = nbytes(larger)
+    exponent = log(larger_bytes / nbytes(smaller)) / log(larger / smaller)
+    return float(larger_bytes * (parameters / larger) ** exponent)
+
+
+def _scale_bandwidths(table: Table, factor: float) -> Table:
+    """Return the table of a fleet, or of its links, with every bandwidth divided by ``factor``."""
+    if (name := table.get("name", "direct")) != "direct":
+        raise ConfigError(
+            f"links: plan and advise do not support {name}. Use direct(bandwidth=...)."
+        )
+
+    def divide(rate: Any) -> Any:
+        if isinstance(rate, Mapping):
+            return {region: divide(one) for region, one in rate.items()}
+        return [*map(divide, rate)] if isinstance(rate, list) else rate / factor
+
+    slower = {key: divide(table[key]) for key in RATES & table.keys()}
+    if "links" in table:
+        slower["links"] = _scale_bandwidths(table["links"], factor)
+    if "costs" in table:
+        slower["costs"] = _scale_byte_costs(table["costs"], factor)
+    return {**table, **slower}
+
+
+def _scale_byte_costs(costs: Table, factor: float) -> Table:
+    """Return a table of ``Costs`` in which each byte takes ``factor`` times as long."""
+    scaled = {**costs, "byte_s": costs["byte_s"] * factor} if "byte_s" in costs else dict(costs)
+    scaled.pop("parameters", None)  # which the stand-in does not have
+    scaled.pop("evaluation_s", None)  # a plan does not know how often the run will evaluate
+    if "methods" in costs:
+        methods = costs["methods"].items()
+        scaled["methods"] = {name: _scale_byte_costs(one, factor) for name, one in methods}
+    return scaled
