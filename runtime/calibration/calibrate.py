@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import median, median_low
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +23,12 @@ from offbeat.runtime.calibration.experiments import build_experiments, read_expe
 from offbeat.runtime.calibration.fit import Fit, check_stand_in, estimate_speeds, fit_costs
 from offbeat.runtime.calibration.fixed_cost import measure_fixed_cost
 from offbeat.runtime.calibration.links import measure_links
-from offbeat.runtime.calibration.measure import Measurement, measure_evaluation, measure_method
+from offbeat.runtime.calibration.measure import (
+    Measurement,
+    measure_evaluation,
+    measure_method,
+    time_jobs,
+)
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.engines.torch.group import RankGroup
 from offbeat.runtime.experiment.components import component_to_value, make_fleet
@@ -34,10 +40,13 @@ from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.links import describe_switch
 from offbeat.workers.tasks import Task
 
-SECONDS = 8.0  # per method
+SECONDS = 8.0  # per method, in all passes together
+PASSES = 3
+MAX_PASSES = 100
 HEADER = "# Measured by offbeat calibrate"
 UNEQUAL_LINKS = 2.0  # the ratio of bandwidths that gets a note
 MAX_MISFIT = 0.1
+MAX_SPREAD = 0.2
 MAX_TRANSFER_SHARE = 0.75  # of a run's time, above which its costs get a note
 
 Method = Algorithm | Gossip | str | Mapping[str, Any]
@@ -59,6 +68,7 @@ def calibrate(
     *,
     engine: EngineSettings | str | Mapping[str, Any] | None = None,
     seconds: float = SECONDS,
+    passes: int = PASSES,
     out: str | Path | None = None,
     overwrite: bool = False,
     progress: Callable[[float], None] | bool = True,
@@ -75,7 +85,9 @@ def calibrate(
         topology: The graph of the gossip methods. By default the file's, or a ring.
         engine: "zmq", "ray" or "torch", with their options. By default "torch" under torchrun,
             else the file's real engine, else "zmq".
-        seconds: How long each method is timed. It runs for at least six jobs per worker.
+        seconds: How long each method is timed, in all passes together.
+        passes: How often the methods take turns, so that a change of the machine's speed affects
+            them alike. Each turn starts new processes, and has at least six jobs per worker.
         out: The fleet file to write.
         overwrite: Replace ``out`` if an earlier calibration wrote it.
         progress: Whether to show a progress bar, or a function of the fraction done.
@@ -96,7 +108,7 @@ def calibrate(
     table |= {key: value for key, value in (given | settings).items() if value is not None}
     experiments, notes = build_experiments(table, engine, workers)
     path = None if out is None else Path(out)
-    found = run_calibration(experiments, notes, seconds, path, overwrite, progress)
+    found = run_calibration(experiments, notes, seconds, path, overwrite, progress, passes=passes)
     for note in () if is_follower(experiments[0]) else found.notes:
         log.warning("%s", note)
     return make_fleet(found.fleet)
@@ -110,6 +122,7 @@ def run_calibration(
     overwrite: bool,
     progress: Callable[[float], None] | bool,
     announce: Callable[[str], None] = lambda stage: None,
+    passes: int = PASSES,
 ) -> Calibration:
     """Measure the runs of ``build_experiments``, and write ``out``. ``calibrate`` has the details.
 
@@ -117,13 +130,15 @@ def run_calibration(
     """
     if isinstance(seconds, bool) or not (isinstance(seconds, int | float) and 0 < seconds < 1e6):
         raise ConfigError(f"seconds must be a positive number, not {seconds!r}.")
+    if isinstance(passes, bool) or not (isinstance(passes, int) and 0 < passes <= MAX_PASSES):
+        raise ConfigError(f"passes must be a whole number from 1 to {MAX_PASSES}, not {passes!r}.")
     first = experiments[0]
     is_leader = not is_follower(first)
     if is_leader and out is not None:
         _check_output(out, overwrite)
     for experiment in experiments:
         check_stand_in(experiment)
-    stages = len(experiments) + 1
+    stages = passes * len(experiments) + 1
     measurements: list[Measurement] = []
     with ExitStack() as stack:
         bar = stack.enter_context(open_progress(is_leader and progress, "calibrate"))
@@ -141,9 +156,11 @@ def run_calibration(
             from offbeat.runtime.engines.ray.start import start  # Ray is slow to import
 
             stack.callback(start(first.engine.address).stop)  # one Ray for all runs
-        for experiment in experiments:
-            begin(f"{get_method_name(experiment.algorithm)} on {first.fleet.workers} workers")
-            measurements.append(measure_method(experiment, seconds, report))
+        for index in range(passes):
+            # Back and forth, so that a steady drift favours no method.
+            for experiment in reversed(experiments) if index % 2 else experiments:
+                begin(f"{get_method_name(experiment.algorithm)} on {first.fleet.workers} workers")
+                measurements.append(measure_method(experiment, seconds / passes, report))
         begin("links and costs")
         found = _finish(measurements)
         report(1.0)
@@ -174,18 +191,29 @@ def _finish(measurements: Sequence[Measurement]) -> Calibration:
 
 
 def summarize(measurements: Sequence[Measurement], links: Sequence[LinkTimes]) -> Calibration:
-    """Return the fleet that explains the measurements. It has the slowest of ``links``."""
+    """Return the fleet that explains the measurements. It has the slowest of ``links``.
+
+    A method may have several passes. Its gradients take their mean time, and its costs are those
+    of the median pass, since one stall can multiply them.
+    """
     first = measurements[0].experiment
     link = min(links, key=lambda one: one.bandwidth)
     link = link._replace(latency_s=max(one.latency_s for one in links))
-    fits = {measured.name: fit_costs(measured, link) for measured in measurements}
-    speeds = estimate_speeds(measurements, list(fits.values()))
+    typical, spreads = _compare_passes(measurements)
+    fits = {measured.name: fit_costs(measured, link) for measured in typical}
+    names = [measured.name for measured in measurements]
+    speeds = estimate_speeds(measurements, [fits[name] for name in names])
     methods = {}
-    for (name, fit), factor in zip(fits.items(), speeds.factors, strict=True):
-        values = {"compute_factor": factor, **fit.costs}
+    for name, fit in fits.items():
+        factors = [one for owner, one in zip(names, speeds.factors, strict=True) if owner == name]
+        values = {"compute_factor": float(np.mean(factors)), **fit.costs}
         methods[name] = {key: _round(value) for key, value in sorted(values.items()) if value}
+        if name in spreads:
+            methods[name]["spread"] = spreads[name]
     costs: dict[str, Any] = {"parameters": first.task.dim}
-    for measured in measurements:
+    if spreads:
+        costs["spread"] = round(median(spreads.values()), 3)
+    for measured in typical:
         if not isinstance(measured.experiment.algorithm, Gossip) and "evaluation_s" not in costs:
             costs["evaluation_s"] = _round(measure_evaluation(measured.experiment))
     mean = [_round(seconds) for seconds in speeds.mean]
@@ -199,9 +227,34 @@ def summarize(measurements: Sequence[Measurement], links: Sequence[LinkTimes]) -
     if (fixed_cost := measure_fixed_cost(first)) is not None:
         fleet["fixed_cost"] = round(fixed_cost, 3)
     notes = _describe_machines(first, links, speeds.unmeasured)
-    for measured in measurements:
+    for measured in typical:
         notes += _describe_fit(measured, fits[measured.name])
-    return Calibration(fleet, fits, notes)
+    return Calibration(fleet, fits, notes + _describe_spreads(spreads))
+
+
+def _compare_passes(
+    measurements: Sequence[Measurement],
+) -> tuple[list[Measurement], dict[str, float]]:
+    """Return each method's median pass, and the spread of the methods that have several."""
+    typical = []
+    spreads = {}
+    for name in dict.fromkeys(measured.name for measured in measurements):
+        passes = [measured for measured in measurements if measured.name == name]
+        times_s = [time_jobs(one.trace, one.experiment.fleet.workers) for one in passes]
+        typical.append(passes[times_s.index(median_low(times_s))])
+        if len(passes) > 1:
+            spreads[name] = round((max(times_s) - min(times_s)) / median(times_s), 3)
+    return typical, spreads
+
+
+def _describe_spreads(spreads: Mapping[str, float]) -> list[str]:
+    large = [f"{spread:.0%} for {name}" for name, spread in spreads.items() if spread > MAX_SPREAD]
+    if not large:
+        return []
+    return [
+        f"The time per job varied between passes by {', '.join(large)}. Predictions may be off by "
+        "as much. Calibrate on an idle machine, or for more seconds."
+    ]
 
 
 def _round(value: float) -> float:

@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.base import get_method_name
-from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.server import ALGORITHMS
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.engines.torch.launcher import is_launched
 from offbeat.runtime.experiment import files
@@ -24,17 +22,17 @@ from offbeat.runtime.experiment.engines import (
     zmq,
 )
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.fitting import fit_settings
 from offbeat.runtime.experiment.loading import from_table, read_toml
-from offbeat.runtime.experiment.settings import Evaluate, Stop
+from offbeat.runtime.experiment.settings import Evaluate, Record, Stop
 from offbeat.workers.fleet.fleet import Fleet
 
 # These emulate time, write files or change the size of jobs.
 IGNORED_KEYS = "clock", "pace", "record", "balance", "scheduler", "files"
-GOSSIP_KEYS = "topology", "mode", "replicas"
-DEFAULT_TOPOLOGY = "ring"
 # A run of very short jobs ends after these, because it is simulated a dozen times.
 MAX_JOBS = 1000
 MAX_JOBS_PER_WORKER = 30  # if that is more
+NO_SAVE_S = 1e9  # a pause for a recovery checkpoint would count as the cost of a few jobs
 
 
 def read_experiment(path: Path) -> dict[str, Any]:
@@ -73,7 +71,9 @@ def build_experiments(
     experiments: dict[str, Experiment] = {}
     notes = []
     for method in methods:
-        first, *others = from_table(_adapt_to_method(common, method))
+        fitted = fit_settings(common, method)
+        notes += fitted.notes
+        first, *others = from_table(fitted.table)
         name = get_method_name(first.algorithm)
         if others or name in experiments:
             notes.append(
@@ -117,19 +117,6 @@ def _count_workers(fleet: object) -> Any:
     return options.get("workers") if isinstance(options, Mapping) else None
 
 
-def _adapt_to_method(table: Mapping[str, Any], method: object) -> dict[str, Any]:
-    """Return the settings of one method: with a graph if it needs one, and else without."""
-    built = make_part(ALGORITHMS, method)
-    adapted = {**table, "algorithm": [built]}
-    if not isinstance(built, Gossip):
-        return {key: value for key, value in adapted.items() if key not in GOSSIP_KEYS}
-    if built.channels:
-        adapted.setdefault("topology", DEFAULT_TOPOLOGY)
-    elif "workers" in table["fleet"]:
-        adapted.pop("topology", None)
-    return adapted
-
-
 def _shorten(experiment: Experiment) -> Experiment:
     """Return a run that evaluates only at its ends, and that the measurement stops."""
     workers = experiment.fleet.workers
@@ -152,4 +139,5 @@ def _shorten(experiment: Experiment) -> Experiment:
         experiment,
         stop=Stop(gradients=jobs * experiment.work.steps),
         evaluate=Evaluate(samples=given.samples, grad_norm=given.grad_norm),
+        record=Record(save_every_s=NO_SAVE_S),
     )

@@ -22,6 +22,7 @@ from offbeat.runtime.calibration.measure import (
     Measurement,
     measure_compression,
     measure_mean_step,
+    time_jobs,
 )
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.experiment.experiment import Experiment
@@ -146,13 +147,7 @@ class _Replay:
         return _simulate_stand_in(self._experiment, self._gradients, speeds=self._speeds, **fleet)
 
     def _count_seconds(self, trace: NDArray) -> float:
-        workers = self._experiment.fleet.workers
-        times_s = np.sort(get_column(trace, "time_s"))[: self._compared]
-        # Whole rounds only, since the jobs of a synchronous round end almost together.
-        marks_s = times_s[workers - 1 :: workers]
-        # Workers that start together on a shared link need several jobs to drift apart.
-        marks_s = marks_s[max(WARM_UP_JOBS - 1, len(marks_s) // 4) :]
-        return float(marks_s[-1] - marks_s[0]) / (len(marks_s) - 1)
+        return time_jobs(trace, self._experiment.fleet.workers, self._compared)
 
 
 def _count_job_bytes(experiment: Experiment, final: Any, jobs: int) -> NDArray:
@@ -229,7 +224,7 @@ class Speeds(NamedTuple):
     Args:
         mean: Each worker's seconds per gradient.
         sigma: The spread of each worker's jobs, as that of a log-normal distribution.
-        factors: By how much each method's gradients take longer than that.
+        factors: By how much each measurement's gradients take longer than that.
         unmeasured: The workers that finished no job after their warm-up, and get the others' mean.
     """
 
@@ -248,8 +243,8 @@ def estimate_speeds(measurements: Sequence[Measurement], fits: Sequence[Fit]) ->
     for measured, fit in zip(measurements, fits, strict=True):
         is_gossip = isinstance(measured.experiment.algorithm, Gossip)
         encode_s = 0.0 if is_gossip else fit.costs["encode_s"]
-        times = {
-            worker: (own[WARM_UP_JOBS:] - encode_s) / measured.steps
+        times = {  # ``encode_s`` may be that of a slower pass
+            worker: np.maximum(own - encode_s, own / 2)[WARM_UP_JOBS:] / measured.steps
             for worker, own in enumerate(measured.list_job_times())
             if len(own) > WARM_UP_JOBS
         }

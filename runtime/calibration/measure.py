@@ -25,7 +25,7 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import use_scope
 
 WARM_UP_JOBS = 2  # per worker; the first ones compile, connect and allocate
-MIN_JOBS = 4  # per worker, after those
+MIN_JOBS = 4  # per worker, after those; or rounds, if these have several jobs
 MAX_COMPRESSED_SIZE = 2**22  # the time of the tensors after these is extrapolated
 REPEATS = 3
 
@@ -66,11 +66,25 @@ class Measurement:
         return [seconds[order][workers == i] for i in range(self.experiment.fleet.workers)]
 
 
+def time_jobs(trace: NDArray, workers: int, jobs: int | None = None) -> float:
+    """Return the seconds in which each worker does one job on average, in the first ``jobs``."""
+    times_s = np.sort(get_column(trace, "time_s"))[:jobs]
+    # Whole rounds only, since the jobs of a synchronous round end almost together.
+    marks_s = times_s[workers - 1 :: workers]
+    # Workers that start together on a shared link need several jobs to drift apart.
+    marks_s = marks_s[max(WARM_UP_JOBS - 1, len(marks_s) // 4) :]
+    return float(marks_s[-1] - marks_s[0]) / (len(marks_s) - 1)
+
+
 class _Stopwatch(Callback):
     """A callback that ends a run ``seconds`` after its warm-up, once it has enough jobs."""
 
-    def __init__(self, workers: int, seconds: float, progress: Callable[[float], None]) -> None:
-        self._workers = workers
+    def __init__(
+        self, experiment: Experiment, seconds: float, progress: Callable[[float], None]
+    ) -> None:
+        self._workers = experiment.fleet.workers
+        jobs_per_round = experiment.round_steps // experiment.work.steps
+        self._min_jobs = WARM_UP_JOBS + MIN_JOBS * jobs_per_round
         self._seconds = seconds
         self._progress = progress
         self._warm: tuple[int, float, float] | None = None  # jobs, run time and processor time
@@ -85,7 +99,7 @@ class _Stopwatch(Callback):
         first_jobs, first_s, first_cpu_s = self._warm
         if jobs > first_jobs:
             self.server_s = (time.thread_time() - first_cpu_s) / (jobs - first_jobs)
-        by_jobs = jobs / self._workers / (WARM_UP_JOBS + MIN_JOBS)
+        by_jobs = jobs / self._workers / self._min_jobs
         done = min(1.0, by_jobs, (status["time_s"] - first_s) / self._seconds)
         self._progress(done)
         if done == 1:
@@ -104,7 +118,7 @@ def measure_method(
     """
     name = get_method_name(experiment.algorithm)
     workers = experiment.fleet.workers
-    stopwatch = _Stopwatch(workers, seconds, progress)
+    stopwatch = _Stopwatch(experiment, seconds, progress)
     try:
         result = api.execute(experiment, callbacks=[stopwatch])
     except Diverged as error:

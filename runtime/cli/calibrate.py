@@ -7,7 +7,7 @@ import typer
 
 from offbeat.runtime.api.ranks import is_follower
 from offbeat.runtime.api.shown import ProgressBar, build_table
-from offbeat.runtime.calibration.calibrate import SECONDS, Calibration, run_calibration
+from offbeat.runtime.calibration.calibrate import PASSES, SECONDS, Calibration, run_calibration
 from offbeat.runtime.calibration.experiments import build_experiments, read_experiment
 from offbeat.runtime.cli.runs import console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
@@ -29,6 +29,9 @@ def calibrate(
         typer.Option(help='zmq (the default), "ray(address=auto)", or torch under torchrun.'),
     ] = None,
     seconds: Annotated[float, typer.Option(help="How long each method is timed.")] = SECONDS,
+    passes: Annotated[
+        int, typer.Option(help="How often the methods take turns within those seconds.")
+    ] = PASSES,
     overrides: Annotated[
         list[str] | None,
         typer.Option("--set", metavar="KEY=VALUE", help="Override a setting, as topology=ring."),
@@ -45,7 +48,9 @@ def calibrate(
     apply_overrides(table, given, overrides or [])
     experiments, notes = build_experiments(table, engine, workers)
     with ProgressBar("calibrate", console) as bar:
-        found = run_calibration(experiments, notes, seconds, out, overwrite, bar, print_plain)
+        found = run_calibration(
+            experiments, notes, seconds, out, overwrite, bar, print_plain, passes
+        )
     if not is_follower(experiments[0]):
         _print_calibration(found)
         print_plain(f"fleet: {out}")
@@ -56,8 +61,11 @@ def _print_calibration(found: Calibration) -> None:
     for name, fit in found.fits.items():
         own_s = max(0.0, fit.simulated_s - fit.jobs_s - fit.transfers_s)
         times_s = fit.real_s, fit.jobs_s, fit.transfers_s, own_s
-        rows.append([name, *(f"{1000 * seconds:,.2f}" for seconds in times_s)])
-    console.print(build_table(["ms per job", "real", "computing", "transfers", "own costs"], rows))
+        cells = [f"{1000 * seconds:,.2f}" for seconds in times_s]
+        spread = found.fleet["costs"]["methods"][name].get("spread")
+        rows.append([name, *cells, "" if spread is None else f"{spread:.0%}"])
+    header = ["ms per job", "real", "computing", "transfers", "own costs", "spread"]
+    console.print(build_table(header, rows))
     links = found.fleet["links"]
     print_plain(
         f"links: {1000 * links['latency_s']:.3g} ms, {links['bandwidth']:.3g} bytes per second"

@@ -68,24 +68,27 @@ def describe_calibration_gaps(
 
 
 def describe_fleet_use(experiment: Experiment) -> list[str]:
-    """Return notes on a calibrated fleet that does not suit the run."""
-    costs = experiment.fleet.costs
-    if costs is None or costs.parameters is None:
-        return []
-    if not experiment.real:
-        name = get_method_name(experiment.algorithm)
-        parameters = experiment.task.dim
-        notes = describe_calibration_gaps(costs, name, parameters, is_compressed(experiment))
-        if experiment.balance is not None and experiment.fleet.fixed_cost is None:
-            notes.append(
-                "The fleet has no fixed_cost, so the simulation overrates the gain from balance. "
-                "Set it to the share of a gradient's time that a tiny batch takes too."
-            )
+    """Return notes on a fleet that lacks a cost of this run, or was calibrated for another."""
+    fleet = experiment.fleet
+    notes = []
+    measures_speeds = experiment.real and fleet.law().measured
+    if experiment.balance_rules is not None and fleet.fixed_cost is None and not measures_speeds:
+        notes.append(
+            "The fleet has no fixed_cost, so small batches are assumed to be free of overhead, "
+            "which overrates balance. Set fleet.fixed_cost to the share of a gradient's time that "
+            "a tiny batch takes too, or measure it with offbeat calibrate."
+        )
+    if fleet.costs is None or fleet.costs.parameters is None:
         return notes
-    return [
-        "This real run emulates the calibrated fleet on top of its own speeds and links. To run "
-        f'at full speed, use the fleet "{experiment.fleet.workers} real".'
-    ]
+    if experiment.real:
+        notes.append(
+            "This real run emulates the calibrated fleet on top of its own speeds and links. To "
+            f'run at full speed, use the fleet "{fleet.workers} real".'
+        )
+        return notes
+    name = get_method_name(experiment.algorithm)
+    compresses = is_compressed(experiment)
+    return notes + describe_calibration_gaps(fleet.costs, name, experiment.task.dim, compresses)
 
 
 def describe_missing_costs(experiment: Experiment, job_s: float) -> list[str]:

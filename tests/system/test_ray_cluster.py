@@ -102,7 +102,7 @@ def test_no_such_cluster(cluster):
     ("engine", "methods"), [("ray", ["pure", "dsgd"]), ("ray(transport='torch')", ["allreduce"])]
 )
 def test_calibrate_measures_the_cluster_and_leaves_it_running(cluster, engine, methods):
-    fleet = offbeat.calibrate("quadratic(50)", methods, 2, engine=engine, seconds=0.3)
+    fleet = offbeat.calibrate("quadratic(50)", methods, 2, engine=engine, seconds=0.3, passes=1)
     assert list(fleet.costs.methods) == methods
     assert fleet.links.route(0, 1).latency_s > 0
     assert ray.is_initialized()

@@ -34,6 +34,8 @@ class Costs:
         parameters: The size of the model that these costs were measured for. A run of another
             model then has a note.
         methods: For a method's name, the values that differ from the above.
+        spread: By how much the time per job differed between the passes of a calibration: the
+            range over the median. It changes no simulation, but smaller differences mean little.
     """
 
     step_s: NonNegative = 0.0
@@ -46,6 +48,7 @@ class Costs:
     compute_factor: Positive = 1.0
     parameters: PositiveInt | None = None
     methods: dict[str, dict[str, float]] = Field(default_factory=dict)
+    spread: NonNegative | None = None
 
     def __post_init__(self) -> None:
         """Check the values of each method."""

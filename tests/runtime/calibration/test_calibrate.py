@@ -40,8 +40,9 @@ def test_each_method_gets_one_real_run_without_emulation(experiment):
         assert (str(run.fleet), run.engine.spec.name) == ("2 real", "zmq")
         assert (run.stop.targets, run.record.track) == ({}, [])
         assert run.task is runs[0].task
-    assert len(notes) == 1
-    assert notes[0].startswith("shuffled has several settings")
+    assert len(notes) == 2
+    assert notes[0].startswith("choco runs on a ring")
+    assert notes[1].startswith("shuffled has several settings")
 
 
 @pytest.mark.parametrize(
@@ -57,6 +58,7 @@ def test_each_method_gets_one_real_run_without_emulation(experiment):
         ({"engine": "torch"}, "needs a parameter server"),
         ({"engine": "torch", "algorithm": "dsgd"}, "not started by torchrun"),
         ({"seconds": 0}, "seconds must be a positive number"),
+        ({"passes": 0}, "passes must be a whole number"),
         ({"optimiser": "SGD"}, 'did you mean "optimizer"'),
         ({"out": "fleet.json"}, 'ends in ".toml"'),
         ({"out": "run.toml", "overwrite": True}, "is not a measured fleet"),
@@ -88,12 +90,13 @@ def test_under_torchrun_the_ranks_are_the_workers(monkeypatch):
 
 @pytest.mark.wide
 def test_the_command_writes_a_fleet_that_its_experiment_then_uses(experiment):
-    done = CliRunner().invoke(app, ["calibrate", "run.toml", "--seconds", "0.3"])
+    done = CliRunner().invoke(app, ["calibrate", "run.toml", "--seconds", "0.3", "--passes", "1"])
     assert done.exit_code == 0, done.output
     assert "[2/4] choco on 2 workers" in done.output
     costs = offbeat.Fleet.parse("fleet.toml").costs
     assert list(costs.methods) == ["shuffled", "choco", "allreduce"]
     assert costs.for_method("choco").encode_s > 0
+    assert costs.spread is None
     assert costs.evaluation_s > 0
     assert offbeat.Fleet.parse("fleet.toml").fixed_cost is not None
     options = ["--fleet", "fleet.toml", "--workers", "5", "--set", "algorithm=shuffled"]
@@ -114,7 +117,9 @@ def test_a_users_model_is_measured_worker_by_worker():
     task = offbeat.TorchTask(Waiting(1, 1), torch.nn.MSELoss(), data, batch=2)
     fractions = []
     options = {"optimizer": torch.optim.AdamW, "work": "local-steps(steps=2)"}
-    fleet = offbeat.calibrate(task, "local-sgd", seconds=0.3, progress=fractions.append, **options)
+    fleet = offbeat.calibrate(
+        task, "local-sgd", seconds=0.3, passes=1, progress=fractions.append, **options
+    )
     assert fleet.workers == 2
     means_s = fleet.law().spec.options["mean"]
     assert all(mean_s >= wait_s for mean_s, wait_s in zip(means_s, waits_s, strict=True))

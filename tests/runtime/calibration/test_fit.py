@@ -7,11 +7,12 @@ import pytest
 
 import offbeat
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.runtime.calibration import fit
+from offbeat.runtime.calibration import calibrate, fit
 from offbeat.runtime.calibration.calibrate import summarize
 from offbeat.runtime.calibration.measure import Measurement
 from offbeat.runtime.engines import link_probe
 from offbeat.runtime.engines.link_probe import LinkTimes
+from offbeat.workers.fleet.links import describe_switch
 from offbeat.workers.fleet.speeds import Law, Recorded
 
 TASK = "quadratic(5000)"  # 40 kB, and so another size than the stand-in's
@@ -33,8 +34,7 @@ METHODS = [
 
 
 def describe_links(bandwidth):
-    shared = {"server": bandwidth}
-    return {"name": "direct", "latency_s": 0.01, "bandwidth": bandwidth, "shared": shared}
+    return describe_switch(bandwidth, LINK.latency_s)
 
 
 def simulate(method, fleet, gradients=90):
@@ -85,6 +85,32 @@ def test_times_are_split_into_the_workers_and_the_methods():
     assert speeds.mean == pytest.approx([1, 1, 2], rel=0.05)  # those of the median method
     assert speeds.sigma == pytest.approx([0.05, 0.05, 0.2], rel=0.15)
     assert speeds.factors == pytest.approx([0.5, 1, 2], rel=0.01)  # dsgt draws one more job
+
+
+def test_a_machine_that_slows_down_favours_no_method_and_gets_a_note(monkeypatch):
+    slowing_s = iter([1.0, 1.1, 1.2, 1.3])
+
+    def measure_next(experiment, seconds, progress):
+        assert seconds == 4
+        method = {"algorithm": experiment.algorithm.spec.name, "topology": "complete"}
+        return measure(method, {}, next(slowing_s), 1e12, gradients=18)
+
+    monkeypatch.setattr(calibrate, "measure_method", measure_next)
+    monkeypatch.setattr(calibrate, "measure_links", lambda *_: [LINK._replace(bandwidth=1e12)])
+    runs, _ = calibrate.build_experiments({"task": TASK, "algorithm": ["dsgd", "dsgt"]}, workers=3)
+    found = calibrate.run_calibration(runs, [], 8, None, False, False, passes=2)
+    fleet = offbeat.Fleet(**found.fleet)
+    costs = [fleet.costs.for_method(name) for name in ("dsgd", "dsgt")]
+    assert fleet.law().spec.options["mean"] == pytest.approx([1.15] * 3)
+    assert [one.compute_factor for one in costs] == pytest.approx([1, 1])
+    assert [one.spread for one in costs] == pytest.approx([0.3 / 1.16, 0.1 / 1.16], abs=0.002)
+    assert fleet.costs.spread == pytest.approx(0.2 / 1.16, abs=0.002)
+    assert "by 26% for dsgd. " in found.notes[-1]
+
+
+def test_one_disturbed_pass_does_not_change_the_costs():
+    passes = [measure(METHODS[2], {"step_s": one}, 1.0, gradients=18) for one in (3.0, 0.3, 0.29)]
+    assert summarize(passes, [LINK]).fits["dsgd"].costs["step_s"] == pytest.approx(0.3, rel=0.01)
 
 
 def test_a_learning_rate_that_suits_only_the_real_model_can_be_fitted():

@@ -278,7 +278,7 @@ def test_a_starved_worker_is_named(caplog):
     result = offbeat.run("quadratic(5)", "allreduce", "4 1.0 stragglers=1x30", **options)
     assert any("worker 3 computed at most 8%" in note for note in result.notes)
     assert "starved" in caplog.text
-    assert offbeat.run("quadratic(5)", "allreduce", SLOW, **options).notes == []
+    assert offbeat.run("quadratic(5)", "allreduce", f"{SLOW} fixed_cost=0", **options).notes == []
 
 
 class Means(Task):

@@ -359,7 +359,9 @@ def test_balance_cuts_the_batches_of_the_slow_rank(own_pool):
 def calibrate_strictly(rank, engine, path):
     with open_strict_world():
         task = make_straggling_task(rank)
-        offbeat.calibrate(task, "allreduce", engine=engine, seconds=0.1, out=path, progress=False)
+        offbeat.calibrate(
+            task, "allreduce", engine=engine, seconds=0.1, passes=1, out=path, progress=False
+        )
 
 
 @pytest.mark.wide

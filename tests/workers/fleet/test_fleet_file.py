@@ -93,6 +93,9 @@ def test_a_run_that_was_not_calibrated_gets_a_note():
     assert 'use the fleet "2 real"' in list_notes(engine="zmq")
     assert "no fixed_cost" in list_notes(balance="batch")
     assert list_notes(balance="batch", fleet="fleet.toml fixed_cost=0") == ""
+    assert "assumed to be free" in list_notes(balance="deadline", fleet="4 stragglers=1x4")
+    assert "assumed to be free" in list_notes(balance="batch", fleet="4 0.1", engine="zmq")
+    assert list_notes(balance="batch", fleet="4 real", engine="zmq") == ""
     server = {"task": TASK, "algorithm": "pure", "work": "compressed(topk(0.1))"}
     costs = {"parameters": 1000, "methods": {"pure": {"step_s": 1.0}}}
     (note,) = from_table(server | {"fleet": {"costs": costs}})[0].notes

@@ -178,7 +178,7 @@ def test_a_comparison_runs_each_method(launch, tmp_path):
 def test_calibrate_measures_the_ranks(launch):
     methods = ["--algorithm", "dsgd", "--algorithm", "allreduce"]
     output = finish(launch("calibrate", "ring.toml", *methods, "--seconds", "0.3"))
-    assert output.count("[3/3] links and costs") == output.count("fleet: fleet.toml") == 1
+    assert output.count("[7/7] links and costs") == output.count("fleet: fleet.toml") == 1
     fleet = offbeat.Fleet.parse("fleet.toml")
     assert (fleet.workers, fleet.costs.parameters) == (2, 12)
     assert list(fleet.costs.methods) == ["dsgd", "allreduce"]
