@@ -23,6 +23,8 @@ if TYPE_CHECKING:
         Refused,
         StorageError,
     )
+    from offbeat.runtime.advice.advise import advise
+    from offbeat.runtime.advice.result import Advice
     from offbeat.runtime.api.api import replay, resume, run
     from offbeat.runtime.api.callbacks import Callback, StopTraining
     from offbeat.runtime.api.result import Result
@@ -40,6 +42,8 @@ if TYPE_CHECKING:
 
 # Imported on first use, so that a worker process loads no more than it needs.
 _EXPORTS = {
+    "offbeat.runtime.advice.advise": ("advise",),
+    "offbeat.runtime.advice.result": ("Advice",),
     "offbeat.runtime.api.api": ("replay", "resume", "run"),
     "offbeat.runtime.api.result": ("Result",),
     "offbeat.runtime.calibration.calibrate": ("calibrate",),
@@ -67,6 +71,7 @@ _EXPORTS = {
 }
 
 __all__ = [
+    "Advice",
     "BalancedBatchSampler",
     "Callback",
     "ComputeError",
@@ -88,6 +93,7 @@ __all__ = [
     "StorageError",
     "StudyResult",
     "TorchTask",
+    "advise",
     "calibrate",
     "join",
     "replay",

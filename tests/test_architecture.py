@@ -39,6 +39,7 @@ LAYERS = (
     "runtime/calibration/",
     "runtime/studies/",
     "runtime/report/",
+    "runtime/advice/",
     "runtime/cli/",
     "integrations/",
     "deploy/",

@@ -27,6 +27,7 @@ from offbeat.core.logs import log_events
 from offbeat.deploy.cli import deploy, doctor
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import ABOUT, network
+from offbeat.runtime.cli.advise import advise
 from offbeat.runtime.cli.calibrate import calibrate
 from offbeat.runtime.cli.demo import demo
 from offbeat.runtime.cli.keys import keyring
@@ -377,6 +378,7 @@ app.add_typer(keyring, name="keys")
 for command in (network.serve, network.join, launch, network.relay, network.peer, status):
     app.command()(command)
 app.command()(doctor)
+app.command()(advise)
 app.command()(calibrate)
 app.command()(scale)
 app.command()(demo)

@@ -9,6 +9,7 @@ from offbeat.runtime.cli import ABOUT
 
 GROUPS = {  # heading -> command -> the first line of its help, which a test keeps in step
     "First steps": {
+        "advise": "Find the method and settings that train your model soonest on your cluster.",
         "demo": "Show the three core methods and balancing, with tables and pictures, "
         "in about a minute.",
         "new": "Write a starter experiment, or a custom method with its tests.",
@@ -56,7 +57,11 @@ Usage: offbeat COMMAND ...
 
   offbeat COMMAND --help   its options
   offbeat --version        the version
-  offbeat --install-completion, --show-completion   for your shell"""
+  offbeat --install-completion, --show-completion   for your shell
+
+Start with advise, or without a model of your own with demo:
+
+  offbeat advise torch:model.py "8 stragglers=2x4 bandwidth=1.25e7\""""
 
 
 def main() -> None:

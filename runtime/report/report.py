@@ -53,8 +53,8 @@ def write(folders: Sequence[Path], path: Path, *, figures: bool = False) -> Path
     return path
 
 
-def render_page(data: ReportData) -> str:
-    """Return the HTML of a report, with its data, styles and scripts inlined."""
+def render_page(data: ReportData, preface: str = "") -> str:
+    """Return the HTML of a report, with data, styles and scripts inlined. ``preface`` is HTML."""
     # Without "<", no text in the data can close the script tag.
     encoded = json.dumps(data, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     parts = {
@@ -62,6 +62,7 @@ def render_page(data: ReportData) -> str:
         "css": (HERE / "report.css").read_text(encoding="utf-8"),
         "js": (HERE / "plotly.js").read_text(encoding="utf-8")
         + (HERE / "report.js").read_text(encoding="utf-8"),
+        "preface": preface,
         "data": encoded,
     }
     template = (HERE / "report.html").read_text(encoding="utf-8")
@@ -74,7 +75,12 @@ def collect_data(folders: Sequence[Path], live_s: float = 0.0) -> ReportData:
 
     With ``live_s``, the page fetches new data from its server at that interval.
     """
-    collection = collect_runs(folders)
+    title = ", ".join(folder.resolve().name for folder in folders)
+    return describe_collection(collect_runs(folders), title, live_s)
+
+
+def describe_collection(collection: RunCollection, title: str, live_s: float = 0.0) -> ReportData:
+    """Return everything that the report of these runs shows."""
     runs = collection.runs
     judge = collection.judge
     layout = Layout([run.axes for run in runs])
@@ -98,7 +104,7 @@ def collect_data(folders: Sequence[Path], live_s: float = 0.0) -> ReportData:
     bounds = [study.bound for study in collection.studies if study.bound is not None]
     target = judge.target
     return ReportData(
-        title=", ".join(folder.resolve().name for folder in folders),
+        title=title,
         about=" ".join(study.about for study in collection.studies if study.about),
         made=f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC, offbeat {VERSION}, runs: {len(runs):,}",
         live_s=live_s,

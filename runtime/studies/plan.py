@@ -77,9 +77,9 @@ class Planned(NamedTuple):
     error: float = 0.0
 
 
-def measure_task(text: str) -> tuple[int, float]:
+def measure_task(given: Task | str) -> tuple[int, float]:
     """Return a task's number of parameters, and its mean seconds per gradient on this machine."""
-    task: Task = make_part(TASKS, text)
+    task: Task = make_part(TASKS, given)
     job = task.initial(0)[None], np.array([0]), np.array([0])
     task.gradient(*job)  # warm up
     count, seconds = Timer(lambda: task.gradient(*job)).autorange()

@@ -1,0 +1,1 @@
+"""``offbeat advise``: from a model and a cluster to a method with its settings."""

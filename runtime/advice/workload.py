@@ -1,0 +1,242 @@
+"""What the user trains, and the experiment in which a candidate trains it."""
+
+import math
+from collections.abc import Mapping
+from inspect import signature
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.async_diloco import OuterRounds
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.experiment import files
+from offbeat.runtime.experiment.components import fleet_table, make_fleet, make_part
+from offbeat.runtime.experiment.evaluation import evaluates_subsets
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.fitting import needs_topology
+from offbeat.runtime.experiment.loading import KEYS, from_table
+from offbeat.runtime.experiment.momentum import suggest_momentum
+from offbeat.runtime.experiment.training import find_optimizer_use
+from offbeat.runtime.studies.lines import Table
+from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
+from offbeat.workers.fleet.fleet_file import expand_file
+from offbeat.workers.schedules import SCHEDULES
+from offbeat.workers.tasks import Task
+from offbeat.workers.tasks.isolation import guarded
+from offbeat.workers.work.contract import WORK, iter_layers
+from offbeat.workers.work.optimizers.factories import find_class
+
+DEFAULT_OPTIMIZER = "AdamW(lr=0.001)"
+DEFAULT_TOPOLOGY = "one-peer-exponential"
+DEFAULT_STEPS = 1024
+WARMUP_SHARE = 0.05  # of the default schedule
+EVALUATIONS = 6  # per trial, for its curve
+EVALUATED_SAMPLES = 512
+IDLE_RATE = 1e-6  # a factor of the learning rate at which a timed run cannot diverge
+USED_KEYS = "task", "optimizer", "scheduler", "weight_decay", "stop", "seed", "topology"
+RATE_OPTIONS = "lr", "max_lr", "base_lr", "eta_min"
+BUILT_IN_LENGTHS = "warmup", "total", "milestones"
+TORCH_LENGTHS = {"milestones", "T_max", "T_0", "step_size", "total_steps", "total_iters"}
+TORCH_LENGTHS |= {"steps_per_epoch", "step_size_up", "step_size_down"}
+
+
+class Setting(NamedTuple):
+    """One way to run a candidate.
+
+    Args:
+        name: The candidate.
+        algorithm: Its method, with options.
+        local_steps: The optimiser's steps between two messages.
+        balance: The run's ``balance``, if any.
+        rate: The learning rate, as a multiple of the user's.
+    """
+
+    name: str
+    algorithm: str
+    local_steps: int = 1
+    balance: str | None = None
+    rate: float = 1.0
+
+
+REFERENCE = Setting("allreduce", "allreduce")
+
+
+class Workload:
+    """The task, optimiser, schedule and fleet that all candidates share.
+
+    Args:
+        table: An experiment's settings. A scheduler of "" is a constant learning rate.
+
+    Attributes:
+        steps: The steps of the user's all-reduce run, to which the schedule refers.
+        has_speeds: Whether the fleet states its step time.
+        notes: What was assumed.
+
+    Raises:
+        ConfigError: A setting is missing or invalid.
+    """
+
+    def __init__(self, table: Mapping[str, Any]) -> None:
+        self.notes: list[str] = []
+        self.fleet, self.has_speeds = _read_fleet(table.get("fleet"))
+        # Unknown keys stay, so that they are reported.
+        given = {key: one for key, one in table.items() if key in USED_KEYS or key not in KEYS}
+        if "optimizer" not in given:
+            self.notes.append(f"Assuming the optimiser {DEFAULT_OPTIMIZER}. Pass your own.")
+        if given.get("scheduler") == "":
+            del given["scheduler"]
+        given = {"optimizer": DEFAULT_OPTIMIZER, "stop": {"steps": DEFAULT_STEPS}, **given}
+        given = files.rewrite_paths(given, files.make_absolute)
+        # All-reduce may be impossible on the real fleet, which is reported later.
+        plain = {"algorithm": "allreduce", "fleet": self.fleet.workers}
+        self.reference, *others = from_table(given | plain)
+        self.topology = given.get("topology", DEFAULT_TOPOLOGY)
+        if others or not isinstance(self.topology, str | Mapping):
+            raise ConfigError("topology: advise takes one graph, by its name or its file.")
+        self.task = given["task"]
+        self.seed = self.reference.seed
+        self._tasks: dict[int, Task] = {self.seed: self.reference.task}
+        self.steps = self._count_steps()
+        self.optimizer = _read_optimizer(self.reference)
+        self.scheduler = self.reference.scheduler.table() if self.reference.scheduler else None
+        if self.reference.scheduler is not None and not self.reference.scheduler.portable:
+            raise ConfigError(
+                "scheduler: advise fits it to each run's length, which a function does not allow. "
+                'Pass text, such as "cosine(warmup=100)".'
+            )
+        if "scheduler" not in table:
+            self.scheduler = {"name": "cosine", "warmup": WARMUP_SHARE * self.steps}
+            self.notes.append(f"Assuming a warm-up of {WARMUP_SHARE:.0%} and a cosine schedule.")
+        *_, rule = iter_layers(make_part(WORK, table.get("work", "gradient"), seed=self.seed))
+        self.clip: float | None = getattr(rule, "clip", None)
+
+    def _count_steps(self) -> int:
+        ends = self.reference.ends
+        if ends.steps is None and ends.gradients is None:
+            self.notes.append(f"stop has no steps or epochs. Assuming {DEFAULT_STEPS:,} steps.")
+        limits = [ends.steps, math.ceil((ends.gradients or 0) / self.fleet.workers)]
+        return min(filter(None, limits), default=DEFAULT_STEPS)
+
+    def describe_identity(self) -> Table:
+        """Return what stored trials depend on besides their settings: files, model and data."""
+        task = guarded(self.reference.task)
+        first = np.zeros(1, np.int64)
+        losses, _ = task.gradient(np.array(task.initial(self.seed))[None], first, first)
+        return self.reference.identity() | {"first loss": f"{float(losses[0]):.4g}"}
+
+    def describe_method(self, setting: Setting) -> Table:
+        """Return a setting's ``algorithm``, with its ``topology`` and ``balance`` if it has any."""
+        table: Table = {"algorithm": setting.algorithm}
+        if needs_topology(ALGORITHMS.parse(setting.algorithm)):
+            table["topology"] = self.topology
+        if setting.balance is not None:
+            table["balance"] = setting.balance
+        return table
+
+    def describe_run(self, setting: Setting, steps: int, seed: int) -> Table:
+        """Return the experiment, without its task, in which workers take ``steps`` on average."""
+        method = ALGORITHMS.parse(setting.algorithm)
+        workers = self.fleet.workers
+        steps_on_server = find_optimizer_use(method) == "server"
+        table = self.describe_method(setting) | {"seed": seed}
+        if self.clip is not None:
+            table["work"] = f"local-steps(steps={setting.local_steps}, clip={self.clip})"
+        elif setting.local_steps > 1:
+            table["work"] = f"local-steps(steps={setting.local_steps})"
+        if self.reference.weight_decay:
+            table["weight_decay"] = self.reference.weight_decay
+        table["optimizer"] = _scale_rates(self.optimizer, setting.rate)
+        if steps_on_server:
+            table["optimizer"] = _limit_momentum(table["optimizer"], suggest_momentum(workers))
+        if self.scheduler is not None:
+            stretch = steps / self.steps
+            if steps_on_server and self.scheduler.get("unit") != "epochs":
+                stretch *= workers
+            table["scheduler"] = _stretch(_scale_rates(self.scheduler, setting.rate), stretch)
+        has_even_rounds = isinstance(method, Gossip) and not isinstance(method, OuterRounds)
+        unit = "steps" if has_even_rounds else "gradients"
+        length = math.ceil(steps / setting.local_steps) if has_even_rounds else steps * workers
+        table["stop"] = {unit: length}
+        table["evaluate"] = {unit: math.ceil(length / EVALUATIONS)}
+        if evaluates_subsets(self.reference.task):
+            table["evaluate"]["samples"] = EVALUATED_SAMPLES
+        return table | {"fleet": fleet_table(self.fleet)}
+
+    def build_experiment(self, table: Table) -> Experiment:
+        """Build what ``describe_run`` returned. Runs in a row with one seed share their task."""
+        task = self._tasks.get(table["seed"], self.task)
+        (experiment,) = from_table(table | {"task": task, "record": {"trace": False}})
+        self._tasks = {self.seed: self.reference.task, table["seed"]: experiment.task}
+        experiment.notes.clear()  # every trial would log them again
+        return experiment
+
+
+def _read_fleet(given: object) -> tuple[Fleet, bool]:
+    if given is None:
+        raise ConfigError(
+            'advise needs a fleet, such as "8 stragglers=2x4 bandwidth=1.25e7" or a fleet file.'
+        )
+    fleet = make_fleet(given)
+    if fleet.workers < 2:
+        raise ConfigError("fleet: one worker has nothing to communicate. Describe at least two.")
+    options = expand_file_spec(given)
+    if fleet.speeds != Fleet.speeds:
+        return fleet, not fleet.law().measured
+    return fleet, isinstance(options, Mapping) and "speeds" in expand_file(options)
+
+
+def _read_optimizer(experiment: Experiment) -> Table:
+    """Return the optimiser's table, with the learning rate and the betas that it implies."""
+    import torch
+
+    assert experiment.optimizer is not None
+    table = experiment.optimizer.table()
+    if not experiment.optimizer.portable:
+        if "lr" in table:
+            return table
+        raise ConfigError(
+            'optimizer: advise must be able to set its learning rate. Pass "AdamW(lr=1e-3)", '
+            'partial(torch.optim.AdamW, lr=1e-3) or "mine.py:make(lr=1e-3)".'
+        )
+    kind = find_class(torch.optim, torch.optim.Optimizer, table["name"], "optimizer")
+    options = signature(kind).parameters
+    table = {"lr": options["lr"].default, **table, "name": kind.__name__}
+    if "betas" in options:
+        table.setdefault("betas", list(options["betas"].default))
+    return table
+
+
+def _scale_rates(table: Table, factor: float) -> Table:
+    scaled = dict(table)
+    for key in table.keys() & RATE_OPTIONS:
+        scaled[key] = (np.array(table[key]) * factor).tolist()
+    if "groups" in table:
+        scaled["groups"] = [_scale_rates(group, factor) for group in table["groups"]]
+    return scaled
+
+
+def _limit_momentum(optimizer: Table, limit: float) -> Table:
+    limited = dict(optimizer)
+    if "betas" in optimizer:
+        limited["betas"] = [min(limit, optimizer["betas"][0]), *optimizer["betas"][1:]]
+    if "momentum" in optimizer:
+        limited["momentum"] = min(limit, optimizer["momentum"])
+        if not limited["momentum"]:
+            limited.pop("nesterov", None)
+    return limited
+
+
+def _stretch(scheduler: Table, factor: float) -> Table:
+    """Return the schedule of a run that is ``factor`` times as long."""
+    stretched = dict(scheduler)
+    if scheduler["name"] in SCHEDULES:
+        for key in scheduler.keys() & BUILT_IN_LENGTHS:
+            stretched[key] = np.round(np.array(scheduler[key]) * factor, 9).tolist()
+        return stretched
+    for key in scheduler.keys() & TORCH_LENGTHS:
+        stretched[key] = np.ceil(np.array(scheduler[key]) * factor - 1e-9).astype(int).tolist()
+    if scheduler["name"].lower() == "exponentiallr":
+        stretched["gamma"] = scheduler["gamma"] ** (1 / factor)
+    return stretched
