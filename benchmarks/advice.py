@@ -63,7 +63,7 @@ def measure_costs(folder: Path) -> None:
     """Make the measurements with which the advice starts. All cases share them."""
     workload = Workload(describe_workload("neither"))
     with closing(CellsFile(folder / "trials")) as file:
-        complete_fleet(Trials(workload, file, 60 * MINUTES, lambda *_: None), fits_memory=True)
+        complete_fleet(Trials(workload, file, 60 * MINUTES, lambda *_: None))
     print(workload.fleet.costs, *workload.notes, sep="\n")
 
 

@@ -9,9 +9,8 @@ from typing import Any
 import tomli_w
 
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
-from offbeat.core.limits import find_memory_limit
-from offbeat.runtime.advice.candidates import screen_candidates
-from offbeat.runtime.advice.cluster import complete_fleet
+from offbeat.runtime.advice.candidates import MIN_GAIN, screen_candidates
+from offbeat.runtime.advice.cluster import complete_fleet, fits_memory
 from offbeat.runtime.advice.recipe import format_command, format_loop
 from offbeat.runtime.advice.result import NO_CONVERGENCE, Advice, judge_candidates, render_page
 from offbeat.runtime.advice.search import Search, choose_length
@@ -31,7 +30,6 @@ MINUTES = 10.0
 FOLDER = "runs/advice"
 PAGE = "advice.html"
 WINNER = "winner.toml"
-SIMULATED_BYTES = 80  # per parameter and worker: about twenty copies, for motef with Adam
 
 
 def advise(
@@ -128,14 +126,13 @@ def _report_model_errors() -> Iterator[None]:
 
 def _rank_candidates(trials: Trials, folder: Path) -> Advice:
     workload = trials.workload
-    needed_bytes = SIMULATED_BYTES * workload.reference.task.dim * workload.fleet.workers
-    fits_memory = needed_bytes <= find_memory_limit()
-    step_s = complete_fleet(trials, fits_memory)
-    steps = choose_length(trials, step_s) if fits_memory else None
+    has_memory = fits_memory(workload.reference.task.dim, workload.fleet.workers)
+    step_s = complete_fleet(trials)
+    steps = choose_length(trials, step_s) if has_memory else None
     candidates = screen_candidates(trials, steps or workload.steps)
     if steps is None:
         winner = None
-        limit = f"{trials.budget_s / 60:g} minutes" if fits_memory else "this machine's memory"
+        limit = f"{trials.budget_s / 60:g} minutes" if has_memory else "this machine's memory"
         verdict = f"The model is too large to train within {limit}. {NO_CONVERGENCE}"
     else:
         if steps < workload.steps:
@@ -146,6 +143,10 @@ def _rank_candidates(trials: Trials, folder: Path) -> Advice:
         search = Search(trials, candidates, steps)
         search.run()
         spread = workload.fleet.costs.spread if workload.fleet.costs else None
+        if spread and spread > MIN_GAIN - 1:
+            workload.notes.append(
+                f"Measured times varied by {spread:.0%}. A smaller lead is a tie."
+            )
         winner, verdict = judge_candidates(candidates, spread or 0.0, search.is_complete)
     ranking = sorted(candidates, key=lambda one: (one is not winner, one.seconds, one.batch_s))
     return Advice(

@@ -1,34 +1,49 @@
 """Measures what the user's fleet leaves open: step time, fixed cost and the methods' costs."""
 
+import math
+from dataclasses import replace
 from functools import partial
+from statistics import median
+
+import numpy as np
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.core.errors import ConfigError
+from offbeat.core.limits import find_memory_limit
+from offbeat.core.randomness import rng
 from offbeat.runtime.advice.candidates import CANDIDATES
 from offbeat.runtime.advice.trials import Trials
-from offbeat.runtime.advice.workload import IDLE_RATE, Setting, Workload
+from offbeat.runtime.advice.workload import Setting, Workload
 from offbeat.runtime.calibration.calibrate import run_calibration
 from offbeat.runtime.calibration.experiments import build_experiments
 from offbeat.runtime.calibration.fixed_cost import measure_fixed_cost
-from offbeat.runtime.experiment.components import fleet_table, make_fleet, make_part
+from offbeat.runtime.calibration.measure import measure_mean_step
+from offbeat.runtime.experiment.components import fleet_table, make_fleet
+from offbeat.runtime.experiment.training import find_optimizer_use
 from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.plan import measure_task
+from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.fleet.fleet_file import LINK_SETTINGS
 from offbeat.workers.fleet.links import describe_switch
-from offbeat.workers.tasks import TASKS
+from offbeat.workers.tasks.quadratic import Quadratic
 
 CALIBRATION_SHARE = 0.35  # of the budget, at most
 CALIBRATION_S = 1.0  # per method
 PASSES = 2
-START_S = 5.0  # about what the processes of one pass take to start
-PASS_GRADIENTS = 30  # about what a pass computes in a row
-MAX_PROCESSES = 8
+START_S = 4.0  # about what one pass of one method takes with a tiny model,
+PARAMETER_S = 5e-7  # and what each parameter adds to that
+WORKER_BYTES = 80  # per parameter: about twenty copies, for motef with Adam
 
 
-def complete_fleet(trials: Trials, fits_memory: bool) -> float:
-    """Fill in the workload's fleet, and return the seconds of one gradient on this machine."""
+def fits_memory(parameters: int, workers: int) -> bool:
+    """Return whether this machine can hold that many workers of any candidate."""
+    return WORKER_BYTES * parameters * workers <= find_memory_limit()
+
+
+def complete_fleet(trials: Trials) -> float:
+    """Fill in the workload's fleet, and return the seconds of one step on this machine."""
     workload = trials.workload
-    timed = trials.measure("timing the model", {"measure": "step"}, partial(_time_step, workload))
+    timed = trials.measure("timing the model", {"measure": "model"}, partial(_time_step, workload))
     step_s = float(timed["step_s"])
     table = fleet_table(workload.fleet)
     if not workload.has_speeds:
@@ -44,23 +59,41 @@ def complete_fleet(trials: Trials, fits_memory: bool) -> float:
         table["links"] = describe_switch(link["bandwidth"]) | link
     elif "links" not in table:
         workload.notes.append("The fleet has no bandwidth, so a message's size costs no time.")
-    if missing := _list_unmeasured(workload):
-        needed_s = PASSES * len(missing) * (START_S + PASS_GRADIENTS * step_s) / CALIBRATION_SHARE
-        if not fits_memory:
-            found = {"error": "the model needs more memory"}
-        elif needed_s > trials.budget_s:
-            found = {"error": f"that needs a budget of {needed_s / 60 + 0.5:,.0f} minutes"}
-        else:
-            calibrate = partial(_calibrate, workload, list(missing.values()))
-            found = trials.measure("measuring the methods", {"measure": list(missing)}, calibrate)
-        table |= _add_costs(workload, table.get("costs", {}), found, list(missing))
     workload.fleet = make_fleet(table)
+    if missing := _list_unmeasured(workload):
+        _measure_costs(trials, missing, timed["optimizer_s"])
     return step_s
 
 
 def _time_step(workload: Workload) -> Line:
-    _, step_s = measure_task(workload.reference.task)
-    return {"step_s": float(f"{step_s:.3g}"), "fixed_cost": measure_fixed_cost(workload.reference)}
+    reference = workload.reference
+    _, gradient_s = measure_task(reference.task)
+    optimizer_s = measure_mean_step(reference)
+    step_s = gradient_s + optimizer_s
+    fixed_cost = measure_fixed_cost(reference)
+    if fixed_cost is not None:
+        fixed_cost = (fixed_cost * gradient_s + optimizer_s) / step_s
+    return {"step_s": float(f"{step_s:.3g}"), "optimizer_s": optimizer_s, "fixed_cost": fixed_cost}
+
+
+def _measure_costs(trials: Trials, missing: dict[str, Setting], optimizer_s: float) -> None:
+    """Calibrate the ``missing`` methods, or note why that is not possible."""
+    workload = trials.workload
+    parameters = workload.reference.task.dim
+    needed_s = PASSES * len(missing) * (START_S + PARAMETER_S * parameters) / CALIBRATION_SHARE
+    if fits_memory(parameters, workers=2) and needed_s <= trials.budget_s:
+        calibrate = partial(_calibrate, parameters, list(missing.values()))
+        found = trials.measure("measuring the methods", {"measure": list(missing)}, calibrate)
+        _add_costs(workload, found, optimizer_s)
+        return
+    needed = (
+        f"{math.ceil(needed_s / 60):,} minutes" if fits_memory(parameters, 2) else "more memory"
+    )
+    names = ", ".join(missing) if workload.fleet.costs else "the methods"
+    workload.notes.append(
+        f"The own costs of {names} were not measured, which needs {needed}. Their times are too "
+        "short, most of all with compression."
+    )
 
 
 def _list_unmeasured(workload: Workload) -> dict[str, Setting]:
@@ -79,40 +112,36 @@ def _list_unmeasured(workload: Workload) -> dict[str, Setting]:
     return missing
 
 
-def _calibrate(workload: Workload, settings: list[Setting]) -> Line:
-    """Measure the methods on two processes, or on as many as the task is divided among."""
-    task = make_part(TASKS, workload.task, workers=2, seed=workload.seed)
-    workers = task.workers if getattr(task, "has_own_workers", True) else 2
-    if workers > MAX_PROCESSES:
-        return {"error": f"the task would need {workers} processes"}
+def _calibrate(parameters: int, settings: list[Setting]) -> Line:
+    """Measure the methods on two processes, with a plain vector of the model's size.
+
+    The costs depend on little else, and processes without torch start several times faster.
+    """
+    task = Quadratic(rng(0, "advice").standard_normal((2, parameters), np.float32), noise=1.0)
     experiments = []
-    try:
-        for setting in settings:
-            table = workload.describe_run(setting._replace(rate=IDLE_RATE), 1, workload.seed)
-            table.pop("topology", None)  # which may have the size of the real fleet
-            experiments += build_experiments(table | {"task": task}, None, workers)[0]
-            experiments[-1].notes.clear()
-        found = run_calibration(experiments, [], CALIBRATION_S, None, False, False, passes=PASSES)
-    except ConfigError as error:
-        return {"error": str(error).rstrip(".")}
-    return {"costs": found.fleet["costs"], "notes": found.notes}
+    for setting in settings:
+        table: Table = {"task": task, "algorithm": setting.algorithm}
+        if setting.local_steps > 1:
+            table["work"] = f"local-steps(steps={setting.local_steps})"
+        experiments += build_experiments(table, None, workers=2)[0]
+    found = run_calibration(experiments, [], CALIBRATION_S, None, False, False, passes=PASSES)
+    job_s = median(fit.real_s for fit in found.fits.values())
+    costs = found.fleet["costs"]
+    return {"methods": costs["methods"], "spread_s": costs["spread"] * job_s, "job_s": job_s}
 
 
-def _add_costs(workload: Workload, given: Table, found: Line, names: list[str]) -> Table:
-    """Return the keys of the fleet that a calibration changes."""
-    if "error" in found:
-        workload.notes.append(
-            f"The own costs of {', '.join(names)} were not measured: {found['error']}. "
-            "Their times are too short, most of all with compression."
-        )
-        return {}
-    workload.notes.extend(found["notes"])
-    measured = found["costs"]
-    methods = measured["methods"]
-    if workload.has_speeds:  # the factors refer to this machine's gradients
-        methods = {name: one | {"compute_factor": 1.0} for name, one in methods.items()}
+def _add_costs(workload: Workload, found: Line, optimizer_s: float) -> None:
+    """Give the workload's fleet the costs that ``_calibrate`` found."""
+    fleet = workload.fleet
+    costs = fleet.costs.table() if fleet.costs else {}
+    methods = dict(costs.get("methods", {}))
+    for name, measured in found["methods"].items():
+        methods[name] = {key: value for key, value in measured.items() if key.endswith("_s")}
+        if find_optimizer_use(ALGORITHMS.parse(name)) == "server":
+            methods[name]["step_s"] = measured.get("step_s", 0.0) + optimizer_s
+    step_s = fleet.law().clock(fleet.workers, 0, fleet.factors()).finish(0, 0, 0.0)
+    spread = round(float(found["spread_s"] / (found["job_s"] + step_s)), 3)
+    costs |= {"methods": methods, "spread": max(spread, costs.get("spread", 0.0))}
+    workload.fleet = replace(fleet, costs=Costs(**costs))
+    if workload.has_speeds:
         workload.notes.append("The methods' own costs are this machine's, not the cluster's.")
-    costs = {"parameters": measured["parameters"], **given}
-    costs["methods"] = methods | given.get("methods", {})
-    costs["spread"] = max(measured.get("spread", 0.0), given.get("spread", 0.0))
-    return {"costs": costs}
