@@ -34,6 +34,7 @@ PRELOADED = (
     "offbeat.runtime.cli.commands",
     "sklearn.datasets",
     "torch",
+    "torch._dynamo",  # the first torch optimiser imports it
 )
 
 

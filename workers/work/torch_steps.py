@@ -8,6 +8,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
+from importlib import import_module
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -122,6 +123,8 @@ class TorchSteps(LocalSteps):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _optimizers=WeakKeyDictionary())
+        # The first optimiser would import it, for seconds, in the job that measures the speed.
+        import_module("torch._dynamo")
 
     # -- The optimiser -------------------------------------------------------------------------
 

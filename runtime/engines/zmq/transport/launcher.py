@@ -14,7 +14,7 @@ from offbeat.runtime.compute.supervisor import KILL_WAIT_S, Exit
 
 PROGRAM = "offbeat.runtime.engines.zmq.local"  # the supervisor that forks them
 # Imported once before forking, if this process has imported them.
-SLOW_IMPORTS = ("torch", "sklearn")
+SLOW_IMPORTS = ("torch", "torch._dynamo", "sklearn")
 END_S = 3.0  # for the processes to exit by themselves
 START, KILL, STOP = "start", "kill", "stop"  # the supervisor's commands
 # The exit codes of errors that a new process would repeat.
