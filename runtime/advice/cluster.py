@@ -3,33 +3,25 @@
 import math
 from dataclasses import replace
 from functools import partial
-from statistics import median
-
-import numpy as np
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import find_memory_limit
-from offbeat.core.randomness import rng
 from offbeat.runtime.advice.candidates import CANDIDATES
+from offbeat.runtime.advice.cost_probe import PASSES, measure_costs
 from offbeat.runtime.advice.trials import Trials
 from offbeat.runtime.advice.workload import Setting, Workload
-from offbeat.runtime.calibration.calibrate import run_calibration
-from offbeat.runtime.calibration.experiments import build_experiments
 from offbeat.runtime.calibration.fixed_cost import measure_fixed_cost
 from offbeat.runtime.calibration.measure import measure_mean_step
 from offbeat.runtime.experiment.components import fleet_table, make_fleet
 from offbeat.runtime.experiment.training import find_optimizer_use
-from offbeat.runtime.studies.lines import Line, Table
+from offbeat.runtime.studies.lines import Line
 from offbeat.runtime.studies.plan import measure_task
 from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.fleet.fleet_file import LINK_SETTINGS
 from offbeat.workers.fleet.links import describe_switch
-from offbeat.workers.tasks.quadratic import Quadratic
 
 CALIBRATION_SHARE = 0.35  # of the budget, at most
-CALIBRATION_S = 1.0  # per method
-PASSES = 2
 START_S = 4.0  # about what one pass of one method takes with a tiny model,
 PARAMETER_S = 5e-7  # and what each parameter adds to that
 WORKER_BYTES = 80  # per parameter: about twenty copies, for motef with Adam
@@ -61,7 +53,7 @@ def complete_fleet(trials: Trials) -> float:
         workload.notes.append("The fleet has no bandwidth, so a message's size costs no time.")
     workload.fleet = make_fleet(table)
     if missing := _list_unmeasured(workload):
-        _measure_costs(trials, missing, timed["optimizer_s"])
+        _complete_costs(trials, missing, timed["optimizer_s"])
     return step_s
 
 
@@ -76,13 +68,14 @@ def _time_step(workload: Workload) -> Line:
     return {"step_s": float(f"{step_s:.3g}"), "optimizer_s": optimizer_s, "fixed_cost": fixed_cost}
 
 
-def _measure_costs(trials: Trials, missing: dict[str, Setting], optimizer_s: float) -> None:
+def _complete_costs(trials: Trials, missing: dict[str, Setting], optimizer_s: float) -> None:
     """Calibrate the ``missing`` methods, or note why that is not possible."""
     workload = trials.workload
     parameters = workload.reference.task.dim
     needed_s = PASSES * len(missing) * (START_S + PARAMETER_S * parameters) / CALIBRATION_SHARE
     if fits_memory(parameters, workers=2) and needed_s <= trials.budget_s:
-        calibrate = partial(_calibrate, parameters, list(missing.values()))
+        methods = {one.algorithm: one.local_steps for one in missing.values()}
+        calibrate = partial(measure_costs, parameters, methods)
         found = trials.measure("measuring the methods", {"measure": list(missing)}, calibrate)
         _add_costs(workload, found, optimizer_s)
         return
@@ -112,26 +105,8 @@ def _list_unmeasured(workload: Workload) -> dict[str, Setting]:
     return missing
 
 
-def _calibrate(parameters: int, settings: list[Setting]) -> Line:
-    """Measure the methods on two processes, with a plain vector of the model's size.
-
-    The costs depend on little else, and processes without torch start several times faster.
-    """
-    task = Quadratic(rng(0, "advice").standard_normal((2, parameters), np.float32), noise=1.0)
-    experiments = []
-    for setting in settings:
-        table: Table = {"task": task, "algorithm": setting.algorithm}
-        if setting.local_steps > 1:
-            table["work"] = f"local-steps(steps={setting.local_steps})"
-        experiments += build_experiments(table, None, workers=2)[0]
-    found = run_calibration(experiments, [], CALIBRATION_S, None, False, False, passes=PASSES)
-    job_s = median(fit.real_s for fit in found.fits.values())
-    costs = found.fleet["costs"]
-    return {"methods": costs["methods"], "spread_s": costs["spread"] * job_s, "job_s": job_s}
-
-
 def _add_costs(workload: Workload, found: Line, optimizer_s: float) -> None:
-    """Give the workload's fleet the costs that ``_calibrate`` found."""
+    """Give the workload's fleet the costs that ``measure_costs`` found."""
     fleet = workload.fleet
     costs = fleet.costs.table() if fleet.costs else {}
     methods = dict(costs.get("methods", {}))
