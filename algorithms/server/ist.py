@@ -11,6 +11,12 @@ outgoing weights. Tensors outside these layers are trained by all workers and av
 the original normalises activations, which would change the user's model; here outgoing weights are
 multiplied by the number of parts during a job. ``work="ist(...)"`` splits any model by coordinates.
 The worker side is ``offbeat.workers.work.subnetworks.NeuronSteps``.
+
+BatchNorm is divided with its channels, and so is InstanceNorm without running statistics. No worker
+sees the whole network's activations, so BatchNorm's statistics are recomputed for every evaluation
+and saved model, whatever the task's ``recompute_buffers``. LayerNorm, GroupNorm, RMSNorm and
+LocalResponseNorm couple their neurons, so the layer before one stays whole. If no layer can be
+divided, the run warns and splits the model by coordinates.
 """
 
 import numpy as np
@@ -55,8 +61,12 @@ class Subnetworks(Cohorts):
         fixed: bool = False,
     ) -> None:
         super().__init__(cohort)
-        options = f"(lr={lr}, steps={steps}, parts={cohort})"
-        self.compatible_work = (f"subnetwork-steps{options}", f"ist{options}")
+        options = f"lr={lr}, steps={steps}, parts={cohort}"
+        self.compatible_work = (
+            f"subnetwork-steps({options}, batch_norm=true)",
+            f"subnetwork-steps({options})",
+            f"ist({options})",
+        )
         self.parts = cohort
         self.fixed = fixed
 

@@ -25,7 +25,7 @@ class HiddenLayer(NamedTuple):
     """
 
     width: int
-    incoming: Sequence[Axis]  # the weight, and the bias if there is one
+    incoming: Sequence[Axis]  # the weights and biases of the layer and of its BatchNorm
     outgoing: Axis
 
 

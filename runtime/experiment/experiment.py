@@ -3,6 +3,7 @@
 import json
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import tomli_w
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.tracking import DSGT
 from offbeat.core import input_rules as rules
 from offbeat.core.deprecation import load_wrapper, old_names
 from offbeat.core.errors import ConfigError
@@ -42,10 +44,12 @@ from offbeat.workers.work.configured import (
     WorkSettings,
     configure_work,
     find_gradient_clip,
+    innermost,
     make_mean_optimizer,
     select_gradient_work,
 )
 from offbeat.workers.work.contract import as_work, gradient
+from offbeat.workers.work.subnetworks import NeuronSteps
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
@@ -117,12 +121,14 @@ class Experiment(ExperimentFields):
             default = "local" if isinstance(self.algorithm, Gossip) else "average"
             self._set("buffers", getattr(self.task, "buffers", None) or default)
         self._configure_work()
+        self._recompute_divided_statistics()
         checks.raise_first(checks.find_local_epoch_errors(self))
         if self.scheduler is not None and self.scheduler.open_ended:
             self._check_schedule_end()
         # Each of these raises now if the task has no epochs to count.
         _ = self.ends, self.intervals
         self._note_unused_momentum()
+        self._note_stale_tracking()
 
     def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
@@ -231,6 +237,24 @@ class Experiment(ExperimentFields):
                 "scheduler: it also cycles the momentum, which needs optimizer=, so here it sets "
                 "only the learning rate. Pass an optimizer, or cycle_momentum=False."
             )
+
+    def _note_stale_tracking(self) -> None:
+        """Warn of tracking whose nodes, during a job, offer their values from before they mixed."""
+        if isinstance(self.algorithm, DSGT) and self.algorithm.adapt_first and self.asynchronous:
+            self.notes.append(
+                f"Asynchronous {get_method_name(self.algorithm)} in the order adapt-then-combine "
+                "oscillates if a node is several times slower than its neighbours, and can then "
+                "take ten times as long. Set the algorithm's order to combine-then-adapt."
+            )
+
+    def _recompute_divided_statistics(self) -> None:
+        """Evaluate with the whole network's BatchNorm statistics, which no subnetwork has seen."""
+        rule = innermost(self.work)
+        is_divided = isinstance(rule, NeuronSteps) and rule.batch_norm and rule.neuron_layout
+        if is_divided and isinstance(self.task, TorchTask) and self.task.buffer_layout is not None:
+            task = copy(self.task)
+            task.recompute_buffers = True
+            self._set("task", task)
 
     def _note_scaled_clip(self) -> None:
         """Warn if work that only asks for clipping also scales a method's gradients."""

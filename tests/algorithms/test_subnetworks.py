@@ -9,6 +9,7 @@ from torch import nn
 
 import offbeat
 from offbeat.workers.tasks import TorchTask, lm, mlp
+from offbeat.workers.tasks.convnets import build_resnet
 from offbeat.workers.work.subnetworks import find_hidden_layers
 
 
@@ -81,7 +82,59 @@ def test_a_transformer_is_divided_in_its_feed_forward_blocks_only():
     assert names
 
 
-@pytest.mark.parametrize("norm", [nn.LayerNorm(8), nn.BatchNorm1d(8, affine=False)])
+def test_batch_norm_is_divided_with_its_neurons_and_gets_the_whole_networks_statistics():
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2), nn.Tanh(), nn.Linear(2, 3)).double()
+    inputs, labels = torch.randn(6, 4, dtype=torch.float64), torch.arange(6) % 3
+    shards = [torch.utils.data.TensorDataset(inputs, labels)] * 2
+    task = TorchTask(deepcopy(module), nn.functional.cross_entropy, shards, batch="full")
+    trained = offbeat.run(task, "ist(lr=0.1, steps=3, cohort=2)", stop={"steps": 1}).model()
+
+    def select(network, neuron):
+        *incoming, outgoing, last_bias = (p.detach().clone() for p in network.parameters())
+        return [*(p[[neuron]] for p in incoming), outgoing[:, [neuron]], last_bias]
+
+    for neuron in range(2):
+        own = [p.requires_grad_() for p in select(module, neuron)]
+        for _ in range(3):
+            hidden = inputs @ own[0].T + own[1]
+            hidden = nn.functional.batch_norm(hidden, None, None, own[2], own[3], training=True)
+            loss = nn.functional.cross_entropy(2 * hidden.tanh() @ own[4].T + own[5], labels)
+            for p, g in zip(own, torch.autograd.grad(loss, own), strict=True):
+                p.data -= (0.05 if p is own[4] else 0.1) * g
+        torch.testing.assert_close(select(trained, neuron)[:5], own[:5], rtol=0, atol=1e-12)
+    hidden = trained[0](inputs.repeat(2, 1))
+    torch.testing.assert_close(trained[1].running_mean, hidden.mean(0))
+    torch.testing.assert_close(trained[1].running_var, hidden.var(0))
+    assert not task.recompute_buffers
+
+
+@pytest.mark.parametrize(
+    ("norm", "tensors"),
+    [
+        (nn.BatchNorm1d(8, affine=False), [2]),
+        (nn.InstanceNorm1d(8, affine=True), [4]),
+        (nn.InstanceNorm1d(8, track_running_stats=True), []),
+        (nn.GroupNorm(2, 8), []),
+        (nn.RMSNorm([8, 3], elementwise_affine=False), []),
+        (nn.LocalResponseNorm(2), []),
+    ],
+)
+def test_only_normalisations_of_single_channels_are_divided(norm, tensors):
+    module = nn.Sequential(nn.Conv1d(1, 8, 2), norm, nn.Flatten(), nn.Linear(24, 3))
+    layers = find_hidden_layers(make_task(module, [1, 4], workers=2), batch_norm=True)
+    assert [len(layer.incoming) for layer in layers] == tensors
+
+
+def test_a_resnet_is_divided_within_its_residual_blocks_only():
+    task = make_task(build_resnet([1, 8, 8], 3, 8, "batch"), [1, 8, 8], workers=2, batch=2)
+    layers = find_hidden_layers(task, batch_norm=True)
+    names = [task.tensor_names[layer.outgoing.tensor] for layer in layers]
+    assert names == [f"{block}.residual.3.weight" for block in (3, 4, 5)]
+    assert find_hidden_layers(task) == []  # as in runs that were stored without batch_norm
+
+
+@pytest.mark.parametrize("norm", [nn.LayerNorm(8), nn.GroupNorm(2, 8)])
 def test_a_network_without_a_divisible_layer_gets_a_warning(norm, caplog):
     task = make_task(nn.Sequential(nn.Linear(4, 8), norm, nn.Linear(8, 3)), [4], batch=3)
     offbeat.run(task, "ist(steps=1)", 4, stop={"steps": 1})

@@ -96,20 +96,28 @@ class NeuronSteps(SubnetworkSteps):
 
     neuron_layout: NeuronLayout | None = None
 
+    def __init__(self, lr: float, steps: int, parts: int, batch_norm: bool = False) -> None:
+        super().__init__(lr, steps, parts)
+        self.batch_norm = batch_norm
+
     def for_task(self, task: Task) -> "NeuronSteps":
         """Return this work with the hidden layers of ``task``."""
         shapes = find_tensor_shapes(task)
-        layers = [layer for layer in find_hidden_layers(task) if layer.width >= self.parts]
-        bound = NeuronSteps(self.lr, self.steps, self.parts)
+        hidden = find_hidden_layers(task, self.batch_norm)
+        layers = [layer for layer in hidden if layer.width >= self.parts]
+        bound = NeuronSteps(self.lr, self.steps, self.parts, self.batch_norm)
         bound.spec = self.spec
         if layers:
             bound.neuron_layout = NeuronLayout(shapes, layers)
         elif is_network(task):
             log.warning(
                 "ist: the model has no hidden layer that can be divided among %d workers: two "
-                "linear or convolutional layers in a row, without normalisation between them. "
+                "linear or convolutional layers in a row, with %s between them. "
                 "It is split by single coordinates instead, which trains networks poorly.",
                 self.parts,
+                "no normalisation but BatchNorm or stateless InstanceNorm"
+                if self.batch_norm
+                else "no normalisation",
             )
         return bound
 
@@ -161,7 +169,7 @@ def _scatter_scaled(entries: NDArray, scale: NDArray, d: int, values: NDArray) -
     return scatter(entries, d, scale * values)
 
 
-def find_hidden_layers(task: Task) -> list[HiddenLayer]:
+def find_hidden_layers(task: Task, batch_norm: bool = False) -> list[HiddenLayer]:
     """Return the hidden layers of a built-in perceptron or a torch module; none for other tasks."""
     model = getattr(unwrap_task(task), "model", None)
     if isinstance(model, MLP):  # weights are [in, out], each followed by its bias
@@ -174,26 +182,31 @@ def find_hidden_layers(task: Task) -> list[HiddenLayer]:
         return []
     tensors = {name: index for index, name in enumerate(unwrap_task(task).tensor_names)}
     layers = []
-    for first, second in _find_connected_layers(module):
+    for first, *norms, second in _find_connected_layers(module, batch_norm):
         if f"{first}.weight" in tensors and f"{second}.weight" in tensors:  # trainable, not tied
-            names = [name for name in (f"{first}.weight", f"{first}.bias") if name in tensors]
-            incoming = [Axis(tensors[name], 0) for name in names]
+            names = [f"{layer}.{kind}" for layer in (first, *norms) for kind in ("weight", "bias")]
+            incoming = [Axis(tensors[name], 0) for name in names if name in tensors]
             width = len(module.get_parameter(f"{first}.weight"))
             layers.append(HiddenLayer(width, incoming, Axis(tensors[f"{second}.weight"], 1)))
     return layers
 
 
-def _find_connected_layers(module: "nn.Module") -> Iterator[tuple[str, str]]:
+def _find_connected_layers(module: "nn.Module", batch_norm: bool) -> Iterator[tuple[str, ...]]:
     """Yield the names of each two layers of which the first feeds the second.
+
+    With ``batch_norm``, a normalisation of single channels may be between them, and is named too.
 
     The order of definition stands in for the order of computation. It is trusted where the sizes
     of all layers form one chain, within an ``nn.Sequential``, and in a feed-forward block that
-    widens and narrows.
+    widens and narrows. Across a normalisation, it is trusted within one block.
     """
     from torch import nn
 
     dense = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
-    norms = (nn.LayerNorm, nn.GroupNorm, nn.modules.batchnorm._NormBase)
+    channel_norm = nn.modules.batchnorm._NormBase
+    norms: tuple[type, ...] = (nn.LayerNorm, nn.GroupNorm, channel_norm)
+    if batch_norm:  # runs without it divide across these, unless they have parameters
+        norms += (nn.RMSNorm, nn.LocalResponseNorm)
     stages = [
         (name, layer)
         for name, layer in module.named_modules()
@@ -221,11 +234,34 @@ def _find_connected_layers(module: "nn.Module") -> Iterator[tuple[str, str]]:
         widens = isinstance(first, nn.Linear) and first.out_features > first.in_features
         if one_chain or (siblings and (in_order or widens)):
             yield first_name, second_name
+    if not batch_norm:
+        return
+
+    def find_block(name: str) -> str:
+        """Return the innermost module with several layers, around which a shortcut may lead."""
+        while name := name.rpartition(".")[0]:
+            if sum(isinstance(one, dense) for one in module.get_submodule(name).modules()) > 1:
+                break
+        return name
+
+    for start in range(len(stages) - 2):
+        names, (first, norm, second) = zip(*stages[start : start + 3], strict=True)
+        if not (isinstance(norm, channel_norm) and feeds(first, second)):
+            continue
+        if norm.track_running_stats and not isinstance(norm, nn.modules.batchnorm._BatchNorm):
+            continue  # only BatchNorm's statistics can be recomputed
+        fits = norm.num_features in (first.weight.shape[0], second.weight.shape[1])
+        if fits and find_block(names[0]) == find_block(names[2]):
+            yield names
 
 
 @WORK.register("subnetwork-steps")
 def subnetwork_steps(
-    lr: Positive = 0.1, *, steps: PositiveInt = 10, parts: PositiveInt = 4
+    lr: Positive = 0.1,
+    *,
+    steps: PositiveInt = 10,
+    parts: PositiveInt = 4,
+    batch_norm: bool | None = None,
 ) -> NeuronSteps:
     """The worker side of ``ist``: trains a worker's own neurons, or else its own coordinates.
 
@@ -233,8 +269,9 @@ def subnetwork_steps(
         lr: The learning rate of a local step.
         steps: The local steps of a job.
         parts: The number of subnetworks.
+        batch_norm: Also divide layers that BatchNorm or InstanceNorm follows. ``ist`` sets it.
     """
-    return NeuronSteps(lr, steps, parts)
+    return NeuronSteps(lr, steps, parts, bool(batch_norm))
 
 
 @WORK.register("ist")

@@ -7,6 +7,10 @@ but counts at once in what it sends. So the sum over all nodes, including what i
 preserved at any speeds, for models and tracked gradients alike. AD-PSGD is the case of one
 neighbour and w = 1/2.
 
+Between a ``mix`` and the next ``publish``, a node offers its last publication without what it has
+mixed. If a long job lies between the two, it takes that amount from its neighbours a second time.
+The sum is still preserved, but gradient tracking in the order adapt-then-combine then oscillates.
+
 The exchanges of a link are numbered, and each takes three messages:
 
     offer(number, w, values of i)     i continues, and makes no further offer to j
