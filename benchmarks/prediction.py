@@ -36,6 +36,8 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure
+from offbeat.runtime.calibration.calibrate import run_calibration
+from offbeat.runtime.calibration.experiments import build_experiments
 from offbeat.runtime.run.records import get_column
 
 LINKS = {"loopback": None, "1 Gbit/s": 1e9, "100 Mbit/s": 1e8}  # bits per second
@@ -56,6 +58,7 @@ BATCH = 128
 SLEEP_S = 0.2
 SLOWDOWN = 3
 TIMED_S = 2.5  # of each calibration, and by the prediction of each real run
+PASSES = 2
 WARM_UP_JOBS = 3  # per worker
 SERVER_WARM_UP_JOBS = 8  # its workers start together, and drift apart
 MIN_JOBS = 6
@@ -105,9 +108,9 @@ def find_source(setting: Setting) -> Source:
     return Source("1 Gbit/s" if setting.link == "loopback" else "loopback", setting.model, 2)
 
 
-def locate_fleet(folder: Path, source: Source, method: str) -> Path:
+def locate_fleet(folder: Path, source: Source) -> Path:
     link = source.link.split()[0]
-    return folder / f"fleet-{link}-{source.model}-{source.workers}-{method}.toml"
+    return folder / f"fleet-{link}-{source.model}-{source.workers}.toml"
 
 
 # -- The model -----------------------------------------------------------------------------------
@@ -148,23 +151,25 @@ def make_real_task(model: str, workers: int, straggler_s: float = 0.0) -> offbea
 
 def calibrate(source: Source, folder: Path) -> None:
     task = make_real_task(source.model, source.workers)
-    for method, settings in METHODS.items():
-        out = locate_fleet(folder, source, method)
-        options: dict[str, Any] = {"engine": ENGINE, "seconds": TIMED_S, "overwrite": True}
-        offbeat.calibrate(task, workers=source.workers, out=out, **options, **settings)
+    runs = []
+    for settings in METHODS.values():
+        runs += build_experiments({"task": task, **settings}, ENGINE, source.workers)[0]
+    passes = 1 if source.workers > 2 else PASSES  # the speed of sleeping workers does not drift
+    out = locate_fleet(folder, source)
+    run_calibration(runs, [], TIMED_S, out, overwrite=True, progress=False, passes=passes)
     print(f"calibrated: {', '.join(map(str, source))} workers", file=sys.stderr)
 
 
-def describe_fleet(setting: Setting, method: str, folder: Path) -> dict[str, Any]:
+def describe_fleet(setting: Setting, folder: Path) -> dict[str, Any]:
     source = find_source(setting)
-    fleet: dict[str, Any] = {"file": str(locate_fleet(folder, source, method))}
+    fleet: dict[str, Any] = {"file": str(locate_fleet(folder, source))}
     fleet["workers"] = setting.workers
     if setting.straggler:
         fleet["stragglers"] = f"1x{SLOWDOWN}"
     if rate := LINKS[setting.link]:
         fleet["bandwidth"] = rate / 8
     elif source.link != setting.link:
-        loopback = locate_fleet(folder, source._replace(link=setting.link), method)
+        loopback = locate_fleet(folder, source._replace(link=setting.link))
         fleet["links"] = offbeat.Fleet.parse(str(loopback)).links
     return fleet
 
@@ -191,15 +196,16 @@ def time_run(task: Any, method: str, fleet: Any, jobs: int, engine: str = "virtu
 
 
 def measure_row(setting: Setting, method: str, folder: Path) -> Row:
-    fleet = describe_fleet(setting, method, folder)
+    fleet = describe_fleet(setting, folder)
     simulated = make_task(setting.model, [0.0] * setting.workers, 1)  # its time does not count
     jobs = round(TIMED_S / time_run(simulated, method, fleet, MIN_JOBS))
     jobs = min(max(jobs, MIN_JOBS), MAX_JOBS)
     predicted_s = time_run(simulated, method, fleet, jobs)
 
     calibrated: Any = offbeat.Fleet.parse(fleet["file"])
-    means_s = calibrated.law().spec.options["mean"]
-    straggler_s = (SLOWDOWN - 1) * means_s[-1] if setting.straggler else 0.0
+    mean_s = calibrated.law().spec.options["mean"][-1]
+    mean_s *= calibrated.costs.for_method(method).compute_factor
+    straggler_s = (SLOWDOWN - 1) * mean_s if setting.straggler else 0.0
     task = make_real_task(setting.model, setting.workers, straggler_s)
     real_s = time_run(task, method, {"workers": setting.workers, "speeds": "real"}, jobs, ENGINE)
     times = {"predicted_ms": 1000 * predicted_s, "real_ms": 1000 * real_s}
@@ -286,11 +292,14 @@ def main() -> None:
     for part, places in (("calibrate", sources), ("rows", settings)):
         for link in dict.fromkeys(place.link for place in places):
             run_part(part, link, args.out, args.quick)
+    report(args.out)
 
-    rows = json.loads((args.out / "rows.json").read_text())
+
+def report(folder: Path) -> None:
+    rows = json.loads((folder / "rows.json").read_text())
     print("\n| Link | Parameters | Workers | Straggler | Method | Predicted ms | Real ms | Error |")
     print("|---|---|---|---|---|--:|--:|--:|", *map(format_row, rows), sep="\n")
-    print(f"\npicture: {draw(rows, args.out / 'prediction.png')}")
+    print(f"\npicture: {draw(rows, folder / 'prediction.png')}")
     errors = [abs(row["error"]) for row in rows]
     median, worst = statistics.median(errors), max(errors)
     right, pairs = count_ordered_pairs(rows)

@@ -20,7 +20,7 @@ def shape_shared_link(rate: float) -> str:
     return f"tc qdisc add dev lo root tbf rate {rate:.0f}bit burst 1mb latency 50ms"
 
 
-def shape_switch(rate: float) -> str:
+def shape_switch(rate: float, burst_bytes: int = 2**17) -> str:
     """Return the shell commands for a switch, where each process receives at ``rate``.
 
     Packets queue by the TCP port to which they go. A server that listens on ``SERVER_PORT`` also
@@ -28,7 +28,7 @@ def shape_switch(rate: float) -> str:
     """
     matches = [f"{end} {SERVER_PORT}" for end in ("sport", "dport")]
     matches += [f"dport {port}" for port in (*PEER_PORTS, *PORTS)]
-    limit = f"rate {rate:.0f}bit burst 128k cburst 128k quantum 65536"
+    limit = f"rate {rate:.0f}bit burst {burst_bytes} cburst {burst_bytes} quantum 65536"
     rules = ["qdisc add dev lo root handle 1: htb"]
     for index, match in enumerate(matches, 1):
         queue = f"1:{index:x}"
@@ -64,5 +64,7 @@ def run_in_namespace(command: Sequence[str], shaping: str = "") -> Any:
     """Run ``command`` behind the link that ``shaping`` makes; return its last line as JSON."""
     script = f'set -e\nip link set lo up\n{shaping}\nexec "$@"'
     unshare = ["unshare", "--map-root-user", "--net", "sh", "-c", script, "sh"]
-    done = subprocess.run([*unshare, *command], stdout=subprocess.PIPE, check=True)
+    done = subprocess.run([*unshare, *command], stdout=subprocess.PIPE, check=False)
+    if done.returncode:  # reported without the script, which has hundreds of lines
+        raise subprocess.CalledProcessError(done.returncode, command, done.stdout)
     return json.loads(done.stdout.splitlines()[-1])
