@@ -4,7 +4,7 @@ from copy import copy
 from typing import Literal, TypeVar, cast
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Registry
+from offbeat.core.registry import Registry, Spec
 from offbeat.core.renamed_members import RenamedAttribute
 
 __all__ = ["completed"]
@@ -37,6 +37,10 @@ ALGORITHMS = Registry(
         "proxskip": "scaffnew",
         "all-reduce": "allreduce",
         "ddp": "allreduce",
+    },
+    # Tuned with AdamW; see docs/choosing-a-method.md.
+    presets={
+        "dylu-tuned": Spec("dylu", {"lr": 1.0, "momentum": 0.3, "grace_s": 0.0}),
     },
     # Related methods, which differ in a detail or need an option: suggested, never substituted.
     elsewhere={

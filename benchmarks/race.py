@@ -25,7 +25,7 @@ os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_L
 import torch
 from common import arguments, finish, where
 from race_cluster import enter_cluster
-from race_problems import PROBLEMS
+from race_problems import IID_PROBLEMS, PROBLEMS
 from race_report import Entry, Standings, draw_race, print_table
 from race_results import Results
 from race_search import LENGTHS, SEEDS, Search, adjust_length
@@ -172,7 +172,7 @@ def main() -> None:
         run_quick_race()
         return
     results = Results(args.results)
-    searches = {problem: Search(problem, results.measure_run) for problem in PROBLEMS}
+    searches = {problem: Search(problem, results.measure_run) for problem in IID_PROBLEMS}
     for problem, search in searches.items():
         print(f"{problem}: the target is a held-out loss of {search.target:.3f}")
         tune_contenders(search)

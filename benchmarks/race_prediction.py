@@ -4,10 +4,11 @@ import math
 from functools import partial
 from typing import Any
 
-from race_problems import PROBLEMS, scale_rate
+from race_problems import PROBLEMS, WARMUP_SHARE, scale_rate
 from race_settings import CASES, CONTENDERS, FIXED_COST, SLOWDOWN, Outcome, Run
 
 import offbeat
+from offbeat.workers.fleet.links import describe_switch
 
 
 def build_fleet(run: Run) -> offbeat.Fleet:
@@ -15,32 +16,47 @@ def build_fleet(run: Run) -> offbeat.Fleet:
     options: dict[str, Any] = {}
     if case.stragglers:
         options["stragglers"] = f"{case.stragglers}x{SLOWDOWN}"
-    if case.has_slow_links:
+    if run.bandwidth is not None and CONTENDERS[run.contender].is_on_zmq:
+        options["links"] = describe_switch(run.bandwidth)
+    elif run.bandwidth is not None:
         options["bandwidth"] = run.bandwidth
-    return offbeat.Fleet(workers=case.ranks, speeds=case.step_s, fixed_cost=FIXED_COST, **options)
+    speeds = f"lognormal({case.sigma}, mean={case.step_s})" if case.sigma else case.step_s
+    return offbeat.Fleet(workers=case.ranks, speeds=speeds, fixed_cost=FIXED_COST, **options)
+
+
+def describe_training(run: Run) -> dict[str, Any]:
+    """Return the arguments of ``offbeat.run``. The method ``allreduce`` stands for DDP."""
+    problem = PROBLEMS[run.problem]
+    contender = CONTENDERS[run.contender]
+    gradients = CASES[run.case].ranks * run.steps
+    optimizer = {"name": problem.optimizer, "lr": run.lr, "fused": True, **problem.options}
+    scheduler: Any = partial(scale_rate, steps=run.steps)
+    if contender.is_on_zmq:  # the same schedule, but it ends with the run on fast and slow workers
+        steps = gradients if contender.steps_on_server else run.steps
+        scheduler = f"cosine(warmup={math.ceil(WARMUP_SHARE * steps)})"
+    if contender.steps_on_server:
+        optimizer["betas"] = 0.0, problem.options["betas"][1]
+    local_steps = contender.local_steps
+    return {
+        "algorithm": contender.method or "allreduce",
+        "topology": contender.topology,
+        "work": f"local-steps(steps={local_steps})" if local_steps > 1 else None,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "balance": "batch(weights=samples)" if contender.is_balanced else None,
+        "stop": {"gradients": gradients} if contender.is_asynchronous else {"steps": run.steps},
+        "evaluate": {"steps": gradients, "samples": 256},
+        "seed": run.seed,
+        "progress": False,
+    }
 
 
 def simulate_run(run: Run) -> Outcome:
-    """Return the simulated loss and seconds. The method ``allreduce`` stands for DDP."""
+    """Return the simulated loss and seconds."""
     problem = PROBLEMS[run.problem]
-    contender = CONTENDERS[run.contender]
-    ranks = CASES[run.case].ranks
-    gradients = ranks * run.steps
-    work = f"local-steps(steps={contender.local_steps})"
+    task = problem.build_task(run.seed, CASES[run.case].ranks)
     try:
-        result = offbeat.run(
-            problem.build_task(run.seed, ranks),
-            contender.method or "allreduce",
-            build_fleet(run),
-            work=work if contender.local_steps > 1 else None,
-            optimizer=partial(problem.build_optimizer, lr=run.lr),
-            scheduler=lambda step: scale_rate(step, run.steps),
-            balance="batch(weights=samples)" if contender.is_balanced else None,
-            stop={"gradients": gradients} if contender.is_asynchronous else {"steps": run.steps},
-            evaluate={"steps": gradients, "samples": 256},
-            seed=run.seed,
-            progress=False,
-        )
+        result = offbeat.run(task, fleet=build_fleet(run), **describe_training(run))
     except offbeat.Diverged:
         return Outcome(math.inf)
     return Outcome(*problem.evaluate_model(result.model()), float(result.final["time_s"]))

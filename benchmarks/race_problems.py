@@ -1,4 +1,4 @@
-"""The two problems of ``race.py``. They are tiny, so that eight ranks fit on two cores."""
+"""The problems of the races. They are tiny, so that eight ranks fit on two cores."""
 
 import math
 import shutil
@@ -9,11 +9,12 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, scaled_dot_product_attention
+from torch.nn.functional import avg_pool2d, cross_entropy, scaled_dot_product_attention
 from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat.workers.data.images import load_images
+from offbeat.workers.data.partition import PARTITIONS
 
 CHARACTERS = 96  # printable ASCII
 CONTEXT = 16
@@ -54,6 +55,10 @@ def build_cnn() -> nn.Module:
     return nn.Sequential(*first, *second, *head)
 
 
+def build_perceptron() -> nn.Module:
+    return nn.Sequential(nn.Linear(14 * 14, 96), nn.ReLU(), nn.Linear(96, 10))
+
+
 @cache
 def load_text() -> tuple[TensorDataset, TensorDataset]:
     """Return training and held-out windows of the King James Bible."""
@@ -82,6 +87,16 @@ def load_fashion() -> tuple[TensorDataset, TensorDataset]:
     return train, held_out
 
 
+@cache
+def load_small_fashion() -> tuple[TensorDataset, TensorDataset]:
+    """Return Fashion-MNIST as vectors of 14 x 14 pixels."""
+    train, held_out = (
+        TensorDataset(avg_pool2d(split.tensors[0], 2).flatten(1), split.tensors[1])
+        for split in load_fashion()
+    )
+    return train, held_out
+
+
 def compute_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the mean cross-entropy per image or character."""
     return cross_entropy(outputs.flatten(0, -2), targets.flatten())
@@ -105,6 +120,13 @@ class Problem(NamedTuple):
     optimizer: str
     options: dict[str, Any]
     lr: float
+    partition: str = "iid"
+
+    def divide_rows(self, workers: int, seed: int) -> list[Tensor]:
+        """Return the rows of the training set that each worker has."""
+        targets = self.load_data()[0].tensors[1]
+        labels = targets.view(len(targets), -1)[:, 0].numpy()
+        return list(map(torch.tensor, PARTITIONS.parse(self.partition)(labels, workers, seed)))
 
     def build_model(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
@@ -117,9 +139,8 @@ class Problem(NamedTuple):
         """Return the problem as the simulator takes it."""
         train, _ = self.load_data()
         model = self.build_model(seed)
-        return offbeat.TorchTask(
-            model, compute_loss, train, batch=self.batch, workers=workers, seed=seed
-        )
+        division: dict[str, Any] = {"partition": self.partition, "workers": workers, "seed": seed}
+        return offbeat.TorchTask(model, compute_loss, train, batch=self.batch, **division)
 
     def count_bytes(self) -> int:
         return sum(parameter.nbytes for parameter in self.architecture().parameters())
@@ -140,4 +161,15 @@ PROBLEMS = {
         "Transformer", Transformer, load_text, 16, "AdamW", {"betas": (0.9, 0.99)}, 0.04
     ),
     "cnn": Problem("CNN", build_cnn, load_fashion, 32, "SGD", {"momentum": 0.9}, 0.2),
+    "non-IID": Problem(
+        "Perceptron, non-IID",
+        build_perceptron,
+        load_small_fashion,
+        32,
+        "AdamW",
+        {"betas": (0.9, 0.99)},
+        0.02,
+        "dirichlet-equal(0.1)",
+    ),
 }
+IID_PROBLEMS = ("transformer", "cnn")

@@ -9,6 +9,7 @@ from matplotlib.figure import Figure
 from race_problems import PROBLEMS
 from race_settings import CONTENDERS, DDP, RACE_CASES
 
+DRAWN = {name: contender for name, contender in CONTENDERS.items() if contender.cases}
 TITLES = {
     "neither": "Equal ranks, fast links",
     "stragglers": "Two ranks 4x slower",
@@ -75,7 +76,7 @@ def print_table(problem: str, standings: Standings) -> None:
 def draw_case(axes: Axes, entries: dict[str, Entry]) -> None:
     place: dict[str, Any] = {"xytext": (4, 0), "textcoords": "offset points", "va": "center"}
     best_s = min(entry.seconds for entry in entries.values())
-    for row, (name, contender) in enumerate(CONTENDERS.items()):
+    for row, (name, contender) in enumerate(DRAWN.items()):
         entry = entries.get(name)
         if entry is None or math.isinf(entry.seconds):
             axes.annotate("not reached" if entry else "not run", (0, row), color="#777777", **place)
@@ -101,7 +102,7 @@ def draw_race(problems: dict[str, Standings], path: Path) -> None:
         for axes, (case, entries) in zip(panels, standings.items(), strict=False):
             draw_case(axes, entries)
             axes.set_title(TITLES[case], size=11)
-    labels = [name if one.hook else f"offbeat: {name}" for name, one in CONTENDERS.items()]
+    labels = [name if one.hook else f"offbeat: {name}" for name, one in DRAWN.items()]
     grid[0, 0].set_yticks(range(len(labels)), labels)
     grid[0, 0].set_ylim(len(labels) - 0.4, -0.6)
     handles, names = grid[0, 0].get_legend_handles_labels()

@@ -6,8 +6,9 @@ import time
 from pathlib import Path
 
 from race_prediction import simulate_run
-from race_settings import Outcome, Run
+from race_settings import CONTENDERS, Outcome, Run
 from race_training import train_on_ranks
+from race_zmq import train_on_zmq
 
 
 class Results:
@@ -23,7 +24,8 @@ class Results:
         if run in self._outcomes:
             return self._outcomes[run]
         start_s = time.monotonic()
-        outcome = simulate_run(run) if run.is_simulated else train_on_ranks(run)
+        train = train_on_zmq if CONTENDERS[run.contender].is_on_zmq else train_on_ranks
+        outcome = simulate_run(run) if run.is_simulated else train(run)
         wall_s = time.monotonic() - start_s
         self._outcomes[run] = outcome
         print(

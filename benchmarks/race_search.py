@@ -5,7 +5,7 @@ from collections.abc import Callable
 from statistics import fmean
 
 from race_problems import PROBLEMS
-from race_settings import CONTENDERS, DDP, Outcome, Run
+from race_settings import CONTENDERS, DDP, RANKS, Outcome, Run
 
 TUNING_SEED = 0
 SEEDS = (1, 2, 3)
@@ -43,16 +43,15 @@ class Search:
     def tune_rate(self, name: str, case: str = "both") -> Run:
         """Halve or double the rate while that lowers the loss, and return the best run.
 
-        No rank sleeps for this. A contender whose loss depends on time is simulated instead.
-        Only an asynchronous one learns differently in each ``case``.
+        No rank sleeps for this. A contender whose loss depends on time, or that runs on ZeroMQ,
+        is simulated instead. Only an asynchronous one learns differently in each ``case``.
         """
         contender = CONTENDERS[name]
         lr = OWN_STEP_LR if contender.has_own_step else PROBLEMS[self.problem].lr
+        lr /= RANKS if contender.steps_on_server else 1
         best = Run(self.problem, name, "untimed", lr, DDP_STEPS, TUNING_SEED)
-        if contender.depends_on_time:
-            best = best._replace(
-                case=case if contender.is_asynchronous else "both", is_simulated=True
-            )
+        if contender.depends_on_time or contender.is_on_zmq:
+            best = best._replace(case="both" if contender.is_balanced else case, is_simulated=True)
         for factor in (0.5, 2):
             for _ in range(MAX_DOUBLINGS):
                 trial = best._replace(lr=best.lr * factor)

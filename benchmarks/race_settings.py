@@ -1,5 +1,6 @@
 """The cases and contenders of ``race.py``, and the description of one run."""
 
+from random import SystemRandom
 from typing import NamedTuple
 
 from race_problems import PROBLEMS
@@ -21,6 +22,13 @@ class Case(NamedTuple):
     step_s: float = STEP_S
     is_moving: bool = False
     is_computing: bool = False
+    sigma: float = 0.0  # of log-normal step times
+
+    def find_slowdown(self, rank: int) -> int:
+        return SLOWDOWN if rank % self.ranks >= self.ranks - self.stragglers else 1
+
+    def draw_step_s(self) -> float:
+        return self.step_s * SystemRandom().lognormvariate(-(self.sigma**2) / 2, self.sigma)
 
 
 RACE_CASES = {
@@ -31,6 +39,7 @@ RACE_CASES = {
 }
 CASES = RACE_CASES | {
     "untimed": Case(step_s=0),
+    "random times": Case(sigma=1.0),
     "moving": Case(stragglers=1, is_moving=True),
     "computing": Case(stragglers=1, ranks=2, step_s=0, is_computing=True),
 }
@@ -45,7 +54,9 @@ class Contender(NamedTuple):
         topology: The graph of a gossip method.
         local_steps: Optimiser steps per round of communication.
         is_balanced: Whether slow ranks get smaller batches, and are weighted by their samples.
-        cases: The cases in which it takes part.
+        cases: The cases of ``race.py`` in which it takes part.
+        is_on_zmq: Whether ``offbeat.run`` trains it on ZeroMQ, instead of a loop on gloo ranks.
+        steps_on_server: Whether a server's AdamW steps on each gradient, without momentum.
     """
 
     hook: str = ""
@@ -54,6 +65,8 @@ class Contender(NamedTuple):
     local_steps: int = 1
     is_balanced: bool = False
     cases: tuple[str, ...] = tuple(RACE_CASES)
+    is_on_zmq: bool = False
+    steps_on_server: bool = False
 
     @property
     def has_own_step(self) -> bool:
@@ -61,7 +74,7 @@ class Contender(NamedTuple):
 
     @property
     def is_asynchronous(self) -> bool:
-        return self.method.startswith("async-diloco")
+        return self.method.startswith(("async-diloco", "dylu")) or self.steps_on_server
 
     @property
     def depends_on_time(self) -> bool:
@@ -88,6 +101,13 @@ CONTENDERS = {
     ASYNC: Contender(method="async-diloco", local_steps=8),
     "async-diloco, bf16": Contender(
         method="async-diloco(compressor='bf16')", local_steps=8, cases=("slow links",)
+    ),
+    # Those of ``race_core.py``:
+    "pure": Contender(method="pure", cases=(), is_on_zmq=True, steps_on_server=True),
+    "shuffled": Contender(method="shuffled", cases=(), is_on_zmq=True, steps_on_server=True),
+    "dylu": Contender(method="dylu-tuned", local_steps=24, cases=(), is_on_zmq=True),
+    "motef, AdamW": Contender(
+        method="motef(gamma=0.5, lam=0.2)", topology=GRAPH, cases=(), is_on_zmq=True
     ),
 }
 

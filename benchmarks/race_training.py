@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,6 @@ from race_settings import (
     FIXED_COST,
     MOVE_S,
     RANKS,
-    SLOWDOWN,
     Contender,
     Outcome,
     Run,
@@ -33,6 +32,7 @@ from torch.distributed.algorithms.model_averaging.utils import average_parameter
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import TensorDataset
 
 from offbeat import BalancedBatchSampler, DistributedOptimizer, Diverged
 
@@ -73,10 +73,9 @@ class Device:
         case = self._case
         self._start_s = time.monotonic()
         moves = int(self._start_s / MOVE_S) if case.is_moving else 0
-        is_slow = (dist.get_rank() + moves) % case.ranks >= case.ranks - case.stragglers
-        slowdown = SLOWDOWN if is_slow else 1
+        slowdown = case.find_slowdown(dist.get_rank() + moves)
         share = FIXED_COST + (1 - FIXED_COST) * len(inputs) / self._batch
-        self._end_s = self._start_s + slowdown * share * case.step_s
+        self._end_s = self._start_s + slowdown * share * case.draw_step_s()
         if case.is_computing:
             for _ in range(slowdown - 1):
                 compute_loss(self._spare(inputs), targets).backward()
@@ -104,12 +103,22 @@ def wrap_in_ddp(contender: Contender, model: nn.Module, optimizer: Any) -> tuple
     return wrapped, optimizer
 
 
+@cache
+def load_shard(run: Run) -> TensorDataset:
+    """Return the samples from which this rank draws."""
+    problem = PROBLEMS[run.problem]
+    train, _ = problem.load_data()
+    if problem.partition == "iid":
+        return train
+    return TensorDataset(*train[problem.divide_rows(RANKS, run.seed)[dist.get_rank()]])
+
+
 def build_loop(run: Run, model: nn.Module) -> tuple[nn.Module, Any, Iterator[list[int]]]:
     """Return the wrapped model, the optimiser, and batches that advance the schedule."""
     problem = PROBLEMS[run.problem]
     contender = CONTENDERS[run.contender]
     size = problem.batch * RANKS // CASES[run.case].ranks  # the global batch is always the same
-    batches: Any = RandomBatches(len(problem.load_data()[0]), size, run.steps, run.seed)
+    batches: Any = RandomBatches(len(load_shard(run)), size, run.steps, run.seed)
     inner = problem.build_optimizer(model.parameters(), run.lr)
     schedule = partial(scale_rate, steps=run.steps)
     if contender.hook:
@@ -154,7 +163,7 @@ def average_model(model: nn.Module, optimizer: Any) -> Iterator[None]:
 def train_rank(run: Run) -> Outcome | None:
     """Train on this rank. The first rank, or one that diverges, returns the outcome."""
     problem = PROBLEMS[run.problem]
-    train, _ = problem.load_data()
+    train = load_shard(run)
     warm_up(run.problem)
     model = problem.build_model(run.seed)
     device = Device(run, model)

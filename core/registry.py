@@ -275,6 +275,8 @@ class Registry:
             from an alias carries the registered name. A registry with aliases also accepts the
             capitals and underscores that papers use.
         label: The name for ``kind`` in error messages, if it differs.
+        presets: Further names, mapped to a registered one with other defaults. An object built
+            from a preset carries the registered name and all its options.
     """
 
     def __init__(
@@ -284,7 +286,9 @@ class Registry:
         group: str = "",
         aliases: Mapping[str, str] | None = None,
         label: str = "",
+        presets: Mapping[str, Spec] | None = None,
     ) -> None:
+        self.presets = dict(presets or {})
         self.aliases = dict(aliases or {})
         self.kind = kind
         self.label = label or kind
@@ -365,8 +369,15 @@ class Registry:
             # Importing the package may have registered the name already.
             self._factories.setdefault(name, self._wrap_factory(name, factory))
         if name not in self._factories:
-            usual = self._suggestions.get(name.lower().replace("_", "-"))
-            hint = f'; did you mean "{usual}"?' if usual else suggest_name(name, self)
+            spelling = name.lower().replace("_", "-")
+            if preset := self.presets.get(spelling):
+                return functools.partial(self[preset.name], **preset.options)
+            usual = self._suggestions.get(spelling)
+            hint = (
+                f'; did you mean "{usual}"?'
+                if usual
+                else suggest_name(name, [*self, *self.presets])
+            )
             raise ConfigError(f'unknown {self.label} "{name}"{hint}')
         return self._factories[name]
 
