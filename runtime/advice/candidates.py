@@ -41,8 +41,8 @@ CANDIDATES = [
     _vary("shuffled", rate=0.125),
     _vary(
         "delayed-nesterov",
-        "delayed-nesterov(momentum=0.6, dylu=true)",
-        "delayed-nesterov(momentum=0.3, dylu=true)",
+        "delayed-nesterov(lr=1, momentum=0.3, grace_s=0, dylu=true)",
+        "delayed-nesterov(momentum=0.6, grace_s=0, dylu=true)",
         local_steps=LOCAL_STEPS[0],
     ),
 ]

@@ -58,7 +58,7 @@ def format_loop(workload: Workload, setting: Setting, steps: int) -> str | None:
             "collate_fn=loader.collate_fn)",
         ]
     size = workload.reference.resizable_batch
-    comment = f"  # of {size} shuffled samples" if size else ""
+    comment = f"  # {size} samples of this rank, shuffled" if size else ""
     lines += [
         f"for batch in optimizer.epoch(loader, {options}):{comment}",
         "    optimizer.zero_grad()",
@@ -66,12 +66,6 @@ def format_loop(workload: Workload, setting: Setting, steps: int) -> str | None:
     ]
     if workload.clip is not None:
         lines.append(f"    torch.nn.utils.clip_grad_norm_(model.parameters(), {workload.clip})")
-    if "weight_decay" in table:
-        lines += [
-            "    for parameter in model.parameters():",
-            "        if parameter.grad is not None:",
-            f"            parameter.grad += {table['weight_decay']} * parameter.detach()",
-        ]
     lines += ["    optimizer.step()", "# Evaluate and save inside `with optimizer.averaged():`."]
     return "\n".join(lines)
 

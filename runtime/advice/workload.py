@@ -145,8 +145,6 @@ class Workload:
             table["work"] = f"local-steps(steps={setting.local_steps}, clip={self.clip})"
         elif setting.local_steps > 1:
             table["work"] = f"local-steps(steps={setting.local_steps})"
-        if self.reference.weight_decay:
-            table["weight_decay"] = self.reference.weight_decay
         table["optimizer"] = _scale_rates(self.optimizer, setting.rate)
         if steps_on_server:
             table["optimizer"] = _limit_momentum(table["optimizer"], suggest_momentum(workers))
@@ -193,6 +191,10 @@ def _read_optimizer(experiment: Experiment) -> Table:
 
     assert experiment.optimizer is not None
     table = experiment.optimizer.table()
+    if experiment.weight_decay:  # in a training loop, only the optimiser can apply it
+        if table["name"].lower() not in ("sgd", "adam"):
+            raise ConfigError("weight_decay: for advise, set it as an option of the optimizer.")
+        table["weight_decay"] = experiment.weight_decay
     if not experiment.optimizer.portable:
         if "lr" in table:
             return table
