@@ -129,7 +129,8 @@ def add_entries(target: Array, positions: NDArray, values: Array, scale: float) 
         values = values if is_tensor(values) else to_device(values, target.device)
         target.reshape(-1)[index] += values if scale == 1 else scale * values
     else:
-        target.reshape(-1)[positions] += values if scale == 1 else scale * values
+        # Unlike +=, this fetches each entry from memory only once.
+        np.add.at(target.reshape(-1), positions, values if scale == 1 else scale * values)
 
 
 def move_positions(positions: NDArray, size: int, device: "torch.device") -> "torch.Tensor":

@@ -143,11 +143,16 @@ def rice_plan(values: NDArray) -> tuple[NDArray, NDArray]:
 
 def write_rice(values: NDArray, b: int) -> bytes:
     """Rice-code unsigned ``values [m]``: all ``b`` low bits first, then the quotients in unary."""
-    quotient = values.astype(np.int64) >> b
-    ends = np.cumsum(quotient + 1) - 1
+    ends = values.astype(np.int64)  # becomes the position of the bit that ends each quotient
+    ends >>= b
+    ends[1:] += 1
+    np.cumsum(ends, out=ends)
     unary = np.zeros(int(ends[-1]) + 1, np.uint8)
     unary[ends] = 1
-    low = (values & values.dtype.type((1 << b) - 1)).astype(np.uint32 if b <= 32 else np.uint64)
+    del ends  # the largest temporary
+    mask = (1 << b) - 1
+    low = values.astype(np.min_scalar_type(mask))
+    low &= mask
     return pack(low, b) + np.packbits(unary, bitorder="little").tobytes()
 
 
@@ -260,7 +265,7 @@ def write_support(index: NDArray, d: int) -> bytes:
         return head
     if tag & 3 == RICE:
         b = int(tag) >> 2
-        return head + write_rice(_compute_gaps(index, 0), b)
+        return head + write_rice(_compute_gaps(index.astype(choose_position_dtype(d)), 0), b)
     if tag & 3 == FIXED:
         return head + pack(index.astype(choose_position_dtype(d)), _count_index_bits(d))
     bitmap = np.zeros(d, np.uint8)
@@ -283,7 +288,9 @@ def read_support(source: BitReader, d: int, k: int) -> NDArray:
         return np.zeros(0, np.int64)
     ascending = True
     if mode == RICE:
-        index = np.cumsum(read_rice(source, k, b, d), dtype=np.int64) + np.arange(k)
+        index = read_rice(source, k, b, d).astype(np.int64)
+        index[1:] += 1
+        np.cumsum(index, out=index)
         ascending = k * (d + 1) < 2**63 or bool(index.min() >= 0)  # or the sum has overflowed
     elif mode == FIXED:
         index = unpack(source, k, _count_index_bits(d)).astype(np.int64)

@@ -506,6 +506,10 @@ class Compressor(ABC):
         message.lead = tuple(lead)
         return message
 
+    def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
+        """Compress ``x - h``, both ``[d]``. A subclass may do so without storing that vector."""
+        return self.compress(x - h, rng)
+
     def _checks_finiteness(self) -> bool:
         """Return whether ``_compress`` raises ``NotFinite`` itself, which saves a pass over x.
 

@@ -19,14 +19,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import view_as
-from offbeat.algorithms.compression.coding import CHUNK, words
+from offbeat.algorithms.compression.coding import CHUNK, choose_position_dtype, words
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
     PURE,
     Compressor,
+    Entries,
     Message,
     NotFinite,
+    Random,
 )
+from offbeat.algorithms.compression.identity import Dense
 from offbeat.algorithms.compression.sparse import (
     Kept,
     Sparse,
@@ -88,7 +91,12 @@ def largest(x: NDArray, k: int) -> NDArray:
 
 
 def largest_of_many(x: NDArray, k: int) -> NDArray:
-    """Return the sorted indices ``[1, k]`` of the k largest magnitudes in a long ``x [d]``.
+    """Return the sorted indices ``[1, k]`` of the k largest magnitudes in a long ``x [d]``."""
+    return _find_largest(x, None, k)[0][None]
+
+
+def _find_largest(x: NDArray, h: NDArray | None, k: int) -> Entries:
+    """Return the k entries of largest magnitude in a long ``x [d]``, or in ``x - h``.
 
     A sample gives a threshold that is almost surely not above the k-th largest magnitude. Only the
     entries above it are searched, and they are few even if most of the row equals the threshold.
@@ -96,21 +104,44 @@ def largest_of_many(x: NDArray, k: int) -> NDArray:
     either, the search is repeated with a lower threshold.
     """
     d = len(x)
-    sample = _make_keys(x[(_make_sample_points() * d).astype(np.int64)])
+    sample = _make_keys(_read_entries(x, h, (_make_sample_points() * d).astype(np.int64)))
     share = SAMPLE * k / d
     rank = int(share + 4 * share**0.5 + 4)  # four standard deviations beyond the k-th
     if rank >= SAMPLE // 2:
-        return largest(x[None], k)
+        values = _read_entries(x, h, slice(None))
+        (index,) = largest(values[None], k)
+        return index, values[index]
     while True:
         threshold = np.partition(sample, -rank)[-rank] if rank < SAMPLE else 0
-        above, keys = _find_keys(x, np.greater, threshold, d)
+        above, values = _find_entries(x, h, np.greater, threshold, d)
         if len(above) >= k:
-            return above[largest(keys.view(x.dtype)[None], k)]
+            is_chosen = _mark_largest(values, k)
+            values = values[is_chosen]
+            above = above[is_chosen]
+            return above.astype(np.int64), values
         missing = k - len(above)
-        tied, _ = _find_keys(x, np.equal, threshold, missing)
+        tied, _ = _find_entries(x, h, np.equal, threshold, missing)
         if len(tied) == missing:
-            return np.sort(np.concatenate([above, tied]))[None]
+            index = np.sort(np.concatenate([above, tied])).astype(np.int64)
+            return index, _read_entries(x, h, index)
         rank *= 2
+
+
+def _mark_largest(x: NDArray, k: int) -> NDArray:
+    """Return a mask of the k largest magnitudes in ``x [m]``, with one temporary of that size."""
+    keys = _make_keys(x)
+    keys.partition(-k)
+    threshold = keys[-k]
+    _make_keys(x, out=keys.view(x.dtype))
+    mask: NDArray = keys > threshold
+    mask[np.flatnonzero(keys == threshold)[: k - np.count_nonzero(mask)]] = True
+    return mask
+
+
+def _read_entries(x: NDArray, h: NDArray | None, where: slice | NDArray) -> NDArray:
+    """Return some entries of ``x``, or of ``x - h``."""
+    entries: NDArray = x[where] if h is None else x[where] - h[where]
+    return entries
 
 
 @cache
@@ -131,25 +162,25 @@ def _make_keys(x: NDArray, out: NDArray | None = None) -> NDArray:
     return np.abs(x, out=out).view(f"i{x.itemsize}")
 
 
-def _find_keys(
-    x: NDArray, compare: np.ufunc, threshold: int, limit: int
-) -> tuple[NDArray, NDArray]:
-    """Return positions and keys of the first ``limit`` entries with ``compare(key, threshold)``."""
+def _find_entries(
+    x: NDArray, h: NDArray | None, compare: np.ufunc, threshold: int, limit: int
+) -> Entries:
+    """Return the first ``limit`` entries of ``x``, or ``x - h``, whose keys pass ``compare``."""
     buffer = np.empty(min(len(x), CHUNK), x.dtype)
     mask = np.empty(len(buffer), bool)
     found_positions = []
-    found_keys = []
+    found_values = []
     for first in range(0, len(x), CHUNK):
-        piece = x[first : first + CHUNK]
+        piece = _read_entries(x, h, slice(first, first + CHUNK))
         keys = _make_keys(piece, buffer[: len(piece)])
         positions = compare(keys, threshold, out=mask[: len(piece)]).nonzero()[0][:limit]
-        found_keys.append(keys.take(positions))
+        found_values.append(piece.take(positions))
         positions += first
-        found_positions.append(positions)
+        found_positions.append(positions.astype(choose_position_dtype(len(x))))
         limit -= len(positions)
         if not limit:
             break
-    return np.concatenate(found_positions), np.concatenate(found_keys)
+    return np.concatenate(found_positions), np.concatenate(found_values)
 
 
 def largest_there(x: "torch.Tensor", k: int) -> "torch.Tensor":
@@ -210,6 +241,19 @@ class TopK(Sparsifier):
         if not is_finite(chosen):  # entries that are not finite are selected first
             raise NotFinite
         return Sparse(d, index, carry(chosen, values, rng))
+
+    def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
+        d = len(x)
+        is_plain = type(self) is TopK and self.chunk is None and d >= LARGE
+        if is_tensor(x) or is_tensor(h) or not (is_plain and x.dtype.char == h.dtype.char in "fd"):
+            return super()._compress_difference(x, h, rng)
+        with np.errstate(all="ignore"):
+            index, chosen = _find_largest(x, h, self.kept(d))
+        if not is_finite(chosen):
+            raise NotFinite(f"{self} cannot compress values that are not finite.")
+        message = Sparse(d, index[None], Dense(chosen[None]))
+        message.lead = ()
+        return message
 
     def _checks_finiteness(self) -> bool:
         return type(self) is TopK

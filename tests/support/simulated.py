@@ -27,12 +27,12 @@ AGAIN_S = 20.0  # interval between retransmissions
 NOTICED_S = 5.0  # the longest delay before a fault or its end is noticed
 
 
-def experiment(task, method, topology="ring", loss=0.0, mode=None, seed=0):
+def experiment(task, method, topology="ring", loss=0.0, mode=None, seed=0, **more):
     made = TOPOLOGIES.parse(topology, n=task.workers) if isinstance(topology, str) else topology
     options = {"mode": mode, "stop": Stop(steps=1), "evaluate": Evaluate(steps=1), "seed": seed}
     fleet = Fleet(workers=task.workers, loss=loss)
     options["work"] = make_work(None, method, 0)
-    return Experiment(task=task, algorithm=method, topology=made, fleet=fleet, **options)
+    return Experiment(task=task, algorithm=method, topology=made, fleet=fleet, **options, **more)
 
 
 class Simulation:

@@ -23,6 +23,7 @@ from offbeat.algorithms.gossip import Channel, NeighbourChannel
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.tensors import dtype_of, get_device, get_namespace, is_tensor
+from offbeat.runtime.gossip.node.formulas import Formula, Targets, compute, compute_together, defer
 from offbeat.runtime.gossip.node.items import (
     DecodedItem,
     Item,
@@ -34,17 +35,11 @@ from offbeat.runtime.gossip.node.items import (
 )
 from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.node.vectors import (
-    NOTHING,
-    WeightedGaps,
-    apply_elementwise,
-    copy_vector,
-    iter_slices,
-    weigh_gap,
-)
+from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
 
 Compress = Callable[..., tuple[PackedVector, bytes]]
-"""Takes a value, a message index and optionally a receiver; returns the message and its bytes."""
+"""Takes a value, a message index, and optionally a receiver and a vector ``minus`` to subtract.
+Returns the message and its bytes."""
 
 Outgoing = dict[int, Any]
 """By receiver: compressed bytes, a vector on the node's device, or None."""
@@ -61,10 +56,11 @@ class ChannelEnd(ChannelState):
     """
 
     def __init__(self, conserved: bool) -> None:
-        self.mixed: Any = NOTHING  # a vector, or ``WeightedGaps`` until the method has read them
+        self.mixed: Any = NOTHING  # a vector, or a ``Formula`` until the method has read it
         self.flow: dict[int, Array] | None = {} if conserved else None  # taken, by neighbour
         self.owed: Array = NOTHING  # to give back with the next mix
         self._private: set[Hashable] = set()  # the vectors that may be changed in place
+        self._updates: dict[Formula, Any] = {}  # of the flows, computed in one pass with the mix
 
     @abstractmethod
     def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
@@ -79,9 +75,16 @@ class ChannelEnd(ChannelState):
         return None
 
     def mix(self) -> Array:
-        if isinstance(self.mixed, WeightedGaps):
-            self.mixed = self.mixed.compute()
+        if isinstance(self.mixed, Formula):
+            compute_together({**self.take_updates(), self.mixed: None})
+            self.mixed = compute(self.mixed)
         return self.mixed
+
+    def take_updates(self) -> Targets:
+        """Return the changes to the flows, which the caller must compute with the mix."""
+        updates = self._updates
+        self._updates = {}
+        return updates
 
     def close(self, j: int) -> None:
         """Discard the state of the link to ``j``, which has closed."""
@@ -107,19 +110,28 @@ class ChannelEnd(ChannelState):
 
     def _set_mix(self, gaps: Sequence[Gap], empty: Array = NOTHING) -> None:
         """Make the sum of ``gaps`` this round's mix, or ``empty`` if there are none."""
-        if gaps:
-            self.mixed = WeightedGaps([gap[1:] for gap in gaps], self.owed)
-        else:
-            self.mixed = empty if self.owed is NOTHING else empty + self.owed
+        assert not self._updates
+        total = empty
+        for index, (j, weight, theirs, mine) in enumerate(gaps):
+            gap = defer(theirs) - defer(mine)
+            gap *= weight
+            self._add_flow(j, gap, like=mine if isinstance(theirs, float) else theirs)
+            if index == 0:
+                total = gap
+            else:
+                total += gap
+        self.mixed = total if isinstance(self.owed, float) else total + self.owed
         self.owed = NOTHING
+
+    def _add_flow(self, j: int, gap: Array | Formula, like: Array) -> None:
+        """Count ``gap`` as taken from neighbour ``j``, if the channel is conserved."""
         if self.flow is None:
             return
-        for j, weight, theirs, mine in gaps:
-            like = mine if isinstance(theirs, float) else theirs
-            flow = self.flow[j] = self._make_private(("flow", j), self.flow.get(j, NOTHING), like)
-            for part in iter_slices(flow):
-                flow_slice = flow[part]
-                flow_slice += weigh_gap(weight, theirs, mine, part)
+        flow = self.flow[j] = self._make_private(("flow", j), self.flow.get(j, NOTHING), like)
+        if isinstance(gap, Formula):
+            self._updates[defer(flow) + gap] = flow
+        else:
+            flow += gap
 
 
 class ValueChannel(ChannelEnd):
@@ -198,7 +210,7 @@ class PublicCopyChannel(ChannelEnd):
     def publish(self, value: Array) -> Array:
         if self.h is None:
             self.h = get_namespace(value).zeros_like(value)
-        self.q, self.frame = self._compress(value - self.h, self.count)
+        self.q, self.frame = self._compress(value, self.count, minus=self.h)
         self.count += 1
         if not self._returns_copy:  # the method does not read it
             return None  # type: ignore[return-value]
@@ -279,7 +291,7 @@ class LinkCopyChannel(ChannelEnd):
                 self.sent[j] = items[j] = self.value
                 continue
             h = self.out.get(j)
-            q, items[j] = self._compress(self.value if h is None else self.value - h, self.count, j)
+            q, items[j] = self._compress(self.value, self.count, j, minus=h)
             self.sent[j] = self._add_difference(h, q)
         self.count += 1
         return items
@@ -329,8 +341,7 @@ class PushChannel(ChannelEnd):
 
     def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
         for j, share in view.shares.items():
-            add_share = partial(_add_share, share)
-            self.given[j] = apply_elementwise(add_share, self.value, self.given.get(j, NOTHING))
+            self.given[j] = compute(self.given.get(j, NOTHING) + share * defer(self.value))
         return {j: self.given[j] for j in view.shares}
 
     def get_dense_length(self) -> int:
@@ -347,10 +358,6 @@ class PushChannel(ChannelEnd):
     def forget(self, j: int) -> None:
         self.given.pop(j, None)
         self.taken.pop(j, None)
-
-
-def _add_share(share: float, value: Array, total: Array) -> Array:
-    return total + share * value
 
 
 class NeighbourEnd(ChannelEnd):
@@ -435,15 +442,16 @@ class NodeChannels(MethodNode):
         n = network.topology.n
         seed = network.seed
         self._is_builtin = network.is_builtin
+        self._is_elementwise = network.is_elementwise
 
         def make_end(name: str, channel: Channel) -> ChannelEnd:
             def compress(
-                value: Array, index: int, to: int | None = None
+                value: Array, index: int, to: int | None = None, minus: Array | None = None
             ) -> tuple[PackedVector, bytes]:
                 own_stream = i if to is None else i * n + to
                 stream = 0 if channel.shared else own_stream
                 message = compress_message(
-                    method.compressor, value, seed, f"compress {name}", stream, index
+                    method.compressor, value, seed, f"compress {name}", stream, index, minus
                 )
                 return PackedVector(message), message.encode()[0]
 
@@ -465,6 +473,9 @@ class NodeChannels(MethodNode):
 
     def _read_mix(self, channel: str) -> Any:
         return self._lines[channel].mixed
+
+    def _take_updates(self) -> Targets:
+        return dict(item for end in self._lines.values() for item in end.take_updates().items())
 
     def outbox(
         self, view: LocalView, reopened: Sequence[int] = (), names: Collection[str] | None = None
@@ -520,8 +531,8 @@ class NodeChannels(MethodNode):
         for place, (name, end) in enumerate(self._lines.items()):
             if names is None or name in names:
                 end.receive(view, {j: by_sender[j][place] for j in view.takes})
-                if not self._is_builtin and isinstance(end.mixed, WeightedGaps):
-                    end.mix()  # a custom method may read it at any time
+                if not self._is_elementwise and isinstance(end.mixed, Formula):
+                    end.mix()  # such a method may read it at any time
 
     def drop_mixes(self, names: Collection[str]) -> None:
         """Free the mixes of some channels, if the method is known not to read them again."""

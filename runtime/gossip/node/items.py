@@ -93,11 +93,19 @@ def add_vector(target: Array, value: Array | PackedVector) -> None:
 
 
 def compress_message(
-    compressor: Compressor, x: Array, seed: int, purpose: str, node: int, index: int
+    compressor: Compressor,
+    x: Array,
+    seed: int,
+    purpose: str,
+    node: int,
+    index: int,
+    minus: Array | None = None,
 ) -> Message:
-    """Compress ``x [d]`` with the random stream that the remaining arguments identify."""
+    """Compress ``x [d]`` or ``x - minus``, with the random stream that the arguments identify."""
     generator = rng(seed, purpose, node, index) if compressor.draws else None
-    return compressor.compress(x, generator)
+    if minus is None:
+        return compressor.compress(x, generator)
+    return compressor._compress_difference(x, minus, generator)
 
 
 def encode_item(item: Array | CodedVector) -> Item:

@@ -11,6 +11,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Stateful, check_keys, move_arrays
 from offbeat.core.tensors import get_device, is_tensor
+from offbeat.runtime.gossip.node.formulas import Targets
 
 if TYPE_CHECKING:
     import torch
@@ -110,8 +111,12 @@ class MethodNode(Stateful):
     pushed = mix
 
     def _read_mix(self, channel: str) -> Any:
-        """Like ``mix``, but the result may be ``WeightedGaps``, which are read slice by slice."""
+        """Like ``mix``, but the result may be a ``Formula``."""
         return self.mix(channel)
+
+    def _take_updates(self) -> Targets:
+        """Return the changes to the channels that the caller must compute with the mixes."""
+        return {}
 
     def _get_published(self, channel: str) -> Array:
         """Return the value that ``average`` adds to the mix."""

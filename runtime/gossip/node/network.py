@@ -26,6 +26,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.gossip.node.parts import divide_message
+from offbeat.runtime.gossip.node.slices import FormulaStepper
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.links import Route
@@ -247,7 +248,8 @@ class Network:
         self.is_builtin = is_builtin(algorithm)
         declared = get_declared(algorithm)
         self.is_elementwise = self.is_builtin and declared is not None and declared.elementwise
-        self.is_elementwise &= experiment.mean_optimizer is None  # which steps on whole tensors
+        if self.is_elementwise and experiment.mean_optimizer is not None:
+            algorithm.mean_optimizer = FormulaStepper(experiment.mean_optimizer)
         if not self.is_builtin:
             algorithm = copy_instance(algorithm, shared)
             adopt_class_state(algorithm, shared, task.dim)

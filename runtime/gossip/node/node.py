@@ -48,11 +48,12 @@ from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
+from offbeat.runtime.gossip.node.formulas import is_sliced
 from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
 from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.slices import call_in_slices
-from offbeat.runtime.gossip.node.vectors import Vectors, is_sliced
+from offbeat.runtime.gossip.node.vectors import Vectors
 from offbeat.workers.fleet.balance import BatchPlan
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.isolation import guarded

@@ -1,138 +1,129 @@
-"""Runs a method's ``ask`` or ``tell`` on one cache-sized slice of the model after another.
+"""Runs a method's ``ask`` or ``tell`` in one pass over the model.
 
-A method is written as in its paper, where every ``+`` and ``*`` makes a new vector. On a slice,
-these temporaries stay in the CPU cache, and only the results are written to memory. The numbers
-are bitwise the same. This needs a method that declares ``Capabilities(elementwise=True)``.
+A method is written as in its paper, where every ``+`` and ``*`` makes a new vector. Here it gets
+formulas in place of its vectors, and all that it assigns, publishes and returns is then computed
+together. This needs a built-in method that declares ``Capabilities(elementwise=True)``.
 """
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
+from offbeat.algorithms.gossip.contract import MeanStepper
+from offbeat.runtime.gossip.node.formulas import Formula, Targets, compute, compute_together, defer
 from offbeat.runtime.gossip.node.method_node import MethodNode
-from offbeat.runtime.gossip.node.vectors import Vectors, iter_slices, take_slice
-
-Place = tuple[str, str | int]  # where a method put a value: its kind, and a name or an index
-FIELD = "field"
-CHANNEL = "channel"
-ALL_REDUCE = "all-reduce"
-POINT = "point"
+from offbeat.runtime.gossip.node.vectors import Vectors
 
 
-class NodeSlice:
-    """A node as a method sees it while it works on the entries ``part``.
+class RecordingNode:
+    """Shows a method the vectors of ``node`` as formulas, and notes what it does with them."""
 
-    Args:
-        node: The whole node, which is not changed.
-        part: The entries.
-        mixes: The mix of each channel that has been read, shared by all slices.
-    """
-
-    def __init__(self, node: MethodNode, part: slice, mixes: dict[str, Any]) -> None:
+    def __init__(self, node: MethodNode) -> None:
         self._node = node
-        self._part = part
-        self._mixes = mixes
-        self._inputs: dict[int, tuple[NDArray, NDArray]] = {}  # id of a view -> it, and its whole
-        self._outputs: dict[Place, Any] = {}
+        self._mixes: dict[str, Any] = {}
+        self._assigned: dict[str, Any] = {}
+        self._published: dict[str, Formula] = {}
+        self._contributions: list[Formula] = []
 
     def __getattr__(self, field: str) -> Any:
-        if (FIELD, field) in self._outputs:
-            return self._outputs[FIELD, field]
-        return self._slice_input(getattr(self._node, field))
+        if field in self._assigned:
+            return self._assigned[field]
+        return defer(getattr(self._node, field))
 
     def __setattr__(self, field: str, value: Any) -> None:
         if field.startswith("_"):
             super().__setattr__(field, value)
         else:
-            self._outputs[FIELD, field] = value
+            self._assigned[field] = defer(value)
 
-    def _slice_input(self, value: Any) -> Any:
-        """Return the slice of a vector of the model's size, and any other value as it is."""
-        if isinstance(value, tuple):
-            return tuple(map(self._slice_input, value))
-        if not (isinstance(value, np.ndarray) and value.shape == self._node.x.shape):
-            return value
-        view = value[self._part]
-        self._inputs[id(view)] = view, value
-        return view
-
-    def mix(self, channel: str) -> NDArray:
-        """Return this slice of the node's mix."""
+    def mix(self, channel: str) -> Any:
+        """Return the node's mix."""
         if channel not in self._mixes:
-            self._mixes[channel] = self._node._read_mix(channel)
-        mixed = self._mixes[channel]
-        if isinstance(mixed, np.ndarray):
-            return self._slice_input(mixed)
-        return take_slice(mixed, self._part)
+            self._mixes[channel] = defer(self._node._read_mix(channel))
+        return self._mixes[channel]
 
-    def average(self, channel: str) -> NDArray:
-        """Return this slice of the node's average."""
-        return self._slice_input(self._node._get_published(channel)) + self.mix(channel)
+    def average(self, channel: str) -> Any:
+        """Return the node's average."""
+        return defer(self._node._get_published(channel)) + self.mix(channel)
 
-    def publish(self, channel: str, value: NDArray) -> None:
-        """Note a slice of ``value``, which is published once it is complete."""
-        self._outputs[CHANNEL, channel] = value
+    def publish(self, channel: str, value: Formula) -> None:
+        """Note ``value``, which is published once it is computed."""
+        self._published[channel] = value
 
-    def all_reduce(self, value: NDArray) -> None:
-        """Note a slice of the contribution to an all-reduce."""
-        self._outputs[ALL_REDUCE, 0] = value
+    def all_reduce(self, value: Formula) -> None:
+        """Note the contribution to an all-reduce."""
+        self._contributions.append(value)
 
     push = publish
     pushed = mix
 
 
+class FormulaStepper:
+    """Lets a run's optimiser, which needs whole vectors, step on formulas."""
+
+    def __init__(self, optimizer: MeanStepper) -> None:
+        self._optimizer = optimizer
+
+    def init_state(self, x: Any) -> dict[str, Any]:
+        """Return the state of a new optimiser."""
+        return self._optimizer.init_state(x)
+
+    def step_in_place(
+        self, x: Any, gradient: Any, state: dict[str, Any], index: int | None = None
+    ) -> Any:
+        """Return the model after a step, and update ``state``."""
+        return self._optimizer.step_in_place(compute(x), compute(gradient), state, index)
+
+
 def call_in_slices(hook: Callable[..., Any], node: MethodNode, *arguments: Vectors) -> Any:
     """Return ``hook(node, *arguments)``, and apply its assignments and publications to ``node``."""
-    outputs, is_tuple = _compute_outputs(hook, node, arguments)
-    for (kind, name), value in outputs.items():
-        if kind == FIELD:
-            setattr(node, str(name), value)
-    points = []
-    for (kind, name), value in outputs.items():  # after the old fields are freed
-        if kind == CHANNEL:
-            node.publish(str(name), value)
-        elif kind == ALL_REDUCE:
-            node.all_reduce(value)
-        elif kind == POINT:
-            points.append(value)
-    return tuple(points) if is_tuple else points[0]
+    unshared = _list_unshared_fields(node)
+    record = RecordingNode(node)
+    returned = hook(record, *(_map_vectors(defer, argument) for argument in arguments))
+    compute_together({**node._take_updates(), **_choose_targets(record, returned, unshared)})
+    record._mixes.clear()  # frees the vectors that they read
+    for field, value in record._assigned.items():
+        setattr(node, field, compute(value))
+    for channel, value in record._published.items():
+        node.publish(channel, compute(value))
+    for value in record._contributions:
+        node.all_reduce(compute(value))
+    return _map_vectors(compute, returned)
 
 
-def _compute_outputs(
-    hook: Callable[..., Any], node: MethodNode, arguments: tuple[Vectors, ...]
-) -> tuple[dict[Place, Any], bool]:
-    """Return the whole value of each output of ``hook``, and whether it returns a tuple."""
-    mixes: dict[str, Any] = {}
-    outputs: dict[Place, Any] = {}
-    to_fill: list[Place] = []
-    for part in iter_slices(node.x):
-        view = NodeSlice(node, part, mixes)
-        returned = hook(view, *map(view._slice_input, arguments))
-        for index, point in enumerate(returned if isinstance(returned, tuple) else [returned]):
-            view._outputs[POINT, index] = point
-        if not outputs:
-            outputs, to_fill = _allocate_outputs(view, node.x[part].shape)
-        for place in to_fill:
-            outputs[place][part] = view._outputs[place]
-    return outputs, isinstance(returned, tuple)
+def _map_vectors(function: Callable[[Any], Any], vectors: Any) -> Any:
+    return tuple(map(function, vectors)) if isinstance(vectors, tuple) else function(vectors)
 
 
-def _allocate_outputs(
-    first: NodeSlice, shape: tuple[int, ...]
-) -> tuple[dict[Place, Any], list[Place]]:
-    """Return the outputs that the ``first`` slice shows, and those that every slice must fill.
+def _list_unshared_fields(node: MethodNode) -> list[str]:
+    """Return the fields whose memory no job, message, checkpoint, view or other field refers to.
 
-    An input that is passed on is not copied, and a value with several names is stored once.
+    NumPy finds the temporaries that it may overwrite in the same way.
     """
-    wholes = {key: whole for key, (_, whole) in first._inputs.items()}
-    outputs = {}
-    to_fill = []
-    for place, value in first._outputs.items():
-        is_slice = isinstance(value, np.ndarray) and value.shape == shape
-        if is_slice and id(value) not in wholes:
-            wholes[id(value)] = np.empty(first._node.x.shape, value.dtype)
-            to_fill.append(place)
-        outputs[place] = wholes.get(id(value), value)
-    return outputs, to_fill
+    fields = vars(node)
+    probe = {"unshared": object()}
+    return [
+        name
+        for name in fields
+        if isinstance(fields[name], np.ndarray)
+        and fields[name].flags.owndata
+        and fields[name].flags.writeable
+        and sys.getrefcount(fields[name]) == sys.getrefcount(probe["unshared"])
+    ]
+
+
+def _choose_targets(record: RecordingNode, returned: Any, unshared: list[str]) -> Targets:
+    """Return the method's results. A field's new value overwrites an old one that nobody needs."""
+    results = [*record._assigned.values(), *record._published.values(), *record._contributions]
+    results += returned if isinstance(returned, tuple) else [returned]
+    targets = dict.fromkeys(result for result in results if isinstance(result, Formula))
+    for field in unshared:
+        old = getattr(record._node, field)
+        new = record._assigned.get(field)
+        is_passed_on = any(result.source is old for result in targets)
+        if isinstance(new, Formula) and not is_passed_on:
+            fits = (new.source.dtype, new.source.size) == (old.dtype, old.size)
+            targets[new] = old if fits else None
+    return targets

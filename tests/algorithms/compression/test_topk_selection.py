@@ -108,3 +108,21 @@ def test_a_subclass_that_selects_otherwise_still_gets_only_finite_values():
 
     with pytest.raises(ConfigError, match="not finite"):
         Everything(1).compress(np.array([1.0, np.nan]))
+
+
+@pytest.mark.parametrize("kind", ROWS)
+def test_a_difference_that_is_not_stored_gives_the_same_message(kind):
+    h = np.rint(make_row("gaussian", 70)[::-1])
+    x = make_row(kind, 70) + h
+    for compressor in map(topk.topk, (1500, 0.6)):
+        message = compressor._compress_difference(x, h, None)
+        assert message.encode() == compressor.compress(x - h).encode()
+        assert message.dense().shape == x.shape
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf, 3e38])
+def test_a_difference_that_is_not_finite_is_refused(value):
+    x = make_row("gaussian", 70)
+    x[-1] = value
+    with pytest.raises(ConfigError, match="not finite"):
+        topk.topk(0.01)._compress_difference(x, -x, None)

@@ -16,7 +16,7 @@ from transfers import Transfers, add_to
 
 import offbeat
 from offbeat.runtime.distributed.transport import Transport
-from offbeat.runtime.gossip.node.vectors import SLICE_SIZE
+from offbeat.runtime.gossip.node.formulas import SLICE_SIZE
 
 pytestmark = pytest.mark.wide
 

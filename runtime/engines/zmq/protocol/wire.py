@@ -390,7 +390,9 @@ class Assembly:
         assert self._message is not None
         header = self._message.missing[0]
         spec = self._kinds[self._message.head.kind].arrays[header.name]
-        # All compressed arrays get buffers of one size, so that freed memory is reused.
-        capacity = _max_compressed_bytes(spec) if header.codec == "coded" else header.nbytes
+        # Compressed arrays get buffers of one size, so that freed memory is reused. A gossip peer's
+        # stay compressed, and so never need that much.
+        is_decoded = header.codec == "coded" and not spec.loose
+        capacity = _max_compressed_bytes(spec) if is_decoded else header.nbytes
         self._buffer = self._memory(capacity)[: header.nbytes]
         self._filled = 0

@@ -4,13 +4,17 @@ import tracemalloc
 
 import numpy as np
 import pytest
+import torch
 from baselines import BASELINES
 from canonical import METHODS, canonical
 from simulated import Simulation, experiment
 
 from offbeat.algorithms.gossip import ALGORITHMS, motef
-from offbeat.runtime.gossip.node import vectors
+from offbeat.runtime.gossip.node import formulas
+from offbeat.runtime.gossip.node.method_node import MethodNode
+from offbeat.runtime.gossip.node.slices import call_in_slices
 from offbeat.workers.tasks import quadratic
+from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
 CASES = {name: (method, "ring") for name, method in METHODS.items()}
 CASES |= {name: (ALGORITHMS.parse(spec), graph) for name, (spec, graph) in BASELINES.items()}
@@ -29,11 +33,11 @@ def test_slices_give_bitwise_the_numbers_of_whole_vectors(name, mode, monkeypatc
         return live.run().x
 
     whole = run()
-    monkeypatch.setattr(vectors, "SLICE_SIZE", 7)
+    monkeypatch.setattr(formulas, "SLICE_SIZE", 7)
     np.testing.assert_array_equal(run(), whole)
 
 
-def test_a_round_of_motef_allocates_only_its_results():
+def test_a_round_of_motef_updates_its_vectors_in_place():
     d = 2**22
     made = experiment(quadratic(d, workers=2), motef(compressor="topk(0.01)"), "complete")
     live = Simulation(made, 0, 4).run()
@@ -49,4 +53,46 @@ def test_a_round_of_motef_allocates_only_its_results():
     finally:
         tracemalloc.stop()
     assert (node.round, early.kind, late.kind) == (5, "early", "late")
-    assert peak / (8 * d) < 3.3  # the new m and v, and the difference that is compressed
+    assert peak / (8 * d) < 0.3  # the message, and a few slices
+
+
+@pytest.mark.parametrize("hold", [lambda x: x, lambda x: x[:], memoryview, torch.from_numpy])
+def test_a_vector_is_overwritten_only_if_nothing_else_refers_to_it(hold, monkeypatch):
+    def double(node):
+        node.x = 2 * node.x
+
+    monkeypatch.setattr(formulas, "SLICE_SIZE", 7)
+    node = MethodNode(np.ones(20), {}, common=False)
+    held = hold(node.x)
+    call_in_slices(double, node)
+    address = node.x.ctypes.data
+    call_in_slices(double, node)
+    assert (held.tolist(), node.x.tolist()) == ([1] * 20, [4] * 20)
+    assert node.x.ctypes.data == address
+
+
+def test_a_vector_that_the_method_passes_on_is_not_overwritten(monkeypatch):
+    def step(node):
+        node.before = node.x
+        node.x = 2 * node.x
+
+    monkeypatch.setattr(formulas, "SLICE_SIZE", 7)
+    node = MethodNode(np.ones(20), {}, common=False)
+    call_in_slices(step, node)
+    assert (node.before.tolist(), node.x.tolist()) == ([1] * 20, [2] * 20)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    "method", ["motef", "motef-vr", "dsgt", "dsgt(order='combine-then-adapt')"]
+)
+def test_an_optimiser_steps_between_slices(method, monkeypatch):
+    def run():
+        task = canonical(n=4, noise=0.1)
+        adamw = OptimizerFactory("AdamW(lr=0.01)")
+        made = experiment(task, ALGORITHMS.parse(method), "ring", optimizer=adamw)
+        return Simulation(made, 0, 6).run().x
+
+    whole = run()
+    monkeypatch.setattr(formulas, "SLICE_SIZE", 7)
+    np.testing.assert_array_equal(run(), whole)
