@@ -104,13 +104,13 @@ def wrap_in_ddp(contender: Contender, model: nn.Module, optimizer: Any) -> tuple
 
 
 @cache
-def load_shard(run: Run) -> TensorDataset:
-    """Return the samples from which this rank draws."""
-    problem = PROBLEMS[run.problem]
+def load_shards(name: str, seed: int) -> list[TensorDataset]:
+    """Return the samples from which each rank draws."""
+    problem = PROBLEMS[name]
     train, _ = problem.load_data()
     if problem.partition == "iid":
-        return train
-    return TensorDataset(*train[problem.divide_rows(RANKS, run.seed)[dist.get_rank()]])
+        return [train] * RANKS
+    return [TensorDataset(*train[rows]) for rows in problem.divide_rows(RANKS, seed)]
 
 
 def build_loop(run: Run, model: nn.Module) -> tuple[nn.Module, Any, Iterator[list[int]]]:
@@ -118,7 +118,8 @@ def build_loop(run: Run, model: nn.Module) -> tuple[nn.Module, Any, Iterator[lis
     problem = PROBLEMS[run.problem]
     contender = CONTENDERS[run.contender]
     size = problem.batch * RANKS // CASES[run.case].ranks  # the global batch is always the same
-    batches: Any = RandomBatches(len(load_shard(run)), size, run.steps, run.seed)
+    train = load_shards(run.problem, run.seed)[dist.get_rank()]
+    batches: Any = RandomBatches(len(train), size, run.steps, run.seed)
     inner = problem.build_optimizer(model.parameters(), run.lr)
     schedule = partial(scale_rate, steps=run.steps)
     if contender.hook:
@@ -163,7 +164,7 @@ def average_model(model: nn.Module, optimizer: Any) -> Iterator[None]:
 def train_rank(run: Run) -> Outcome | None:
     """Train on this rank. The first rank, or one that diverges, returns the outcome."""
     problem = PROBLEMS[run.problem]
-    train = load_shard(run)
+    train = load_shards(run.problem, run.seed)[dist.get_rank()]
     warm_up(run.problem)
     model = problem.build_model(run.seed)
     device = Device(run, model)
@@ -210,4 +211,5 @@ def warm_up(name: str) -> None:
 def train_on_ranks(run: Run) -> Outcome:
     """Make a run on real ranks."""
     warm_up(run.problem)  # the ranks inherit the data and the imports
+    load_shards(run.problem, run.seed)
     return run_ranks(partial(train_rank, run), CASES[run.case].ranks, run.bandwidth)

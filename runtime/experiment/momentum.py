@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 DEFAULT_LAM = 0.1
-USUAL_AGE = 9.0  # the mean age, in steps, of the gradients in a momentum of 0.9
 MAX_EXCESS = 0.25  # of a momentum over the suitable one, without a warning
 
 
@@ -27,14 +26,11 @@ def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[MoTEF]:
 def suggest_momentum(concurrency: int) -> float:
     """Return the momentum for a server's optimiser with that many jobs in flight.
 
-    A momentum beta makes gradients beta / (1 - beta) steps old on average, and the other jobs add
-    one step each.
-
-    >>> [suggest_momentum(n) for n in (1, 2, 4, 8, 16)]
-    [0.9, 0.9, 0.9, 0.7, 0.0]
+    The values come from examples/benchmark/momentum.toml.
     """
-    age = max(0.0, USUAL_AGE - (concurrency - 1))
-    return round(age / (1 + age), 1)
+    if concurrency == 1:
+        return 0.9
+    return 0.5 if concurrency <= 4 else 0.0
 
 
 def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: int) -> list[str]:

@@ -81,7 +81,7 @@ class MeanOptimizer:
         index = self.round if index is None else index
         step = self._step_vector if x.ndim == 1 else self._step_rows
         stepped = cast(ArrayT, step(x, gradient, state, index))
-        return stepped if lr_factor == 1 else x + lr_factor * (stepped - x)
+        return stepped if lr_factor == 1 else cast(ArrayT, x + lr_factor * (stepped - x))
 
     def _step_vector(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
         rows = {name: values[None] for name, values in state.items()}

@@ -74,6 +74,7 @@ def find_obstacle(
         return "a job is more than one gradient"
     if not has_plain_schedule(method):
         return "the algorithm assigns jobs by its own logic"
+    assert isinstance(method.schedule, Schedule)
     if type(method.schedule.order) not in (Finisher, Uniform, Permuted):
         return "the choice of the next worker cannot be computed in advance"
     if method.schedule.wait != 1 or method.schedule.synchronous:
