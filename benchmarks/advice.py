@@ -29,6 +29,8 @@ from race_results import Results
 from race_search import DDP_STEPS, LENGTHS, SEEDS, Search
 from race_settings import DDP, RACE_CASES, RANKS, Run
 from race_training import Device, RandomBatches, warm_up
+from race_zmq import Sleeper, shape_loopback
+from shaped_links import SERVER_PORT
 
 import offbeat
 from offbeat.runtime.advice.cluster import complete_fleet
@@ -101,6 +103,24 @@ def train_rank(code: str, run: Run) -> tuple[float, float] | None:
         return None if dist.get_rank() else (PROBLEM.evaluate_model(model)[0], float(seconds))
 
 
+def train_with_server(table: dict[str, Any], run: Run) -> tuple[float, float]:
+    """Run the advised experiment on ZeroMQ, and return the held-out loss and the seconds."""
+    images, labels = PROBLEM.load_data()[0].tensors
+    ranks = torch.arange(len(images)) * RANKS // len(images)
+    data = torch.utils.data.TensorDataset(torch.column_stack([images.flatten(1), ranks]), labels)
+    network = torch.nn.Sequential(
+        torch.nn.Unflatten(1, tuple(images.shape[1:])), PROBLEM.build_model(run.seed)
+    )
+    model = Sleeper(network, RACE_CASES[run.case])
+    task = offbeat.TorchTask(model, compute_loss, data, batch=PROBLEM.batch, partition="contiguous")
+    shape_loopback(run.bandwidth)
+    engine = f"zmq(bind='tcp://127.0.0.1:{SERVER_PORT}', suspect_after_s=10)"
+    changes = {"fleet": f"{RANKS} real", "engine": engine, "seed": run.seed}
+    changes["evaluate"] = table["stop"] | {"samples": 256}  # only at the ends, as in the race
+    result = offbeat.run(task, **table | changes)
+    return PROBLEM.evaluate_model(result.model().model[1])[0], result.final["time_s"]
+
+
 def follow_advice(advice: offbeat.Advice, case: str, target: float, path: Path) -> float:
     """Return the real seconds to ``target``, as a mean over the seeds. ``path`` keeps the runs."""
     winner = advice.winner
@@ -109,12 +129,14 @@ def follow_advice(advice: offbeat.Advice, case: str, target: float, path: Path) 
     warm_up(NAME)
     for steps in [winner.steps, *(one for one in LENGTHS if one > 1.05 * winner.steps)]:
         code = format_loop(workload, winner.settings[0], steps)
-        if code is None:
-            raise SystemExit(f"{winner.name} needs a server, which these ranks do not have.")
-        outcomes = stored.setdefault(f"{case}: {code}", [])
+        table = workload.describe_run(winner.settings[0], steps, seed=0)
+        outcomes = stored.setdefault(f"{case}: {table}", [])
         for seed in SEEDS[len(outcomes) :]:
             run = describe_run(case, seed)
-            outcomes.append(run_ranks(partial(train_rank, code, run), RANKS, run.bandwidth))
+            if code is None:
+                outcomes.append(train_with_server(table, run))
+            else:
+                outcomes.append(run_ranks(partial(train_rank, code, run), RANKS, run.bandwidth))
             path.write_text(json.dumps(stored))
         loss, seconds = map(fmean, zip(*outcomes, strict=True))
         print(f"real: {steps} steps, loss {loss:.4f} for {target:.4f}, {seconds:.1f} s", flush=True)
@@ -149,7 +171,9 @@ def main() -> None:
         names = race.list_contenders(case)
         times_s = {name: race.time_contender(search, name, case).seconds for name in names}
         best = min(times_s, key=times_s.get)
-        real_s = follow_advice(advice, case, search.target, args.out / "real.json")
+        real_s = times_s[DDP]
+        if advice.winner is not advice.reference:
+            real_s = follow_advice(advice, case, search.target, args.out / "real.json")
         predicted = advice.reference.seconds / advice.winner.seconds
         real = times_s[DDP] / real_s
         figures[case] = {

@@ -37,8 +37,9 @@ CANDIDATES = [
     ),
     _vary("dsgd", "dsgd(order='combine-then-adapt')", "dsgd"),
     _vary("choco", "choco(gamma=0.5, order='overlapped')", "choco(gamma=0.2, order='overlapped')"),
-    _vary("motef", "motef(gamma=0.5)", "motef(gamma=0.2)", rate=0.5),
-    _vary("shuffled", rate=0.125),
+    _vary("motef", "motef(gamma=0.5)", "motef(gamma=0.7, lam=0.2)", rate=0.5),
+    _vary("pure"),
+    _vary("shuffled"),
     _vary(
         "delayed-nesterov",
         "delayed-nesterov(lr=1, momentum=0.3, grace_s=0, dylu=true)",

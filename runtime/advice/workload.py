@@ -50,7 +50,7 @@ class Setting(NamedTuple):
         algorithm: Its method, with options.
         local_steps: The optimiser's steps between two messages.
         balance: The run's ``balance``, if any.
-        rate: The learning rate, as a multiple of the user's.
+        rate: The learning rate, as a multiple of the user's. A server divides it by its workers.
     """
 
     name: str
@@ -145,14 +145,17 @@ class Workload:
             table["work"] = f"local-steps(steps={setting.local_steps}, clip={self.clip})"
         elif setting.local_steps > 1:
             table["work"] = f"local-steps(steps={setting.local_steps})"
-        table["optimizer"] = _scale_rates(self.optimizer, setting.rate)
-        if steps_on_server:
-            table["optimizer"] = _limit_momentum(table["optimizer"], suggest_momentum(workers))
+        optimizer = self.optimizer
+        rate = setting.rate
+        if steps_on_server:  # it takes a step for each worker, and the delays act as momentum
+            optimizer = _limit_momentum(optimizer, suggest_momentum(workers))
+            rate /= workers
+        table["optimizer"] = _scale_rates(optimizer, rate)
         if self.scheduler is not None:
             stretch = steps / self.steps
             if steps_on_server and self.scheduler.get("unit") != "epochs":
                 stretch *= workers
-            table["scheduler"] = _stretch(_scale_rates(self.scheduler, setting.rate), stretch)
+            table["scheduler"] = _stretch(_scale_rates(self.scheduler, rate), stretch)
         has_even_rounds = isinstance(method, Gossip) and not isinstance(method, OuterRounds)
         unit = "steps" if has_even_rounds else "gradients"
         length = math.ceil(steps / setting.local_steps) if has_even_rounds else steps * workers

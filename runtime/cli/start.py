@@ -81,11 +81,12 @@ def main() -> None:
 
 def _print_help() -> None:
     width = min(get_terminal_size().columns, 100)
-    print(ABOUT, USAGE, sep="\n")
+    lines = [ABOUT, USAGE]
     for group, commands in GROUPS.items():
-        print(f"\n{group}")
+        lines.append(f"\n{group}")
         for name, about in commands.items():
-            print(fill(f"  {name:<11}{about}", width, subsequent_indent=" " * 13))
+            lines.append(fill(f"  {name:<11}{about}", width, subsequent_indent=" " * 13))
+    sys.stdout.write("\n".join(lines) + "\n")
 
 
 if __name__ == "__main__":

@@ -47,7 +47,7 @@ def test_equal_workers_on_free_links_get_ddp_without_training_the_others(advise,
     advice = advise(TASK, EQUAL)
     assert advice.verdict.startswith("Use plain DDP")
     assert advice.winner.seconds == pytest.approx(32 * 0.1001)
-    assert [one.reason[:22] for one in advice.ranking[1:]] == ["ruled out by the clock"] * 8
+    assert [one.reason[:22] for one in advice.ranking[1:]] == ["ruled out by the clock"] * 9
     trained = [line for line in read_cells(tmp_path / "trials").values() if "final" in line]
     assert {line["settings"]["algorithm"] for line in trained} == {"allreduce"}
     assert advice.verdict in advice.page.read_text()
@@ -175,7 +175,7 @@ def test_the_command_takes_an_experiment_file(advise, tmp_path):
 
 @pytest.mark.soak
 def test_it_measures_what_the_fleet_lacks(advise):
-    known = ["allreduce", "diloco", "async-diloco", "dsgd", "motef", "delayed-nesterov"]
+    known = ["pure", "allreduce", "diloco", "async-diloco", "dsgd", "motef", "delayed-nesterov"]
     costs = {"methods": {name: {"step_s": 0.25} for name in known}}
     fleet = advise(TASK, {"workers": 3, "bandwidth": 1e9, "costs": costs}).fleet
     assert fleet.speeds < 1
