@@ -65,7 +65,7 @@ def list_loopback_rows(aim: float) -> dict[str, float | None]:
     return {**others, **in_loop, **dense, "zmq motef": None}
 
 
-SLOW_ROWS = {"ddp": None, "optimizer motef": 4.0, "peers choco": 3.5, "peers motef": 3.5}
+SLOW_ROWS = {"ddp": None, "optimizer motef": 4.5, "peers choco": 3.5, "peers motef": 4.5}
 SETTINGS = {
     "mlp": Setting("mlp", False, list_loopback_rows(0.9)),
     "slow": Setting("mlp", True, SLOW_ROWS),
@@ -146,9 +146,8 @@ def list_job_ends(trace: np.ndarray) -> list[np.ndarray]:
     return [get_column(trace, "end_s")[workers == worker] for worker in np.unique(workers)]
 
 
-def run_engine(engine: str, settings: dict[str, Any], folder: Path) -> list[np.ndarray]:
-    offbeat.run(**settings, engine=engine, folder=folder / "run", progress=False)
-    return list_job_ends(read_trace(folder / "run" / "trace.jsonl"))
+def run_engine(engine: str, settings: dict[str, Any]) -> list[np.ndarray]:
+    return list_job_ends(offbeat.run(**settings, engine=engine, progress=False).trace)
 
 
 def find_free_port() -> int:
@@ -189,7 +188,7 @@ def measure_step_ms(row: str, model: str, steps: int) -> float:
         if engine == "peers":
             ends_s = run_peers(describe_experiment(method, model, steps), folder)
         elif engine in ("zmq", "ray"):
-            ends_s = run_engine(engine, describe_experiment(method, model, steps), folder)
+            ends_s = run_engine(engine, describe_experiment(method, model, steps))
         else:
             ends_s = run_ranks(row, model, steps, folder)
     return max(1000 * float(ends[-1] - ends[-1 - steps]) / steps for ends in ends_s)
@@ -226,12 +225,14 @@ def main() -> None:
             {row: measure(row, model, args.steps) for row in rows} for _ in range(args.rounds)
         ]
         print(f"\n{model}, {'1 Gbit/s' if is_slow else 'loopback'}")
-        print(f"{'':26}{'ms':>8}{'vs. DDP':>10}{'aim':>6}")
+        print(f"{'':26}{'ms':>8}{'vs. DDP':>10}{'aim':>6}  each round")
         for row in rows:
             step_ms = statistics.median(times[row] for times in rounds)
-            ratio = statistics.median(times["ddp"] / times[row] for times in rounds)
+            ratios = [times["ddp"] / times[row] for times in rounds]
+            ratio = statistics.median(ratios)
+            each = " ".join(f"{one:.2f}" for one in ratios)
             aim = aims[row]
-            print(f"{row:26}{step_ms:8.0f}{ratio:10.2f}{aim or '':>6}", flush=True)
+            print(f"{row:26}{step_ms:8.0f}{ratio:10.2f}{aim or '':>6}  {each}", flush=True)
             figures[f"{name}: {row}"] = {"ms": round(step_ms, 1), "ratio": round(ratio, 2)}
             if aim is not None:
                 targets[f"{name}: {row}"] = ratio >= aim
