@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice import advise as advising
 from offbeat.runtime.api.shown import ProgressBar, build_table
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
@@ -50,6 +51,8 @@ def advise(
     named = {"fleet": fleet, "optimizer": optimizer, "scheduler": scheduler, "stop": stop}
     given = {key: value for key, value in named.items() if value is not None}
     apply_overrides(table, given, overrides or [])
+    if misplaced := table.keys() & {"minutes", "folder", "progress"}:
+        raise ConfigError(f'"{min(misplaced)}" is no key of an experiment. Use --minutes or --out.')
     try:
         with ProgressBar("advise", console) as bar:
             advice = advising.advise(**table, minutes=minutes, folder=out, progress=bar)

@@ -1,7 +1,12 @@
 """``offbeat advise``: its verdicts, its budget, its files and its errors."""
 
 import itertools
+import json
+import os
 import re
+import shlex
+import subprocess
+import sys
 from statistics import fmean
 
 import pytest
@@ -10,9 +15,10 @@ from typer.testing import CliRunner
 
 import offbeat
 from offbeat import ConfigError, Diverged
-from offbeat.runtime.advice.candidates import Candidate
+from offbeat.runtime.advice.candidates import CANDIDATES, Candidate
+from offbeat.runtime.advice.recipe import format_command
 from offbeat.runtime.advice.result import judge_candidates
-from offbeat.runtime.advice.workload import Setting
+from offbeat.runtime.advice.workload import Setting, Workload
 from offbeat.runtime.api.api import execute
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.loading import read
@@ -183,3 +189,22 @@ def test_it_measures_what_the_fleet_lacks(advise):
     assert fleet.costs.for_method("dsgd").step_s == 0.25
     assert fleet.costs.for_method("choco").encode_s > 0
     assert fleet.costs.for_method("shuffled").step_s > 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["pure", "delayed-nesterov", "balanced allreduce"])
+def test_the_printed_command_trains_on_real_processes(name, tmp_path):
+    settings = {"task": TASK, "fleet": "2 100", "optimizer": "AdamW(lr=0.1)"}
+    setting = next(one[0] for one in CANDIDATES if one[0].name == name)
+    table = {"task": TASK} | Workload(settings).describe_run(setting, 40, seed=0)
+    path = tmp_path / "winner.toml"
+    path.write_text(tomli_w.dumps(table))
+    program, *words = shlex.split(format_command(table, path), comments=True)
+    if program == "torchrun":
+        words = ["torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", *words]
+    else:
+        words = [program, *words, "--bind", "tcp://127.0.0.1:0"]
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+    command = [sys.executable, "-m", *words, "--out", str(tmp_path / "run")]
+    subprocess.run(command, env=environment, check=True, timeout=150)
+    assert json.loads((tmp_path / "run/summary.json").read_text())["accuracy"] > 0.8
