@@ -192,6 +192,7 @@ class Record:
         save_every_s: Wall-clock seconds between checkpoints. The first comes after a thirtieth
             of that, and the interval doubles until it reaches this value. A large model is saved
             less often if saving would otherwise hold up training for over 2.5% of the time.
+            The first comes later if the states of live gossip nodes take long to fetch.
         max_failed_saves: How many checkpoints in a row may fail, as on a full disk, before the
             run ends.
     """
