@@ -12,14 +12,15 @@ from typing import NamedTuple
 os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 
 from common import arguments, finish, where
-from race import QUICK_STEPS, extrapolate_seconds, plan_run, summarize_run
+from race import QUICK_STEPS, extrapolate_seconds, summarize_run
 from race_cluster import enter_cluster
 from race_report import Entry, print_table
 from race_results import Results
 from race_search import LENGTHS, SEEDS, Search, adjust_length
 from race_settings import CASES, CONTENDERS, DDP, RANKS, Run
 
-POST_LOCAL = ("post-local SGD, period 4", "post-local SGD, period 8")
+POST_LOCAL = "post-local SGD, period 4"  # longer periods drift further on non-IID data
+POWER_SGD = "DDP, PowerSGD hook"
 
 
 class Race(NamedTuple):
@@ -35,27 +36,32 @@ class Race(NamedTuple):
 RACES = [
     Race("pure", "transformer", "stragglers", aim=2.5),
     Race("dylu", "transformer", "both", aim=2.5),
-    Race("shuffled", "non-IID", "random times", rivals=("pure", *POST_LOCAL)),
-    Race("motef, AdamW", "non-IID", "slow links", rivals=("choco", *POST_LOCAL)),
+    Race("shuffled", "non-IID", "random times", rivals=("pure", POST_LOCAL)),
+    Race("motef, AdamW", "non-IID", "slow links", rivals=("choco", POST_LOCAL, POWER_SGD)),
 ]
 
 
 def time_contender(search: Search, name: str, case: str) -> Entry:
-    """Return a contender's real time to the target. On ZeroMQ, all three seeds run in full."""
+    """Return a contender's real time to the target.
+
+    If its loss depends on time, all three seeds run in full. Otherwise one run is timed.
+    """
+    contender = CONTENDERS[name]
     tuned = search.tune_rate(name, case)
-    run = plan_run(search, name, case)
-    if CONTENDERS[name].is_on_zmq:  # the simulator only suggests where to start
-        run = run or tuned._replace(steps=LENGTHS[-1])
-        run = adjust_length(run._replace(is_simulated=False), search.reaches_target)
+    if contender.depends_on_time:  # the simulator only suggests where to start
+        start = search.predict_length(tuned) or tuned._replace(steps=LENGTHS[-1])
+        run = adjust_length(start._replace(is_simulated=False), search.reaches_target)
+    else:
+        run = search.find_length(tuned)
     if run is None:
         return Entry(tuned.lr)
     entry = summarize_run(search, run)
-    if run.case == case:
+    if contender.depends_on_time:
         return entry
-    run = run._replace(case=case)
-    is_steady = not CASES[case].sigma
-    seconds = extrapolate_seconds(search, run) if is_steady else search.measure(run).seconds
-    return entry._replace(seconds=seconds)
+    run = run._replace(case=case, is_simulated=False)
+    if contender.is_on_zmq or CASES[case].sigma:
+        return entry._replace(seconds=search.measure(run).seconds)
+    return entry._replace(seconds=extrapolate_seconds(search, run))
 
 
 def main() -> None:

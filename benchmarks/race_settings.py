@@ -106,9 +106,7 @@ CONTENDERS = {
     "pure": Contender(method="pure", cases=(), is_on_zmq=True, steps_on_server=True),
     "shuffled": Contender(method="shuffled", cases=(), is_on_zmq=True, steps_on_server=True),
     "dylu": Contender(method="dylu-tuned", local_steps=24, cases=(), is_on_zmq=True),
-    "motef, AdamW": Contender(
-        method="motef(gamma=0.5, lam=0.2)", topology=GRAPH, cases=(), is_on_zmq=True
-    ),
+    "motef, AdamW": Contender(method="motef-tuned", topology=GRAPH, cases=(), is_on_zmq=True),
 }
 
 

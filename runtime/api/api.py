@@ -715,7 +715,8 @@ def _run_loop(
         summary = {"reason": reason, **final, **facts, "histogram": records.histogram.tolist()}
         summary |= {DIVERGING: True} if warning else {}
         summary |= {"best_step": result.best.metrics["step"]} if result.best else {}
-        summary |= {"notes": engine.notes} if engine.notes else {}
+        if stored_notes := [*experiment.notes, *engine.notes]:
+            summary["notes"] = stored_notes
         _write(folder / "summary.json", json.dumps(summary, indent=1) + "\n")
     return result
 

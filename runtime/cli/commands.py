@@ -370,6 +370,8 @@ def list_(what: Annotated[str, typer.Argument(help=", ".join(LISTS) + " or data"
     for name, arguments, about in LISTS[what].describe():
         console.print(Text.assemble((name, "bold"), f"({arguments})"), soft_wrap=True)
         console.print(f"    {about}", highlight=False, soft_wrap=True)
+    for name, spec in LISTS[what].presets.items():
+        console.print(Text.assemble((name, "bold"), f" is a preset of {spec}"), soft_wrap=True)
 
 
 # In the order in which --help lists them.

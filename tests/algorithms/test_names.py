@@ -6,6 +6,8 @@ import torch
 
 import offbeat
 from offbeat.algorithms.base import ALGORITHMS
+from offbeat.runtime.formats.corrections import REVISION
+from offbeat.runtime.studies.study_table import expand_part
 from offbeat.workers.tasks import quadratic
 
 LOCAL_METHODS = [
@@ -101,3 +103,13 @@ def test_federated_averaging_equals_a_torch_loop_with_adam_inside(name, make_ser
     work = "local-steps(adam(0.05), steps=4, fresh=true)"
     result = offbeat.run(task, name, work=work, stop={"steps": 6})
     np.testing.assert_allclose(result.x, x.numpy(), rtol=1e-10)
+
+
+@pytest.mark.parametrize("name", ALGORITHMS.presets)
+def test_a_preset_is_its_method_with_other_defaults(name):
+    preset = ALGORITHMS.presets[name]
+    spelt_out = ALGORITHMS[preset.name](**{**preset.options, "lr": 0.25}).spec
+    assert spelt_out != ALGORITHMS[preset.name](lr=0.25).spec
+    assert ALGORITHMS.parse(f"{name}(lr=0.25)").spec == spelt_out
+    in_study = expand_part("algorithm", f"{name}(lr=0.25)", REVISION)
+    assert ALGORITHMS.table(in_study).spec == spelt_out
