@@ -83,5 +83,5 @@ def train_on_zmq(run: Run) -> Outcome:
     if CONTENDERS[run.contender].topology is not None:
         # After their first gradient, peers send their models to be evaluated. Ranks do not.
         jobs, starts_s = result.trace[:, [2, 5]].T
-        seconds -= starts_s[jobs == 1].min() - CASES[run.case].step_s
+        seconds -= float(starts_s[jobs == 1].min()) - CASES[run.case].step_s
     return Outcome(loss, accuracy, seconds)

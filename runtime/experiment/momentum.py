@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 DEFAULT_LAM = 0.1
-MAX_EXCESS = 0.25  # of a momentum over the suitable one, without a warning
+MAX_EXCESS = 0.45  # of a momentum over the suitable one, without a warning
 
 
 def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[MoTEF]:
@@ -30,7 +30,7 @@ def suggest_momentum(concurrency: int) -> float:
     """
     if concurrency == 1:
         return 0.9
-    return 0.5 if concurrency <= 4 else 0.0
+    return 0.5 if concurrency < 4 else 0.0
 
 
 def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: int) -> list[str]:

@@ -3,7 +3,7 @@
 import math
 from copy import copy
 from dataclasses import replace
-from inspect import getmro, signature
+from inspect import signature
 from typing import Any, TypeVar
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse, get_method_name
@@ -27,9 +27,10 @@ def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
     """Return how ``method`` treats the update of a torch optimiser; None if it takes none."""
     if method.optimizer_use in ("tracked", "server"):
         # A user's subclass may take a step of its own, which would then have a learning rate of 1.
-        owner = next(cls for cls in getmro(type(method)) if "optimizer_use" in vars(cls))
+        owner = next(cls for cls in type(method).__mro__ if "optimizer_use" in vars(cls))
         is_inherited = is_offbeat_class(owner) and "optimizer_use" not in vars(method)
-        if (is_inherited and not is_builtin(method)) or getattr(method, "momentum", 0):
+        has_own_momentum = bool(getattr(method, "momentum", 0))  # as momentum-tracking does
+        if (is_inherited and not is_builtin(method)) or has_own_momentum:
             return "outer" if "local-steps" in method.compatible_work else None
     return method.optimizer_use or ("outer" if "local-steps" in method.compatible_work else None)
 

@@ -1,6 +1,6 @@
 """A run's torch optimiser, where the method takes its steps. Importing this imports torch."""
 
-from typing import cast
+from typing import Any, cast
 
 import torch
 
@@ -80,8 +80,8 @@ class MeanOptimizer:
                 state[name] = values.copy()
         index = self.round if index is None else index
         step = self._step_vector if x.ndim == 1 else self._step_rows
-        stepped = cast(ArrayT, step(x, gradient, state, index))
-        return stepped if lr_factor == 1 else cast(ArrayT, x + lr_factor * (stepped - x))
+        stepped: Any = step(x, gradient, state, index)
+        return cast(ArrayT, stepped if lr_factor == 1 else x + lr_factor * (stepped - x))
 
     def _step_vector(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
         rows = {name: values[None] for name, values in state.items()}

@@ -86,5 +86,5 @@ def test_a_study_mixes_servers_graphs_and_all_reduce(tmp_path):
 @pytest.mark.parametrize("path", BENCHMARKS, ids=lambda path: path.stem)
 def test_the_standard_benchmark_compares_methods_at_equal_times(path, monkeypatch):
     monkeypatch.chdir(path.parent)
-    expected = {"small": 12 * 5 * 2, "full": 12 * 4 * 2, "resnet": 4}
+    expected = {"small": 11 * 6, "full": 12 * 4 * 2, "momentum": 3 * 3}
     assert len(Study.read(path, build=False).settings()) == expected[path.stem]
