@@ -162,8 +162,8 @@ OUTER_ROUNDS = f"async-diloco(compressor='topk(5)', warmup_steps=2, step_counts=
 LOCAL_STEPS = "local-steps(sgd(lr=0.01), steps=4)"
 
 
-@pytest.mark.each(2)
 @pytest.mark.parametrize("clock", ["real", "virtual"])
+@pytest.mark.wide
 def test_async_diloco_with_given_counts_matches_the_simulator(clock):
     options = {"work": LOCAL_STEPS, "scheduler": "cosine(total=40)"}
     live = train(OUTER_ROUNDS, engine="zmq", clock=clock, **options)

@@ -129,9 +129,9 @@ def test_default_settings_do_not_make_a_process_import_torch():
     assert subprocess.run(command, check=False, timeout=60).returncode == 0
 
 
-@pytest.mark.each(4)
 @pytest.mark.parametrize("kind", ["server", "gossip"])
 @pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.wide
 def test_parts_named_in_a_file_run_on_real_processes(engine, kind, tmp_path):
     file = tmp_path / "parts.py"
     file.write_text(PARTS)

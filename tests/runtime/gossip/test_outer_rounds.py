@@ -94,6 +94,7 @@ def test_a_schedule_in_steps_follows_the_whole_run():
 
 
 @pytest.mark.parametrize("compressor", ["topk(0.1)", "bf16"])
+@pytest.mark.wide
 def test_compressed_updates_converge_with_less_traffic(compressor):
     method = "diloco(allreduce=ring, momentum=0.3, compressor='{}')"
     task = canonical(n=4, d=100, m=100, het=0.0)

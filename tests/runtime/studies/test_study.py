@@ -145,6 +145,7 @@ def test_finished_cells_are_not_repeated_when_the_grid_grows(tmp_path):
     assert (before.count(b"\n"), after.count(b"\n")) == (8, 12)
 
 
+@pytest.mark.wide
 def test_an_incomplete_line_is_run_again_and_a_damaged_one_is_an_error(tmp_path):
     run_study(small(), tmp_path)
     path = tmp_path / lines.CELLS
@@ -212,6 +213,7 @@ def test_cells_fail_if_a_file_changes_during_the_study(tmp_path, monkeypatch):
     assert all('a.npz" has other contents' in line["error"] for _, line in done)
 
 
+@pytest.mark.wide
 def test_a_folder_is_locked_while_a_study_runs(tmp_path):
     first = lines.CellsFile(tmp_path)
     with pytest.raises(ConfigError, match="a study is running in it"):
@@ -311,6 +313,7 @@ def test_an_unrecorded_metric_is_rejected_before_the_first_cell(more, message, t
     assert lines.read_cells(tmp_path) == {}
 
 
+@pytest.mark.wide
 def test_a_rising_target_is_interpolated_linearly(tmp_path):
     """Compare with a linear interpolation up to the first evaluation with an accuracy of 0.9."""
     sweep = Study(
@@ -355,6 +358,7 @@ def test_tuning_maximises_a_metric_where_higher_is_better(tune, tmp_path):
     assert one.axes["algorithm.lr"] == 1e-9
 
 
+@pytest.mark.wide
 def test_cells_finished_by_another_process_before_the_lock_are_not_repeated(tmp_path, monkeypatch):
     """The other study finishes just before this one takes the lock."""
     opened = runner.CellsFile
@@ -403,6 +407,7 @@ def test_cells_keep_run_folders_on_request(tmp_path):
 # -- Tuning ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.wide
 def test_between_measures_the_loss_barrier_to_a_second_run(tmp_path):
     """A run has no barrier to itself, but has one to a run from another initialisation."""
     base = {"task": "mlp(iris, hidden=[8], seed=0)", "algorithm": "pure"}

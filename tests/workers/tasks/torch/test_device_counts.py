@@ -74,8 +74,8 @@ os._exit(0)
 """
 
 
-@pytest.mark.each(3)
 @pytest.mark.parametrize("name", DEVICES)
+@pytest.mark.wide
 def test_child_processes_report_their_counts(name):
     with count_in_children(name) as children:
         subprocess.run([sys.executable, "-c", FORKING, name], check=True, timeout=120)
