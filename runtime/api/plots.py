@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 # The x axes of the panels: metric, label and unit.
 SERVER_AXES = (("time_s", "virtual seconds", 1), ("step", "server steps", 1))
+# A round of gossip has a gradient from every node, so it does not compare with a server's step.
+MIXED_AXES = (("time_s", "virtual seconds", 1), ("gradients", "gradients", 1))
 GOSSIP_AXES = (
     ("step", "rounds", 1),
     ("bytes", "megabytes sent", 1e6),
@@ -114,6 +116,8 @@ def _draw_curves(
 ) -> None:
     """Draw one row of panels per metric, and one column per x axis."""
     x_axes = GOSSIP_AXES if is_gossip else SERVER_AXES
+    if not is_gossip and any(result.experiment.topology is not None for result in results):
+        x_axes = MIXED_AXES
     styles = _style_runs(results)
     splits = merge_splits(get_splits(result.experiment) for result in results)
     panels = figure.subplots(len(metrics), len(x_axes), squeeze=False)

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 import offbeat
 from offbeat import ConfigError, Fleet
 from offbeat.runtime.api.api import execute
-from offbeat.runtime.api.plots import label_runs
+from offbeat.runtime.api.plots import draw_overview, label_runs
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.loading import from_table, read
 from offbeat.runtime.report.whatif import predict
@@ -48,6 +48,14 @@ def test_a_server_method_runs_once_on_a_fleet_of_the_graphs_size():
     experiments = from_table(table)
     assert label_runs(experiments) == ["pure", "dsgd ring", "dsgd star"]
     assert [one.fleet.workers for one in experiments] == [6, 6, 6]
+
+
+def test_a_picture_of_both_kinds_counts_gradients():
+    server = offbeat.run("quadratic(3)", "pure", 4, stop={"steps": 20})
+    gossip = offbeat.run("quadratic(3)", "dsgd", 4, "ring", stop={"steps": 5})
+    axes = draw_overview([server, gossip]).axes[1]
+    assert axes.get_xlabel() == "gradients"
+    assert [line.get_xdata()[-1] for line in axes.lines] == [20, 20]
 
 
 def test_a_setting_is_never_dropped_silently():
