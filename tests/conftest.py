@@ -7,6 +7,7 @@ import signal
 import sys
 from importlib.util import find_spec
 from itertools import groupby
+from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -39,6 +40,7 @@ settings.register_profile("suite", deadline=None, suppress_health_check=[HealthC
 settings.load_profile("suite")
 
 SLOW_FILES = ("test_docs.py", "test_architecture.py", "test_stored_runs.py")
+SLOW_IMPORTS = "offbeat.runtime.engines.zmq.transport.launcher.SLOW_IMPORTS"
 PRELOADED = [  # by the fork server, for the processes of studies and peers
     "offbeat.runtime.cli.commands",
     "offbeat.runtime.cli.network",
@@ -120,3 +122,16 @@ def pytest_collection():
         gc.freeze()
         gc.set_threshold(20_000)
         gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def preload_no_sklearn():
+    """Collecting the tests imports sklearn, which none of their ZeroMQ processes needs."""
+    with patch(SLOW_IMPORTS, ("torch", "torch._dynamo")):
+        yield
+
+
+@pytest.fixture
+def preload_nothing(monkeypatch):
+    """Start ZeroMQ processes without torch, for a test whose custom parts use only NumPy."""
+    monkeypatch.setattr(SLOW_IMPORTS, ())

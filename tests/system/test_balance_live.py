@@ -5,7 +5,7 @@ import pytest
 
 import offbeat
 
-pytestmark = pytest.mark.wide
+pytestmark = [pytest.mark.wide, pytest.mark.usefixtures("preload_nothing")]
 
 # The last worker sleeps four times as long for each sample.
 TASK = """

@@ -124,6 +124,7 @@ class SlowMixing(Gossip):
         node.publish("x", node.x)
 
 
+@pytest.mark.usefixtures("preload_nothing")
 def test_slow_steps_of_a_method_close_no_link(tmp_path, monkeypatch):
     monkeypatch.setenv("TEST_PID", str(os.getpid()))
     settings = {"stop": {"steps": 3}, "record": {"save_every_s": 0.5}, "folder": tmp_path}

@@ -29,6 +29,7 @@ from offbeat.runtime.engines.zmq.local_objects import (
     get_device_of,
     has_python_objects,
     load_objects,
+    may_need_slow_imports,
 )
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT
 from offbeat.runtime.engines.zmq.protocol.messages import REPORT_KINDS, ReportChunk, ReportRequest
@@ -171,6 +172,7 @@ class ZmqGossip(GossipBackend):
             needs_objects = has_python_objects(experiment, PEER_PARTS)
             task_device = devices.get_task_device(experiment.task)
             self._objects = dump_objects(experiment, task_device) if needs_objects else b""
+            self._preload = needs_objects or may_need_slow_imports(experiment)
             plan = {
                 "peers": peers,
                 "suspect_after_s": options.suspect_after_s,
@@ -209,7 +211,9 @@ class ZmqGossip(GossipBackend):
         for i, first in enumerate(firsts):
             self._start_peer(i, first, None if states is None else states[i])
         if self._launcher is None:
-            self._launcher = ProcessLauncher("peer", str(self._folder), objects=self._objects)
+            self._launcher = ProcessLauncher(
+                "peer", str(self._folder), objects=self._objects, preload=self._preload
+            )
             self._objects = b""  # the supervisor keeps them for restarts
         failures: Counter[int] = Counter()
         while not all(slot.incarnation for slot in self._slots.values()):

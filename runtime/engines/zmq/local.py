@@ -10,6 +10,7 @@ when it closes, so none is left behind whatever happens to the caller. Where for
 on macOS, each child is a new interpreter that prepares its work itself.
 """
 
+import gc
 import json
 import logging
 import os
@@ -97,6 +98,15 @@ def _prepare_and_run(role: str, objects: bytes, arguments: list[str], name: str)
     run(name)
 
 
+def _preload(modules: str) -> None:
+    """Import ``modules``, and keep the garbage collector from scanning them, now or at exit."""
+    gc.disable()
+    for name in filter(None, modules.split(",")):
+        __import__(name)
+    gc.freeze()
+    gc.enable()
+
+
 def main() -> None:
     """Start the children, and carry out the caller's commands until it says stop or is gone."""
     descriptor, modules, torch_settings, role, *arguments = sys.argv[1:]
@@ -105,8 +115,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     caller = Connection(int(descriptor))
     objects = caller.recv_bytes()  # unpickled after the fork, which CUDA requires
-    for name in filter(None, modules.split(",")):
-        __import__(name)
+    _preload(modules)
     settings = json.loads(torch_settings)
     apply_torch_settings(settings)
     names, run = _prepare(role, objects, arguments)

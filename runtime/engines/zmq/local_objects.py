@@ -45,6 +45,13 @@ def workers_need_objects(experiment: "Experiment") -> bool:
     return bool(list_worker_code(experiment.table()))
 
 
+def may_need_slow_imports(experiment: "Experiment") -> bool:
+    """Return whether the workers use torch, or run a user's code, which may import anything."""
+    if experiment.optimizer is not None or experiment.scheduler is not None:
+        return True
+    return hasattr(experiment.task, "to") or workers_need_objects(experiment)
+
+
 def choose_devices(task: Task, device: str | None) -> list[str]:
     """Return the devices that local processes take in turn; none if the task stays where it is.
 

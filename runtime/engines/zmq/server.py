@@ -46,6 +46,7 @@ from offbeat.runtime.compute.watchdog import (
 from offbeat.runtime.engines.zmq.local_objects import (
     choose_devices,
     dump_objects,
+    may_need_slow_imports,
     workers_need_objects,
 )
 from offbeat.runtime.engines.zmq.local_workers import LocalWorkers
@@ -194,8 +195,9 @@ class ZmqBackend(ComputeBackend):
             count = 0 if loops else slots
         if count:
             address = keys.make_local_address(self.endpoint)
+            arguments = "worker", address, str(count), options.keys, *self._devices
             launcher = ProcessLauncher(
-                "worker", address, str(count), options.keys, *self._devices, objects=self._objects
+                *arguments, objects=self._objects, preload=may_need_slow_imports(experiment)
             )
             needs_all = self._waits_for_all and count == slots
             self._local = LocalWorkers(launcher, count, needs_all, self._notes)

@@ -355,12 +355,7 @@ def test_an_old_run_folder_without_the_moments_option_records_them(tmp_path):
 
 @pytest.mark.wide
 @pytest.mark.parametrize(("kept", "vectors"), [(False, 1), (True, 3)])
-def test_a_zeromq_result_is_one_vector_if_moments_stay_on_the_worker(
-    kept, vectors, tmp_path, monkeypatch
-):
-    # Do not preload torch for other tests' sake.
-    monkeypatch.setattr("offbeat.runtime.engines.zmq.transport.launcher.SLOW_IMPORTS", ())
-
+def test_a_zeromq_result_is_one_vector_if_moments_stay_on_the_worker(kept, vectors, tmp_path):
     class Seen(offbeat.Callback):
         def on_progress(self, status):
             self.each = status["bytes_in"] / max(1, status["jobs"])

@@ -35,10 +35,12 @@ class ProcessLauncher:
             of keys or "", which starts local-0, local-1 and so on; or "peer" and the folder with
             their plan.
         objects: Pickled objects for the children; see ``local_objects``.
+        preload: Whether the children may need ``SLOW_IMPORTS``.
     """
 
-    def __init__(self, *arguments: str, objects: bytes = b"") -> None:
-        heavy = [name for name in SLOW_IMPORTS if name in sys.modules and system.can_fork()]
+    def __init__(self, *arguments: str, objects: bytes = b"", preload: bool = True) -> None:
+        wanted = SLOW_IMPORTS if preload and system.can_fork() else ()
+        heavy = [name for name in wanted if name in sys.modules]
         self._role = arguments[0]
         self._exits: list[Exit] = []
         self._starts: Counter[str] = Counter()  # commands, by name

@@ -12,7 +12,11 @@ from torch import nn
 
 import offbeat
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.local_objects import dump_objects, load_objects
+from offbeat.runtime.engines.zmq.local_objects import (
+    dump_objects,
+    load_objects,
+    may_need_slow_imports,
+)
 from offbeat.runtime.experiment.engines import Zmq
 
 MODEL_FILE = """
@@ -124,3 +128,17 @@ def test_python_objects_are_refused_when_some_workers_are_remote():
     remote = {"engine": "zmq(processes=1)", "stop": {"steps": 1}}
     with pytest.raises(ConfigError, match="remote workers cannot rebuild"):
         offbeat.run(make_task(), "pure", 2, **remote)
+
+
+@pytest.mark.parametrize(
+    ("task", "options", "expected"),
+    [
+        ("quadratic(5)", {}, False),
+        ("quadratic(5)", {"optimizer": "AdamW"}, True),
+        ("quadratic(5)", {"scheduler": "StepLR(step_size=5)"}, True),
+        ("lm(length=16, batch=2, evaluated=4)", {}, True),
+    ],
+)
+def test_torch_is_preloaded_only_for_workers_that_may_use_it(task, options, expected):
+    result = offbeat.run(task, "minibatch", 2, stop={"steps": 1}, **options)
+    assert may_need_slow_imports(result.experiment) == expected
