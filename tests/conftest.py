@@ -5,11 +5,13 @@ import multiprocessing.forkserver
 import os
 import signal
 import sys
+from collections import defaultdict
 from importlib.util import find_spec
 from itertools import groupby
 from unittest.mock import patch
 
 import pytest
+from covering import choose_cover
 from hypothesis import HealthCheck, settings
 
 # One BLAS thread per process. This must happen before NumPy is imported.
@@ -58,10 +60,20 @@ PRELOADED_FOR_ISLANDS = [
 ]
 
 
+def pytest_addoption(parser):
+    parser.addoption(
+        "--all-combinations", action="store_true", help="also run the cases that `cover` leaves out"
+    )
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # before ``-m`` selects, and in the files' order
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     mark_wide_cases(items)
     mark_smoke_cases(items)
+    if not config.getoption("--all-combinations"):
+        repeated = set(find_repeated_cases(items))
+        config.hook.pytest_deselected(items=list(repeated))
+        items[:] = [item for item in items if item not in repeated]
     order_files(items)
     return (yield)
 
@@ -73,6 +85,27 @@ def mark_wide_cases(items):
             mark = case.get_closest_marker("each")
             if mark and index % mark.args[0]:
                 case.add_marker("wide")
+
+
+def find_repeated_cases(items):
+    """Yield the wide cases that a test marked ``cover`` does not need.
+
+    Cases that `make all` does not run on every machine are left alone, and cover nothing.
+    """
+    tests = defaultdict(list)
+    for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        if "cover" in marks and not marks & {"soak", "gpu"}:
+            tests[item.function].append(item)
+    for cases in tests.values():
+        groups = [names.split() for names in cases[0].get_closest_marker("cover").args]
+        given = [
+            index
+            for index, case in enumerate(cases)
+            if case.get_closest_marker("smoke") or not case.get_closest_marker("wide")
+        ]
+        chosen = choose_cover([case.callspec.params for case in cases], groups, given)
+        yield from (case for index, case in enumerate(cases) if index not in chosen)
 
 
 def mark_smoke_cases(items):
