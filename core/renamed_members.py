@@ -4,8 +4,17 @@ A base class defines a member under its new name and is decorated with ``@rename
 subclass may then define it under either name, and gets the other as an alias when it is created.
 
 A class written before a method was renamed may use the new name for something unrelated, such as
-its own ``setup(self, boost)``. That member is left alone. So the old name always leads to the hook,
-and offbeat looks up the hooks of a user's object with ``RenamedMethod.find``.
+its own ``setup(self, boost)``. Python does not record which release a class was written for, so
+the first of these rules that applies decides:
+
+1. A member with the old name is the hook.
+2. A member with the new name is the hook if it is marked with ``@typing.override``, unless what
+   it overrides is unrelated.
+3. So is one that declares the hook's documented parameters first, and requires no others. Programs
+   for 0.2 and 0.3 rely on this in both directions, so the number of parameters alone cannot decide.
+4. Any other member is unrelated and left alone, with a warning if it is a method.
+
+offbeat looks up the hooks of a user's object with ``RenamedMethod.find``.
 """
 
 import inspect
@@ -29,8 +38,7 @@ class RenamedMethod:
     Args:
         old: The name in earlier releases.
         new: The current name.
-        parameters: Its parameter names, without ``self``. A member with the new name and other
-            parameters is unrelated, and so is one whose class also defines the old name.
+        parameters: Its documented parameters, without ``self``.
     """
 
     old: str
@@ -44,12 +52,12 @@ class RenamedMethod:
         if under_new is None or under_new is under_old:
             return under_old
         if under_old is None:
-            return under_new if self._check_override(type(target), under_new) else None
+            return under_new if self._check_override(target, under_new) else None
         if inspect.ismethod(under_new) and under_new == under_old:
             return under_old
-        # An alias is out of date if the method was replaced after its class was created.
+        # Rule 1 does not cover the alias that ``link`` made of a method that has been replaced.
         is_alias = getattr(under_old, "__name__", None) == self.new
-        return under_new if is_alias and self.matches(under_new) else under_old
+        return under_new if is_alias and self._is_override(target, under_new) else under_old
 
     def link(self, cls: type) -> None:
         """Give ``cls`` both names, if it or one of its mixins defines only one."""
@@ -66,35 +74,52 @@ class RenamedMethod:
     def forward_unrelated(self, adapter: type, attribute: str) -> None:
         """Let the new name reach an unrelated member of the object in an adapter's attribute."""
 
-        def get_member(instance: object) -> Any:
+        def get_member(instance: object) -> object:
             wrapped = getattr(instance, attribute)
             member = getattr(wrapped, self.new, None)
-            is_hook = member is None or self._is_hook(wrapped, member)
-            return getattr(instance, self.old) if is_hook else member
+            is_hook = callable(member) and (
+                member == self.find(wrapped) or self._is_override(wrapped, member)
+            )
+            return getattr(instance, self.old) if member is None or is_hook else member
 
         setattr(adapter, self.new, property(get_member))
-
-    def _is_hook(self, target: object, member: object) -> bool:
-        return callable(member) and (member == self.find(target) or self.matches(member))
 
     def _define(self, cls: type, method: object) -> None:
         setattr(cls, self.old, method)
         setattr(cls, self.new, method)
 
     def matches(self, value: object) -> bool:
-        """Return whether ``value`` is a function or method with this method's parameters."""
+        """Return whether ``value`` declares the hook's parameters, and can be called as it is."""
         function = getattr(value, "__func__", value)
-        if not inspect.isfunction(function):
+        if not callable(function) or isinstance(function, type):
             return False
-        names = (name.lstrip("_") for name in inspect.signature(function).parameters)
-        return tuple(name for name in names if name not in ("self", "cls")) == self.parameters
+        try:
+            declared = inspect.signature(function).parameters.values()
+        except (TypeError, ValueError):  # built-in functions may have no signature
+            return False
+        own = [one for one in declared if one.name.lstrip("_") not in ("self", "cls")]
+        count = len(self.parameters)
+        passed = [one for one in own[:count] if one.kind <= one.POSITIONAL_OR_KEYWORD]
+        return tuple(one.name.lstrip("_") for one in passed) == self.parameters and all(
+            one.default is not one.empty or one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
+            for one in own[count:]
+        )
 
-    def _check_override(self, cls: type, member: object) -> bool:
+    def _is_override(self, target: object, member: object) -> bool:
+        """Apply rules 2 and 3 to the member that an object or a class has under the new name."""
+        if _is_marked(member):
+            namespaces = map(vars, _get_class(target).__mro__)
+            overridden = [names[self.new] for names in namespaces if self.new in names]
+            if all(_is_marked(one) or self.matches(one) for one in overridden):
+                return True
+        return self.matches(member)
+
+    def _check_override(self, target: object, member: object) -> bool:
         """Return whether a member with the new name is this method, and warn of another method."""
-        if self.matches(member):
+        if self._is_override(target, member):
             return True
         if inspect.isfunction(member) or inspect.ismethod(member):
-            _warn_unrelated(cls.__name__, self)
+            _warn_unrelated(_get_class(target).__name__, self)
         return False
 
 
@@ -132,7 +157,7 @@ class _AttributeAlias:
         self.owner = owner
         self.name = name
 
-    def __get__(self, instance: object, cls: type) -> Any:
+    def __get__(self, instance: object, cls: type) -> object:
         default = getattr(self.owner, self.name)  # not of ``cls``, so that ``super()`` works
         if instance is None:
             return default
@@ -161,7 +186,7 @@ def renamed_members(
     def decorate(base: Class) -> Class:
         own_hook = vars(base).get("__init_subclass__")
 
-        def init_subclass(cls: type, /, **kwargs: Any) -> None:
+        def init_subclass(cls: type, /, **kwargs: object) -> None:
             for member in members:
                 member.link(cls)
             if own_hook is None:
@@ -179,11 +204,21 @@ def renamed_members(
     return decorate
 
 
+def _get_class(target: object) -> type:
+    return target if isinstance(target, type) else type(target)
+
+
+def _is_marked(member: object) -> bool:
+    """Return whether a method is decorated with ``override``."""
+    function = getattr(member, "__func__", member)
+    return any(getattr(one, "__override__", None) is True for one in (member, function))
+
+
 @cache
 def _warn_unrelated(class_name: str, method: RenamedMethod) -> None:
     log.warning(
-        "offbeat does not call %s.%s, because its parameters are not (%s). Use those names if it "
-        "is meant as that hook.",
+        "offbeat does not call %s.%s, because its parameters are not (%s). If it is meant as that "
+        "hook, use those names or mark it with @typing.override.",
         class_name,
         method.new,
         ", ".join(method.parameters),

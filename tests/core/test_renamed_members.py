@@ -1,11 +1,13 @@
 """Old and new member names are interchangeable, and unrelated members keep working."""
 
 import copy
+import functools
 import logging
 
 import cloudpickle
 import numpy as np
 import pytest
+from typing_extensions import override
 
 import offbeat
 from offbeat.algorithms.compression.sign import Sign
@@ -213,3 +215,44 @@ def test_a_renamed_property_chains_through_super(name):
     )
     assert task.apart is task.computes_on_device is True
     assert guarded(type("Duck", (), {name: True})()).computes_on_device
+
+
+@every_method
+@pytest.mark.parametrize("more", ["tolerance=0", "*, tolerance=0", "*args, **kwargs"])
+def test_an_override_may_add_optional_parameters(base, old, new, parameters, more):
+    for parent in (base, object):
+        cls = derive(parent, f"def {new}(self, {parameters}, {more}): return 'hook'")
+        assert call_hook(object.__new__(cls), old, new, parameters) == "hook"
+
+
+@pytest.mark.parametrize("declared", ["lr", "*, d", "d, lr", "*args, **kwargs"])
+def test_an_unmarked_method_with_other_parameters_is_unrelated(declared):
+    cls = derive(Work, f"def update_size(self, {declared}): return 'unrelated'")
+    assert call_hook(object.__new__(cls), "width", "update_size", "d") == 0
+
+
+def test_a_hook_need_not_be_a_plain_function():
+    work = Gradient()
+    work.update_size = functools.partial(lambda extra, d: d + extra, 2)
+    assert call_hook(work, "width", "update_size", "d") == 2
+
+
+def test_a_marked_override_may_name_its_parameters_freely():
+    class Marked(Adom):
+        @override
+        def setup(self, graph, problem):
+            self.boost = 2.0
+            super().setup(graph, problem)
+
+    expected = run_gossip(Adom(boost=2.0))
+    for method in (Marked(), cloudpickle.loads(cloudpickle.dumps(Marked()))):
+        np.testing.assert_array_equal(run_gossip(method), expected)
+
+
+def test_a_marked_override_of_an_unrelated_method_is_unrelated():
+    class Child(derive(Gradient, "def update_size(self, lr): return 'parent'")):
+        @override
+        def update_size(self, lr):
+            return "child"
+
+    assert call_hook(Child(), "width", "update_size", "d") == 0
