@@ -1,8 +1,18 @@
-"""The metrics that a user passes to ``TorchTask``, and how each of them has to be called."""
+"""The metrics that a user passes to ``TorchTask``, and how each of them has to be called.
+
+An exception does not show whether a metric is wrong or only lacks a class in these samples, so its
+type decides nothing. The rules are:
+
+- A metric gets the model's whole output, or ``outputs["logits"]`` if it fails on that. Whichever
+  works on the trial batch is used from then on. If neither does, each evaluation tries both.
+- One that cannot take two arguments, or returns no numbers, is refused when the task is created.
+- One that raises is evaluated on more samples, and is reported if it fails on those, too.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from inspect import signature
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -20,8 +30,10 @@ GivenMetrics = Mapping[str, MetricFunction | str] | Sequence[str]
 
 PERPLEXITY = "perplexity"
 RESERVED = ("loss", "grad_norm", "accuracy", "step", "time_s", "gradients", "epoch", "bytes")
-# More samples do not cure these. Any other exception may only mean that a class is missing.
-MISTAKES = (TypeError, AttributeError, NameError)
+
+
+class _InvalidMetric(TypeError):
+    """A metric has the wrong signature or type of result, which more samples cannot change."""
 
 
 class CustomMetrics:
@@ -60,6 +72,7 @@ class CustomMetrics:
         self.perplexity = len(self.functions) < len(named)
         self.per_sample: list[str] = []
         self._of_logits: set[str] = set()  # those that are passed outputs["logits"]
+        self._undecided: set[str] = set()  # those that failed on the trial batch either way
 
     @property
     def names(self) -> list[str]:
@@ -77,52 +90,36 @@ class CustomMetrics:
 
         self.functions = {name: move_function(one, device) for name, one in self.functions.items()}
 
-    def compute(self, name: str, outputs: Any, targets: Any) -> Tensor | None:
+    def compute(self, name: str, outputs: object, targets: object) -> Tensor | None:
         """Return a metric's values as a flat float64 tensor on the host; None if it has none."""
-        import torch
-
-        given = outputs["logits"] if name in self._of_logits else outputs
-        value = self.functions[name](given, targets)
-        if value is None:
-            return None
-        if not isinstance(value, torch.Tensor):
-            array = np.array(value)
-            if array.dtype.kind not in "biuf":
-                raise TypeError(f"it returned {type(value).__name__}")
-            value = torch.from_numpy(array.astype(np.float64))
-        return value.detach().cpu().double().reshape(-1)
+        function = self.functions[name]
+        if name in self._undecided:
+            return _call_either_way(function, outputs, targets)[0]
+        if name in self._of_logits and isinstance(outputs, Mapping):
+            outputs = outputs["logits"]
+        return _call_metric(function, outputs, targets)
 
     def inspect(self, outputs: Any, targets: Any, samples: int) -> None:
         """Find out from a batch of a few ``samples`` how each metric has to be called.
 
         Raises:
-            ConfigError: A metric fails in a way that does not depend on the samples.
+            ConfigError: A metric does not take outputs and targets, or returns no numbers.
         """
-        has_logits = isinstance(outputs, Mapping) and "logits" in outputs
         for name in sorted(self.functions):
-            error = self._find_error(name, outputs, targets)
-            if error is not None and has_logits:
-                self._of_logits.add(name)
-                other = self._find_error(name, outputs, targets)
-                is_only_data = isinstance(error, MISTAKES) and not isinstance(other, MISTAKES)
-                if other is None or is_only_data:
-                    error = other
-                else:
-                    self._of_logits.remove(name)
-            if isinstance(error, MISTAKES):
+            try:
+                _, takes_logits = _call_either_way(self.functions[name], outputs, targets)
+            except _InvalidMetric as error:
                 raise ConfigError(
                     f'TorchTask: the metric "{name}" must return a number, or one value per sample '
-                    f"or class ({describe_error(error)})"
+                    f"or class ({error})"
                 ) from error
-            if error is None and self._is_per_sample(name, outputs, targets, samples):
+            except Exception:  # the first evaluation reports it, unless more samples help
+                self._undecided.add(name)
+                continue
+            if takes_logits:
+                self._of_logits.add(name)
+            if self._is_per_sample(name, outputs, targets, samples):
                 self.per_sample.append(name)
-
-    def _find_error(self, name: str, outputs: Any, targets: Any) -> Exception | None:
-        try:
-            self.compute(name, outputs, targets)
-        except Exception as error:  # the user's code may raise anything
-            return error
-        return None
 
     def _is_per_sample(self, name: str, outputs: Any, targets: Any, samples: int) -> bool:
         """Return whether the values double with the batch, and are those of its two halves."""
@@ -155,6 +152,53 @@ class CustomMetrics:
         return len(halves) == len(values) and torch.allclose(
             halves, values.sort().values, rtol=1e-3, atol=1e-6, equal_nan=True
         )
+
+
+def _call_metric(function: MetricFunction, outputs: object, targets: object) -> Tensor | None:
+    import torch
+
+    try:
+        value = function(outputs, targets)
+    except Exception as error:
+        if _takes_two_arguments(function):
+            raise
+        raise _InvalidMetric(f"it cannot be called with outputs and targets: {error}") from error
+    if value is None:
+        return None
+    if not isinstance(value, torch.Tensor):
+        array = np.array(value)
+        if array.dtype.kind not in "biuf":
+            raise _InvalidMetric(f"it returned {type(value).__name__}")
+        value = torch.from_numpy(array.astype(np.float64))
+    return value.detach().cpu().double().reshape(-1)
+
+
+def _call_either_way(
+    function: MetricFunction, outputs: object, targets: object
+) -> tuple[Tensor | None, bool]:
+    """Return a metric's values, and whether it needed the logits instead of the whole output."""
+    try:
+        return _call_metric(function, outputs, targets), False
+    except Exception as first:
+        if not (isinstance(outputs, Mapping) and "logits" in outputs):
+            raise
+        try:
+            return _call_metric(function, outputs["logits"], targets), True
+        except Exception as second:
+            second.add_note(f"That is for the logits. The whole output: {describe_error(first)}.")
+            raise
+
+
+def _takes_two_arguments(function: MetricFunction) -> bool:
+    try:
+        declared = signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):  # built-in functions may have no signature
+        return True
+    try:
+        declared.bind(None, None)
+    except TypeError:
+        return False
+    return True
 
 
 def describe_error(error: BaseException) -> str:

@@ -3,7 +3,7 @@
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -19,12 +19,12 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.workers.tasks.torch import metrics as torch_metrics
 from offbeat.workers.tasks.torch.custom_metrics import (
-    MISTAKES,
     PERPLEXITY,
     CustomMetrics,
     describe_error,
 )
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
+from offbeat.workers.tasks.torch.joining import has_gaps
 from offbeat.workers.tasks.torch.metrics import Chunk
 from offbeat.workers.tasks.torch.model import Objective, TorchModel
 from offbeat.workers.tasks.torch.samples import Batch
@@ -183,8 +183,7 @@ class ModelEvaluator:
         while samples is not None and samples < len(split):
             samples = min(GROWTH * samples, len(split))
             undefined = [name for name in names if math.isnan(values.get(name, math.nan))]
-            is_mistake = any(isinstance(error, MISTAKES) for error in errors.values())
-            if not undefined or is_mistake or samples * self.sample_bytes > METRIC_BYTES:
+            if not undefined or samples * self.sample_bytes > METRIC_BYTES:
                 break
             larger, errors = self._measure_subset(split, samples, x, buffers, undefined)
             values |= {name: larger[name] for name in undefined if name in larger}
@@ -266,7 +265,8 @@ class ModelEvaluator:
                 found.values[name] = float(values.mean())
             except Exception as error:  # the user's code may raise anything
                 found.errors[name] = error
-                if not has_outputs or isinstance(error, (*MISTAKES, KeyError)):
+                lacks_keys = isinstance(outputs, Mapping) and len(outputs) < len(chunks[0].outputs)
+                if not has_outputs or lacks_keys or has_gaps([outputs, targets]):
                     why = "could not all be joined" if has_outputs else "do not fit in memory"
                     error.add_note(
                         f"It needs the outputs for all samples at once, and these {why}. Evaluate "

@@ -143,6 +143,13 @@ def _count_values(tensor: Tensor) -> Counter[str]:
     return Counter(dict(zip(map(str, values.tolist()), counts.tolist(), strict=True)))
 
 
+def has_gaps(tree: object) -> bool:
+    """Return whether a joined tree has None in place of something that could not be joined."""
+    if isinstance(tree, Mapping):
+        return any(map(has_gaps, tree.values()))
+    return any(map(has_gaps, tree)) if isinstance(tree, list | tuple) else tree is None
+
+
 def has_rows(tree: Any, samples: int) -> bool:
     """Return whether every tensor of ``tree`` is a scalar, or has one row per sample."""
     return all(leaf.ndim == 0 or len(leaf) == samples for leaf in leaves(tree))

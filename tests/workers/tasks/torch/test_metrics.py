@@ -136,19 +136,49 @@ def test_token_metrics_see_the_collate_functions_own_padding(ignored, side, batc
 
 
 def test_metrics_of_a_model_with_its_own_loss_get_the_logits_or_all_outputs():
-    class Classifier(nn.Linear):
-        def forward(self, inputs, labels):
-            return {"loss": F.cross_entropy(super().forward(inputs), labels), "logits": inputs}
-
     data = classified(40)
     rows = [{"inputs": inputs, "labels": label} for inputs, label in data]
     metrics = {
         "plain": METRICS["auc"],
         "by_key": lambda outputs, labels: METRICS["auc"](outputs["logits"], labels),
     }
-    model = Classifier(CLASSES, CLASSES).double()
+    model = WithLogits(CLASSES, CLASSES).double()
     found = evaluate(offbeat.TorchTask(model, None, rows, metrics=metrics, batch=3))
     assert found["plain"] == found["by_key"] == pytest.approx(METRICS["auc"](*data.tensors))
+
+
+class WithLogits(nn.Linear):
+    def forward(self, inputs, labels):
+        return {"loss": F.cross_entropy(super().forward(inputs), labels), "logits": inputs}
+
+
+def make_task_with_logits(metric):
+    rows = [{"inputs": inputs, "labels": label} for inputs, label in classified(40)]
+    model = WithLogits(CLASSES, CLASSES).double()
+    return offbeat.TorchTask(model, None, rows, test=rows, metrics={"own": metric}, batch=3)
+
+
+@pytest.mark.parametrize("error", [TypeError, AttributeError, UnboundLocalError, ValueError])
+def test_the_type_of_a_metrics_exception_decides_nothing(error):
+    def metric(logits, labels):
+        scores = logits[:, 0]  # on a dict this is a KeyError since Python 3.12
+        if len(labels) < 40:
+            raise error("too few samples")
+        return scores.max()
+
+    task = make_task_with_logits(metric)
+    result = offbeat.run(task, "pure", 2, stop={"steps": 1}, evaluate={"steps": 1, "samples": 8})
+    assert result.metrics[0]["test_own"] == metric(*classified(40).tensors)
+
+
+def test_a_broken_metric_is_reported_before_training(monkeypatch):
+    with pytest.raises(offbeat.ConfigError, match="cannot be called with outputs and targets"):
+        make_task_with_logits(lambda logits: 0.0)
+    task = make_task_with_logits(lambda logits, labels: logits.argmux(1))
+    monkeypatch.setattr(type(task), "gradient", lambda *_: pytest.fail("training has begun"))
+    with pytest.raises(offbeat.ConfigError, match=r"'Tensor'.*argmux.*'dict'.*argmux") as raised:
+        offbeat.run(task, "pure", 2, stop={"steps": 1})
+    assert "joined" not in str(raised.value)
 
 
 def test_lists_with_one_item_per_sample_are_joined():
