@@ -1,3 +1,10 @@
 """Optimisation methods, one per file, each written to be read beside its paper."""
 
+from typing import TYPE_CHECKING
+
+from offbeat.core.lazy import export_lazily
+
 __all__: list[str] = []
+
+if not TYPE_CHECKING:
+    __getattr__ = export_lazily(__name__)

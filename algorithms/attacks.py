@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.base import ATTACKS
 from offbeat.algorithms.server.contract import Server
-from offbeat.core.registry import NonNegative, Positive, Registry, Spec
+from offbeat.core.registry import NonNegative, Positive, Spec
 
 __all__ = [
     "Attack",
@@ -32,8 +33,6 @@ __all__ = [
     "shift_back",
     "sign_flip",
 ]
-
-ATTACKS = Registry("attack")
 
 
 class Overheard(NamedTuple):

@@ -1,4 +1,4 @@
-"""The registry of server and gossip methods, and defaults for user-defined methods."""
+"""The registries of methods and their parts, and defaults for user-defined methods."""
 
 from copy import copy
 from typing import Literal, TypeVar, cast
@@ -26,6 +26,7 @@ optimiser steps on what the method passes to ``server.apply``. None: the method 
 ALGORITHMS = Registry(
     "algorithm",
     group="offbeat.algorithms",
+    has_catalog=True,
     aliases={
         "asynchronous-sgd": "pure",
         "asgd": "pure",
@@ -56,6 +57,9 @@ ALGORITHMS = Registry(
         "adam": "fedadam",
     },
 )
+AGGREGATORS = Registry("aggregator", has_catalog=True)
+ATTACKS = Registry("attack", has_catalog=True)
+MANIFOLDS = Registry("manifold", has_catalog=True)
 
 
 def get_method_name(method: object) -> str:

@@ -7,12 +7,11 @@ Algorithms on Matrix Manifolds, 2008.
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.registry import PositiveInt, Registry, Spec
+from offbeat.algorithms.base import MANIFOLDS
+from offbeat.core.registry import PositiveInt, Spec
 from offbeat.core.renamed_members import RenamedMethod, renamed_members
 
 __all__ = ["Manifold", "Sphere", "Stiefel", "flat", "sphere", "stiefel"]
-
-MANIFOLDS = Registry("manifold")
 
 
 SUBTRACT_GRADIENTS = RenamedMethod("apart", "subtract_gradients", ("x", "g", "y", "h"))

@@ -14,9 +14,10 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.base import AGGREGATORS
 from offbeat.algorithms.compression.clip import clipped
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Positive, PositiveInt, Registry, Spec
+from offbeat.core.registry import Positive, PositiveInt, Spec
 
 __all__ = [
     "Aggregator",
@@ -36,7 +37,6 @@ __all__ = [
     "trimmed_mean",
 ]
 
-AGGREGATORS = Registry("aggregator")
 TINY = 1e-12  # a row this close to the estimate, relative to the median distance, coincides with it
 
 

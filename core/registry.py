@@ -23,6 +23,7 @@ import pydantic
 import pydantic.dataclasses
 from pydantic import ConfigDict, Field, ValidationError
 
+from offbeat.core.catalog import find_modules, import_part
 from offbeat.core.defaults import with_earlier_defaults
 from offbeat.core.errors import ConfigError, format_validation_error, suggest_name
 from offbeat.core.imports import load_from_file
@@ -265,7 +266,8 @@ class Registry:
     """The named factories of one kind of component, such as all topologies.
 
     ``registry[name]`` returns a factory, and iterating yields the names. A name of the form
-    "file.py:Name" loads a factory from that file.
+    "file.py:Name" loads a factory from that file. A built-in part is imported when it is first
+    asked for.
 
     Args:
         kind: What the factories build. Programs may look a registry up by it, so it never changes.
@@ -277,6 +279,7 @@ class Registry:
         label: The name for ``kind`` in error messages, if it differs.
         presets: Further names, mapped to a registered one with other defaults. An object built
             from a preset carries the registered name and all its options.
+        has_catalog: Whether offbeat's catalog lists parts of this registry, which load on demand.
     """
 
     def __init__(
@@ -287,6 +290,7 @@ class Registry:
         aliases: Mapping[str, str] | None = None,
         label: str = "",
         presets: Mapping[str, Spec] | None = None,
+        has_catalog: bool = False,
     ) -> None:
         self.presets = dict(presets or {})
         self.aliases = dict(aliases or {})
@@ -294,6 +298,7 @@ class Registry:
         self.label = label or kind
         self._suggestions = dict(elsewhere or {})
         self._group = group
+        self._builtin: Collection[str] = find_modules(kind).keys() if has_catalog else ()
         # Each is given a factory's name and the factory, and returns what is registered instead.
         self.decorators: list[Callable[[str, Callable[..., Any]], Callable[..., Any]]] = []
         self._factories: dict[str, Callable[..., Any]] = {}
@@ -307,6 +312,7 @@ class Registry:
         """
 
         def decorate(factory: F) -> F:
+            self._import_builtin(name)  # or importing it later would undo a user's replacement
             if isinstance(factory, type):  # programs may also call the class itself
                 initialize = with_earlier_defaults(factory.__init__, self.kind, name)  # type: ignore[misc]
                 if initialize is not factory.__init__:  # type: ignore[misc]
@@ -316,6 +322,13 @@ class Registry:
             return self._factories[name]  # type: ignore[return-value]
 
         return decorate
+
+    def _import_builtin(self, name: str) -> None:
+        if name in self._builtin and name not in self._factories:
+            import_part(self.kind, name)
+
+    def _is_registered(self, name: str) -> bool:
+        return name in self._factories or name in self._builtin
 
     def is_factory(self, function: object) -> bool:
         """Return whether ``function`` is a registered factory, as opposed to its result."""
@@ -347,13 +360,14 @@ class Registry:
     def _installed(self) -> dict[str, EntryPoint]:
         """The entry points of other packages, by name."""
         found = entry_points(group=self._group) if self._group else ()
-        return {point.name: point for point in found if point.name not in self._factories}
+        return {point.name: point for point in found if not self._is_registered(point.name)}
 
     def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self._factories.keys() | self._installed.keys()))
+        return iter(sorted({*self._builtin, *self._factories, *self._installed}))
 
     def __getitem__(self, name: str) -> Callable[..., Any]:
         name = self._find_registered_name(name)
+        self._import_builtin(name)
         if name not in self._factories and (in_file := WHOLE_FILE_REFERENCE.fullmatch(name)):
             return self._wrap_factory(
                 name, load_from_file(Path(in_file[1]).expanduser(), in_file[2])
@@ -383,11 +397,11 @@ class Registry:
 
     def _find_registered_name(self, name: str) -> str:
         """Return the name that ``name`` is an alias or another spelling of, or else ``name``."""
-        if not self.aliases or name in self._factories or name in self._installed:
+        if not self.aliases or self._is_registered(name) or name in self._installed:
             return name
         usual = name.lower().replace("_", "-")  # papers write FedAvg and D-PSGD
         registered = self.aliases.get(usual, usual)
-        return registered if registered in self._factories else name
+        return registered if self._is_registered(registered) else name
 
     def parse(self, text: str, **extra: Any) -> Any:
         """Build a component from a spec string.
@@ -444,7 +458,9 @@ class Registry:
             options = dict(given)
         else:
             return given
-        if not (marks := self._markers.get(self._find_registered_name(name), {})):
+        registered = self._find_registered_name(name)
+        self._import_builtin(registered)
+        if not (marks := self._markers.get(registered, {})):
             return given
         options = dict(zip(inspect.signature(self[name]).parameters, args, strict=False)) | options
         named = {key: options[key] for key in marks if key in options}

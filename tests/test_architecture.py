@@ -54,8 +54,8 @@ ENTRY_POINTS = {
     "runtime/extend.py": "offbeat/extend.py",
     "runtime/testing.py": "offbeat/testing.py",
 }
-# These import offbeat's modules by name: old names, and exports that TYPE_CHECKING lists as well.
-IMPORTERS_BY_NAME = {"core/deprecation.py", "core/lazy.py", "runtime/root.py"}
+# These import offbeat's modules by name: registered parts, old names, and lazy exports.
+IMPORTERS_BY_NAME = {"core/catalog.py", "core/deprecation.py", "core/lazy.py", "runtime/root.py"}
 CLOCKS_AND_ENGINES = {"ray", "zmq", "time", "random", "asyncio", "threading"}
 WALL_CLOCK = re.compile(
     r"\btime\.time(_ns)?\(|\b(?:now|utcnow|today)\(|from time import .*\btime\b"

@@ -268,7 +268,9 @@ def test_the_command_of_a_method_page_runs(page, tmp_path, monkeypatch):
 def test_an_example_runs(script, output, tmp_path, monkeypatch, capsys):
     matplotlib.use("Agg")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(ALGORITHMS, "_factories", dict(ALGORITHMS._factories))  # one registers
+    monkeypatch.setattr(
+        ALGORITHMS, "_factories", {name: ALGORITHMS[name] for name in ALGORITHMS}
+    )  # one registers
     runpy.run_path(str(ROOT / "examples" / script), run_name="__main__")
     assert output in capsys.readouterr().out
 

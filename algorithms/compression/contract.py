@@ -27,6 +27,7 @@ from offbeat.algorithms.compression.arrays import add_entries, add_values, move_
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.capabilities import Capabilities, get_declared
+from offbeat.core.catalog import import_part
 from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.registry import Registry, Spec
@@ -61,7 +62,7 @@ __all__ = [
     "together",
 ]
 
-COMPRESSORS = Registry("compressor", group="offbeat.compressors")
+COMPRESSORS = Registry("compressor", group="offbeat.compressors", has_catalog=True)
 
 MAX_ENTRIES = 2**39 - 1  # of a row; the most that a header can declare
 MAX_PARAMETERS = 2**30  # of a row whose receiver does not specify the length that it expects
@@ -292,7 +293,7 @@ class Coded(Message):
         return [cls._read(source, d, dtype, depth) for _ in range(n)]
 
 
-CODECS: dict[int, type[Coded]] = {}
+CODECS: dict[int, type[Coded]] = {}  # those whose modules have been imported
 CodedT = TypeVar("CodedT", bound=Coded)
 
 
@@ -300,6 +301,7 @@ def codec(number: int) -> Callable[[type[CodedT]], type[CodedT]]:
     """Return a class decorator that registers a message class under a wire codec ``number``."""
 
     def decorate(cls: type[CodedT]) -> type[CodedT]:
+        import_part("codec", str(number))
         assert number not in CODECS
         cls.codec = number
         CODECS[number] = cls
@@ -345,6 +347,8 @@ def header(source: BitReader, most: int) -> tuple[type[Coded], np.dtype, int]:
         raise PeerError(
             f"A frame has magic and version {magic}, {version}; expected {MAGIC}, {VERSION}."
         )
+    if number not in CODECS:
+        import_part("codec", str(number))
     if number not in CODECS:
         raise PeerError(f"A frame has unknown codec {number}.")
     if d > most:
@@ -536,6 +540,19 @@ class Compressor(ABC):
 
     def __str__(self) -> str:
         return str(self.spec or type(self).__name__)
+
+
+class WarmStarted(Compressor):
+    """A compressor that starts from what it found for the same worker's previous message."""
+
+    warm_size: int
+    """How many numbers each worker stores between two messages. They are zero at first."""
+
+    @abstractmethod
+    def compress_warm(
+        self, x: Array, generators: Sequence[np.random.Generator], warm: NDArray
+    ) -> Message:
+        """Compress the finite ``x [n, d]``, and update ``warm [n, warm_size]`` in place."""
 
 
 _NO_RNG = np.random.default_rng(0)  # a placeholder for deterministic compressors

@@ -41,6 +41,7 @@ from offbeat.algorithms.compression.contract import (
     Message,
     Shapes,
     Stack,
+    WarmStarted,
     codec,
     overflow,
 )
@@ -169,7 +170,7 @@ class PowerSGD(Compressor):
         return Factors(d, np.ascontiguousarray(p.mT), np.ascontiguousarray(q.mT))
 
 
-class LayerwisePowerSGD(Compressor):
+class LayerwisePowerSGD(WarmStarted):
     """PowerSGD of each matrix among tensors of the given shapes."""
 
     capabilities = PURE

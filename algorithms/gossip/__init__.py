@@ -1,26 +1,33 @@
 """Gossip methods: decentralised training over a graph, without a server."""
 
-from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.adom import adom, adom_plus
-from offbeat.algorithms.gossip.allreduce import allreduce
-from offbeat.algorithms.gossip.async_diloco import async_diloco
-from offbeat.algorithms.gossip.cedas import cedas
-from offbeat.algorithms.gossip.choco import choco
-from offbeat.algorithms.gossip.contract import Channel, Gossip, NeighbourChannel, Node, Points
-from offbeat.algorithms.gossip.deepsqueeze import deepsqueeze
-from offbeat.algorithms.gossip.dsgd import ad_psgd, dsgd
-from offbeat.algorithms.gossip.exact_diffusion import exact_diffusion
-from offbeat.algorithms.gossip.gossip_pga import gossip_pga
-from offbeat.algorithms.gossip.innovation import innovation
-from offbeat.algorithms.gossip.motef import beer, motef, motef_vr
-from offbeat.algorithms.gossip.noloco import noloco
-from offbeat.algorithms.gossip.push import gradient_push
-from offbeat.algorithms.gossip.quasi_global import qg_dsgd
-from offbeat.algorithms.gossip.relaysgd import relaysgd
-from offbeat.algorithms.gossip.scaffnew import graph_scaffnew
-from offbeat.algorithms.gossip.slowmo import slowmo
-from offbeat.algorithms.gossip.sparta import sparta
-from offbeat.algorithms.gossip.tracking import dsgt, momentum_tracking
+from typing import TYPE_CHECKING
+
+from offbeat.core.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.base import ALGORITHMS
+    from offbeat.algorithms.gossip.adom import adom, adom_plus
+    from offbeat.algorithms.gossip.allreduce import allreduce
+    from offbeat.algorithms.gossip.async_diloco import async_diloco
+    from offbeat.algorithms.gossip.cedas import cedas
+    from offbeat.algorithms.gossip.choco import choco
+    from offbeat.algorithms.gossip.contract import Channel, Gossip, NeighbourChannel, Node, Points
+    from offbeat.algorithms.gossip.deepsqueeze import deepsqueeze
+    from offbeat.algorithms.gossip.dsgd import ad_psgd, dsgd
+    from offbeat.algorithms.gossip.exact_diffusion import exact_diffusion
+    from offbeat.algorithms.gossip.gossip_pga import gossip_pga
+    from offbeat.algorithms.gossip.innovation import innovation
+    from offbeat.algorithms.gossip.motef import beer, motef, motef_vr
+    from offbeat.algorithms.gossip.noloco import noloco
+    from offbeat.algorithms.gossip.push import gradient_push
+    from offbeat.algorithms.gossip.quasi_global import qg_dsgd
+    from offbeat.algorithms.gossip.relaysgd import relaysgd
+    from offbeat.algorithms.gossip.scaffnew import graph_scaffnew
+    from offbeat.algorithms.gossip.slowmo import slowmo
+    from offbeat.algorithms.gossip.sparta import sparta
+    from offbeat.algorithms.gossip.tracking import dsgt, momentum_tracking
+else:
+    __getattr__ = export_lazily(__name__)
 
 __all__ = [
     "ALGORITHMS",

@@ -40,6 +40,7 @@ class MeanClip(NamedTuple):
 class AllReduceSGD(Gossip):
     """SGD on the global mean of the nodes' gradients. ``allreduce`` describes the arguments."""
 
+    _family = "all-reduce"
     asynchronous = False
     optimizer_use: OptimizerUse = "mean"
     mean_clip: MeanClip | None = None  # set by a run that clips and has no optimiser
@@ -50,6 +51,15 @@ class AllReduceSGD(Gossip):
         self.momentum = momentum
         self.nesterov = nesterov
         self.allreduce_scheme = scheme
+
+    @property
+    def is_plain_sgd(self) -> bool:
+        """True, except in subclasses, which may take another step."""
+        return type(self) is AllReduceSGD
+
+    def make_mean_clip(self, norm: float, weight_decay: float) -> MeanClip:
+        """Return the ``mean_clip`` for a run with these settings."""
+        return MeanClip(norm, weight_decay)
 
     def init(self, node: Node) -> None:
         node.steps = 0

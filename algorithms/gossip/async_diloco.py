@@ -51,6 +51,7 @@ class OuterRounds(Gossip):
     all nodes take the same steps, and wait for the mean. ``outer`` is the outer optimiser.
     """
 
+    _family = "outer rounds"
     asynchronous = False
     optimizer_use: OptimizerUse = "outer"
     compatible_work = ("local-steps",)

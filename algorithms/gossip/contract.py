@@ -34,7 +34,7 @@ Custom methods get NumPy arrays. Built-in ones get tensors if the task computes 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -225,6 +225,8 @@ class Gossip(ABC):
     # Built-in methods name the channels whose messages can leave sooner or arrive later than usual.
     _published_in_ask: Sequence[str] = ()  # and nowhere else after the start, and read in ``ask``
     _read_in_tell: Sequence[str] = ()  # and not in ``ask``
+    # The runtime has loops of its own for these, which ``runtime.experiment.training`` tells apart.
+    _family: Literal["all-reduce", "outer rounds"] | None = None
 
     def __init__(
         self, channels: Mapping[str, Channel], compressor: str | Compressor = "identity"
@@ -239,6 +241,10 @@ class Gossip(ABC):
 
     def check(self, n: int) -> None:  # noqa: B027 - optional hook
         """Raise ConfigError if the method cannot run on ``n`` nodes."""
+
+    def list_mode_warnings(self, asynchronous: bool) -> list[str]:
+        """Return a warning for each of its options that trains poorly in the run's mode."""
+        return []
 
     @property
     def has_neighbour_channels(self) -> bool:
@@ -348,6 +354,26 @@ class Gossip(ABC):
     def models(self, node: Node) -> NDArray:
         """Return the current model estimate to evaluate, with the shape of ``node.x``."""
         return node.x
+
+
+class Tracking(Gossip):
+    """A method whose nodes step on ``node.v``, their estimate of the mean gradient."""
+
+    optimizer_use: OptimizerUse = "tracked"
+    has_own_momentum = False
+    """Whether it tracks a moving average of weight ``lam``, in place of an optimiser's momentum."""
+    lr: float
+    lam: float
+
+    def _init_optimizer(self, node: Node) -> None:
+        if self.mean_optimizer is not None:
+            node.optimizer_state = self.mean_optimizer.init_state(node.x)
+
+    def _descend(self, node: Node, x: NDArray) -> NDArray:
+        """Return x - lr V, or ``x`` after the step of the run's optimiser on V."""
+        if self.mean_optimizer is None:
+            return x - self.lr * node.v
+        return self.mean_optimizer.step_in_place(x, node.v, node.optimizer_state)
 
 
 def own_gossip(given: object) -> Gossip:

@@ -36,8 +36,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
-from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node
-from offbeat.algorithms.gossip.tracking import Tracking
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node, Tracking
 from offbeat.core.registry import Positive, Share
 
 __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
@@ -46,6 +45,7 @@ __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
 class MoTEF(Tracking):
     """Momentum tracking with compression and error feedback. ``lam = 1`` gives BEER."""
 
+    has_own_momentum = True
     capabilities = ELEMENTWISE
     _published_in_ask = ("x",)
     _read_in_tell = ("v",)

@@ -18,29 +18,12 @@ code starts from one exact average of the first gradients.
 
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
-from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
+from offbeat.algorithms.base import ALGORITHMS, get_method_name
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node, Tracking
 from offbeat.algorithms.gossip.dsgd import Order
 from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["DSGT", "dsgt", "momentum_tracking"]
-
-
-class Tracking(Gossip):
-    """A method whose nodes step on ``node.v``, their estimate of the mean gradient."""
-
-    optimizer_use: OptimizerUse = "tracked"
-    lr: float
-
-    def _init_optimizer(self, node: Node) -> None:
-        if self.mean_optimizer is not None:
-            node.optimizer_state = self.mean_optimizer.init_state(node.x)
-
-    def _descend(self, node: Node, x: NDArray) -> NDArray:
-        """Return x - lr V, or ``x`` after the step of the run's optimiser on V."""
-        if self.mean_optimizer is None:
-            return x - self.lr * node.v
-        return self.mean_optimizer.step_in_place(x, node.v, node.optimizer_state)
 
 
 class DSGT(Tracking):
@@ -53,6 +36,16 @@ class DSGT(Tracking):
         self.lr = lr
         self.momentum = momentum
         self.adapt_first = order == "adapt-then-combine"
+
+    def list_mode_warnings(self, asynchronous: bool) -> list[str]:
+        """Warn if nodes, during a job, would offer their values from before they mixed."""
+        if not (asynchronous and self.adapt_first):
+            return []
+        return [
+            f"Asynchronous {get_method_name(self)} in the order adapt-then-combine "
+            "oscillates if a node is several times slower than its neighbours, and can then "
+            "take ten times as long. Set the algorithm's order to combine-then-adapt."
+        ]
 
     @property
     def _published_in_ask(self) -> tuple[str, ...]:  # type: ignore[override]

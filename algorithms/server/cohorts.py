@@ -57,6 +57,11 @@ class Cohorts(Algorithm):
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
         """Finish a round. ``got`` maps each worker to its update, in ascending worker order."""
 
+    @property
+    def sampled_per_round(self) -> int | None:
+        """How many workers take part in a round, if not all do."""
+        return self.cohort
+
     def check(self, n: int) -> None:
         """Raise ConfigError if the cohort is larger than the number of workers."""
         check_cohort(self.cohort, n)

@@ -7,7 +7,7 @@ and the method reacts through ``Server``: it changes the model and assigns new j
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,10 +15,12 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # re-exported for the methods
 from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse
 from offbeat.algorithms.server.forecast import Forecast
-from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
 from offbeat.core.renamed_members import RenamedMethod, renamed_members
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.server.neurons import NeuronLayout
 
 __all__ = ["Algorithm", "Server", "Update", "of_local_steps"]
 
@@ -94,7 +96,7 @@ class Server(Protocol):
         ...
 
     @property
-    def neuron_layout(self) -> NeuronLayout | None:
+    def neuron_layout(self) -> "NeuronLayout | None":
         """The hidden layers that the work divides among workers; None if it divides none."""
         ...
 

@@ -32,6 +32,8 @@ __all__ = ["DelayAdaptive", "delay_adaptive"]
 class DelayAdaptive(Rule):
     """Scales an update of staleness tau by min(1, concurrency / tau)."""
 
+    accepts_tensors = True
+    is_elementwise = True
     scales_rate = True
     concurrency: int | None = None  # None: the number of workers
 

@@ -46,6 +46,11 @@ class SampledRounds(Plan):
     cohort: int
     round: int = 0  # index of the next round
 
+    @property
+    def sampled_per_round(self) -> int | None:
+        """How many workers take part in a round, if not all do."""
+        return self.cohort
+
     def check(self, n: int) -> None:
         check_cohort(self.cohort, n)
 

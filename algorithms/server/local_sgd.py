@@ -25,15 +25,14 @@ learning rate. Its default rate is therefore scaled down with the number of work
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Literal, TypedDict, Unpack
+from typing import TYPE_CHECKING, Annotated, Literal, TypedDict, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.compression.contract import Compressor
-from offbeat.algorithms.gossip.allreduce import AllReduceAdam, AllReduceSGD
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
+from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.algorithms.server.contract import ALGORITHMS, LOCAL, Server, Update, of_local_steps
 from offbeat.algorithms.server.method import (
     BarrierMean,
@@ -56,6 +55,9 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegative, NonNegativeInt, Positive, PositiveInt
 from offbeat.core.shared_options import Default, expand_options
 from offbeat.topologies.all_reduce import Scheme
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.gossip.allreduce import AllReduceSGD
 
 __all__ = [
     "Delayed",
@@ -244,6 +246,11 @@ class Windows(Plan):
     done: list[int] = field(default_factory=list)  # workers that finished in the current window
     last_s: float = 0.0  # arrival time of the latest result
 
+    @property
+    def policies(self) -> list[object]:
+        """The parts that a user may have replaced."""
+        return [part for part in (self.local, self.shards, self.ahead) if part is not None]
+
     def __post_init__(self) -> None:
         self.any_shard = self.shards is not None
 
@@ -353,12 +360,14 @@ def optimiser(outer: Outer, momentum: float) -> list[Rule]:
 
 def make_serverless(
     lr: float, outer: Outer, momentum: float, scheme: Scheme, **server_options: object
-) -> AllReduceSGD:
+) -> "AllReduceSGD":
     """Return local SGD in which every node applies the outer step to the all-reduced update.
 
     Raises:
         ConfigError: One of ``server_options`` is set.
     """
+    from offbeat.algorithms.gossip.allreduce import AllReduceAdam, AllReduceSGD
+
     for option, value in server_options.items():
         if value:
             raise ConfigError(f"{option} needs a server, and allreduce has none. Remove one.")
@@ -371,7 +380,7 @@ def make_serverless(
 @ALGORITHMS.register("local-sgd")
 def local_sgd(
     *, lr: Positive = 1.0, sample_shards: bool = False, allreduce: Scheme | None = None
-) -> Method | AllReduceSGD:
+) -> Method | Gossip:
     """Synchronous local SGD: each round applies the mean of all workers' updates.
 
     Without ``work`` or an ``optimizer``, an update is a single gradient, and the default ``lr`` is
@@ -402,7 +411,7 @@ def diloco(
     allreduce: Scheme | None = None,
     compressor: str | Compressor | None = None,
     warmup_steps: NonNegativeInt | None = None,
-) -> Method | AllReduceSGD | OuterRounds:
+) -> Method | Gossip:
     """DiLoCo: synchronous local SGD with an outer optimiser.
 
     Args:
@@ -424,6 +433,8 @@ def diloco(
             lr, outer, momentum, allreduce, dylu=dylu, seconds=seconds, sample_shards=sample_shards
         )
         if compressor is not None or warmup_steps:
+            from offbeat.algorithms.gossip.async_diloco import OuterRounds
+
             return OuterRounds(method, compressor or "identity", warmup_steps or 0)
         method.compatible_work = LOCAL
         return method
@@ -441,6 +452,7 @@ def diloco(
 class StepSizePerWorker(Rule):
     """Multiplies the update by min(DILOCO_LR, lr / n), where n is the number of workers."""
 
+    accepts_tensors = True
     lr: float
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:

@@ -44,7 +44,11 @@ Combine = Callable[[Server, NDArray, list[int]], NDArray]
 
 
 class Rule(Protocol):
-    """One transformation in the chain between a worker's update and the server step."""
+    """One transformation in the chain between a worker's update and the server step.
+
+    Built-in rules set ``accepts_tensors`` if they can run on a device, and ``is_elementwise`` if
+    a study may give them the updates of several models side by side.
+    """
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray | None:
         """Return the transformed ``g [d]``, or None to end the chain without a step."""
@@ -65,7 +69,8 @@ def stacks(rule: Rule) -> bool:
 class Plan(Protocol):
     """Decides which worker gets the next job, and when. See ``Schedule`` and ``Windows``.
 
-    A custom plan must implement ``start`` and ``arrived``. The other methods have defaults.
+    A custom plan must implement ``start`` and ``arrived``. The other methods have defaults. A
+    plan whose rounds have only some of the workers gives their number as ``sampled_per_round``.
     """
 
     any_shard: bool = False
@@ -289,6 +294,7 @@ def has_plain_schedule(method: Any) -> TypeGuard[Method]:
 class StepSize(Rule):
     """Multiplies the update by the learning rate ``lr``."""
 
+    accepts_tensors = True
     scales_rate = True
     lr: float
     # Unused. Earlier checkpoints have it, and loading accepts only declared attributes.
@@ -323,6 +329,8 @@ class StalenessWeight(Rule):
     grace, and 1 / (slope (tau - grace) + 1) beyond.
     """
 
+    accepts_tensors = True
+    is_elementwise = True
     power: float = 0.5
     slope: float | None = None
     grace: int = 0
@@ -345,6 +353,8 @@ class StalenessWeight(Rule):
 class Buffer(Rule):
     """Collects ``size`` updates, then passes on their mean."""
 
+    accepts_tensors = True
+    is_elementwise = True
     size: int
     count: int = 0
     total: NDArray | None = None  # [d], sum of the updates so far
@@ -367,6 +377,7 @@ class BarrierMean(Rule):
     Later rules in the chain receive the round's last ``Update``.
     """
 
+    accepts_tensors = True
     combine: Combine | None = None  # a robust replacement for the mean
     rows: list[NDArray] = field(default_factory=list)  # the updates so far, if combine is set
     who: list[int] = field(default_factory=list)  # the worker of each row
@@ -406,6 +417,8 @@ class BarrierMean(Rule):
 class DiscardStale(Rule):
     """Drops updates whose staleness is ``threshold`` or more."""
 
+    accepts_tensors = True
+    is_elementwise = True
     threshold: int
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray | None:

@@ -22,6 +22,7 @@ __all__ = ["Adam", "Compensate", "DelayedNesterov", "Momentum"]
 class Momentum(Rule):
     """Heavy-ball momentum: m <- beta m + g. Outputs m, or g + beta m if ``nesterov`` is set."""
 
+    accepts_tensors = True
     beta: float = 0.9
     nesterov: bool = False
     m: NDArray | None = None  # [d]
@@ -60,6 +61,7 @@ class AveragedMomentum(Momentum):
 class Adam(Rule):
     """Adam (Kingma and Ba, ICLR 2015): m / (1 - beta1^t) / (sqrt(v / (1 - beta2^t)) + eps)."""
 
+    accepts_tensors = True
     beta1: float = 0.9
     beta2: float = 0.999
     eps: float = 1e-8
@@ -95,6 +97,7 @@ class DelayedNesterov(Rule):
     Nesterov step on their mean.
     """
 
+    accepts_tensors = True
     beta: float = 0.9
     n: int | None = 4  # N; None: the number of workers
     c: float = 0.0  # in [0, 1/N]: the share of momentum applied at each update
@@ -138,6 +141,7 @@ class Compensate(Rule):
     Zheng et al., ICML 2017. As in arXiv:2401.09135, it is also applied to pseudo-gradients.
     """
 
+    accepts_tensors = True
     strength: float
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:

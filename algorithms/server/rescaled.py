@@ -29,6 +29,7 @@ __all__ = ["Rescale", "rescaled"]
 class Rescale(Rule):
     """Scales an update by s_i / mean_j s_j, where s_i is worker i's mean job time so far."""
 
+    accepts_tensors = True
     scales_rate = True
     seconds: dict[int, float] = field(default_factory=dict)  # worker -> s_i
     total: float = 0.0  # sum of all s_i

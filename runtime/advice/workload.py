@@ -9,7 +9,6 @@ import numpy as np
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.components import fleet_table, make_fleet, make_part
@@ -18,7 +17,10 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.fitting import needs_topology
 from offbeat.runtime.experiment.loading import KEYS, from_table
 from offbeat.runtime.experiment.momentum import suggest_momentum
-from offbeat.runtime.experiment.training import find_optimizer_use
+from offbeat.runtime.experiment.training import (
+    find_optimizer_use,
+    has_outer_rounds,
+)
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
 from offbeat.workers.fleet.fleet_file import expand_file
@@ -156,7 +158,7 @@ class Workload:
             if steps_on_server and self.scheduler.get("unit") != "epochs":
                 stretch *= workers
             table["scheduler"] = _stretch(_scale_rates(self.scheduler, rate), stretch)
-        has_even_rounds = isinstance(method, Gossip) and not isinstance(method, OuterRounds)
+        has_even_rounds = isinstance(method, Gossip) and not has_outer_rounds(method)
         unit = "steps" if has_even_rounds else "gradients"
         length = math.ceil(steps / setting.local_steps) if has_even_rounds else steps * workers
         table["stop"] = {unit: length}

@@ -15,11 +15,9 @@ from rich.logging import RichHandler
 from rich.table import Table
 from rich.text import Text
 
-from offbeat.algorithms.attacks import ATTACKS
+from offbeat.algorithms.base import AGGREGATORS, ATTACKS, MANIFOLDS
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.gossip import ALGORITHMS
-from offbeat.algorithms.manifolds import MANIFOLDS
-from offbeat.algorithms.robust import AGGREGATORS
 from offbeat.core import system
 from offbeat.core.deprecation import show_deprecations
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError, suggest_name

@@ -1,18 +1,20 @@
 """``offbeat scale``: rescales a learning rate for another batch size, cohort or compressor."""
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from offbeat.algorithms.scaling import NoiseSetting, scaled, scaled_adam
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Spec
 from offbeat.workers.work.optimizers.contract import INNERS
 
+if TYPE_CHECKING:
+    from offbeat.algorithms.scaling import NoiseSetting
+
 KEYS = ("batch", "workers", "omega")
 
 
-def parse_setting(text: str) -> NoiseSetting:
+def parse_setting(text: str) -> "NoiseSetting":
     """Parse a setting such as "batch=32 workers=8 omega=9".
 
     >>> parse_setting("batch=32 omega=9")
@@ -22,6 +24,8 @@ def parse_setting(text: str) -> NoiseSetting:
     ...
     offbeat.ConfigError: scale: unknown key "bach"; did you mean "batch"?
     """
+    from offbeat.algorithms.scaling import NoiseSetting
+
     options: dict[str, float] = {}
     for word in text.split():
         key, _, value = word.partition("=")
@@ -47,6 +51,8 @@ def scale(
     sign: Annotated[bool, typer.Option(help="The method averages the signs of updates.")] = False,
 ) -> None:
     """Rescale a learning rate, or Adam's options, to keep the gradient noise the same."""
+    from offbeat.algorithms.scaling import scaled, scaled_adam
+
     settings = parse_setting(before), parse_setting(after)
     try:
         lr = float(what)

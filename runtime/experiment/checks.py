@@ -27,7 +27,6 @@ from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.fleet_file import LINK_SETTINGS
 from offbeat.workers.fleet.links import SERVER
 from offbeat.workers.tasks import TorchTask
-from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.configured import find_local_epochs
@@ -35,11 +34,11 @@ from offbeat.workers.work.contract import (
     WORK,
     Work,
     as_work,
+    find_personal_layer,
     get_server_input_shapes,
     get_update_size,
     iter_layers,
 )
-from offbeat.workers.work.personal import find_personal_layer
 from offbeat.workers.work.steps import LocalSteps
 
 MAX_RECORDED_NODES = 200  # whose models record.nodes evaluates one by one
@@ -248,12 +247,8 @@ def find_attack_errors(experiment: ExperimentFields) -> Messages:
 
 def find_work_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error if the workers' local update rule does not suit the method."""
-    work: Work | None = experiment.work
-    parts = experiment.task.workers
-    while work is not None:
-        if isinstance(work, Attacking) and max(work.attackers, default=0) >= parts:
-            yield f"attacking: there is no worker {max(work.attackers)}; they are 0..{parts - 1}"
-        work = as_work(work).work
+    for layer in iter_layers(as_work(experiment.work)):
+        yield from layer.list_task_errors(experiment.task)
     needs = experiment.algorithm.compatible_work
     spec = experiment.work.spec
     name = get_method_name(experiment.algorithm)
@@ -296,7 +291,7 @@ def is_method_specific(experiment: ExperimentFields) -> bool:
 
 def is_compatible(needs: Sequence[str], work: Work, seed: int) -> bool:
     """Return whether ``work`` is one of ``needs``, each a name or a complete spec string."""
-    if isinstance(work, Attacking):
+    if as_work(work).only_alters_updates:
         return is_compatible(needs, as_work(work.work), seed)
     inner = as_work(work.work or work).spec  # of compressed work
     names = {need for need in needs if "(" not in need}

@@ -4,19 +4,6 @@ from collections.abc import Mapping
 from numbers import Integral
 from typing import Any, TypeVar
 
-# Importing these registers their update rules and optimisers.
-import offbeat.workers.work.adaptive
-import offbeat.workers.work.consensus
-import offbeat.workers.work.costless
-import offbeat.workers.work.dual
-import offbeat.workers.work.entropy
-import offbeat.workers.work.extragradient
-import offbeat.workers.work.fedbr
-import offbeat.workers.work.optimizers.coordinate_clip
-import offbeat.workers.work.optimizers.microadam
-import offbeat.workers.work.path_steps
-import offbeat.workers.work.sketched
-import offbeat.workers.work.subnetworks  # noqa: F401
 from offbeat.algorithms.base import completed, find_default_work
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip

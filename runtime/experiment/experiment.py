@@ -12,7 +12,6 @@ import tomli_w
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.tracking import DSGT
 from offbeat.core import input_rules as rules
 from offbeat.core.deprecation import load_wrapper, old_names
 from offbeat.core.errors import ConfigError
@@ -49,7 +48,6 @@ from offbeat.workers.work.configured import (
     select_gradient_work,
 )
 from offbeat.workers.work.contract import as_work, gradient
-from offbeat.workers.work.subnetworks import NeuronSteps
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
@@ -128,7 +126,8 @@ class Experiment(ExperimentFields):
         # Each of these raises now if the task has no epochs to count.
         _ = self.ends, self.intervals
         self._note_unused_momentum()
-        self._note_stale_tracking()
+        if isinstance(self.algorithm, Gossip):
+            self.notes.extend(self.algorithm.list_mode_warnings(self.asynchronous))
 
     def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
@@ -238,19 +237,9 @@ class Experiment(ExperimentFields):
                 "only the learning rate. Pass an optimizer, or cycle_momentum=False."
             )
 
-    def _note_stale_tracking(self) -> None:
-        """Warn of tracking whose nodes, during a job, offer their values from before they mixed."""
-        if isinstance(self.algorithm, DSGT) and self.algorithm.adapt_first and self.asynchronous:
-            self.notes.append(
-                f"Asynchronous {get_method_name(self.algorithm)} in the order adapt-then-combine "
-                "oscillates if a node is several times slower than its neighbours, and can then "
-                "take ten times as long. Set the algorithm's order to combine-then-adapt."
-            )
-
     def _recompute_divided_statistics(self) -> None:
         """Evaluate with the whole network's BatchNorm statistics, which no subnetwork has seen."""
-        rule = innermost(self.work)
-        is_divided = isinstance(rule, NeuronSteps) and rule.batch_norm and rule.neuron_layout
+        is_divided = innermost(self.work).needs_recomputed_buffers
         if is_divided and isinstance(self.task, TorchTask) and self.task.buffer_layout is not None:
             task = copy(self.task)
             task.recompute_buffers = True

@@ -4,8 +4,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.allreduce import AllReduceSGD, MeanClip
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules as rules
 from offbeat.runtime.experiment import training
@@ -26,6 +24,7 @@ from offbeat.workers.work.contract import OwnLoop, Work, as_work, gradient
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
 if TYPE_CHECKING:
+    from offbeat.algorithms.gossip.allreduce import MeanClip
     from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
 
@@ -72,12 +71,12 @@ class ExperimentFields:
     @property
     def has_outer_rounds(self) -> bool:
         """Whether a job is one local step, and a round has several."""
-        return isinstance(self.algorithm, OuterRounds)
+        return training.has_outer_rounds(self.algorithm)
 
     @property
     def warmup_rounds(self) -> int:
         """The first rounds, which are one step on the mean gradient each."""
-        return self.algorithm.warmup_steps if isinstance(self.algorithm, OuterRounds) else 0
+        return self.algorithm.warmup_steps if training.has_outer_rounds(self.algorithm) else 0
 
     @property
     def has_uneven_rounds(self) -> bool:
@@ -90,17 +89,18 @@ class ExperimentFields:
         return (self.given_work if self.has_outer_rounds else self.work).steps
 
     @property
-    def mean_clip(self) -> MeanClip | None:
+    def mean_clip(self) -> "MeanClip | None":
         """The clipping of the all-reduced gradient, in a run without an optimiser."""
         method = self.algorithm
-        steps_on_mean = isinstance(method, AllReduceSGD) and method.optimizer_use == "mean"
-        if self.optimizer is not None or not steps_on_mean:
+        if not training.is_all_reduce_sgd(method):
+            return None
+        if self.optimizer is not None or method.optimizer_use != "mean":
             return None
         work: Any = self.given_work
         norm = find_gradient_clip(work)
         if norm is None or work.warmup or work.total is not None:
             return None
-        return MeanClip(norm, self.weight_decay)
+        return method.make_mean_clip(norm, self.weight_decay)
 
     @property
     def balance_rules(self) -> Balance | None:

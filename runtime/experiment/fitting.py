@@ -6,12 +6,15 @@ from typing import Any, NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.algorithms.server import Algorithm
 from offbeat.core.deprecation import load_wrapper
 from offbeat.runtime.experiment.checks import MODES, is_compatible
 from offbeat.runtime.experiment.components import make_part
-from offbeat.runtime.experiment.training import STEPPED_BY_METHOD, find_optimizer_use
+from offbeat.runtime.experiment.training import (
+    STEPPED_BY_METHOD,
+    find_optimizer_use,
+    has_outer_rounds,
+)
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.work.compressed import Compressed
@@ -19,10 +22,10 @@ from offbeat.workers.work.contract import (
     WORK,
     Work,
     as_work,
+    find_personal_layer,
     get_server_input_shapes,
     get_update_size,
 )
-from offbeat.workers.work.personal import find_personal_layer
 
 Method = Algorithm | Gossip
 
@@ -102,7 +105,7 @@ def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, 
     if key == "scheduler":
         return bool(method.schedulable)
     if key == "balance":
-        return value == "" or not isinstance(method, OuterRounds)
+        return value == "" or not has_outer_rounds(method)
     if key == "work":
         return _takes_work(method, as_work(make_part(WORK, value, seed=0)), "optimizer" in table)
     if not isinstance(method, Gossip):

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, TypeGuard
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.motef import MoTEF
+from offbeat.algorithms.gossip.contract import Tracking
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import DiscardStale
 from offbeat.core.errors import ConfigError
@@ -18,9 +18,11 @@ DEFAULT_LAM = 0.1
 MAX_EXCESS = 0.45  # of a momentum over the suitable one, without a warning
 
 
-def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[MoTEF]:
+def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[Tracking]:
     """Return whether the method's momentum takes the place of the optimiser's."""
-    return isinstance(method, MoTEF) and method.lam < 1 and find_optimizer_use(method) == "tracked"
+    if not isinstance(method, Tracking) or not method.has_own_momentum:
+        return False
+    return method.lam < 1 and find_optimizer_use(method) == "tracked"
 
 
 def suggest_momentum(concurrency: int) -> float:
@@ -61,7 +63,7 @@ def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: in
     ]
 
 
-def _move_momentum(method: MoTEF, optimizer: "Optimizer") -> list[str]:
+def _move_momentum(method: Tracking, optimizer: "Optimizer") -> list[str]:
     name = get_method_name(method)
     kind = type(optimizer).__name__
     momentum = find_momentum(optimizer)

@@ -5,7 +5,6 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.fields import ExperimentFields
-from offbeat.workers.probes.certified import Certify
 from offbeat.workers.tasks.contract import HELD_OUT, TEST, TRAIN
 from offbeat.workers.tasks.isolation import guarded
 
@@ -28,10 +27,10 @@ def get_splits(experiment: ExperimentFields) -> dict[str, str]:
                 f'task.splits["{metric}"] is {split!r}. Use "{TRAIN}", "{HELD_OUT}" or "{TEST}".'
             )
     splits = _add_derived(splits)
-    # certify(own=True) switches to each worker's training samples if there are several models.
-    mixed = any(isinstance(probe, Certify) and probe.own for probe in experiment.evaluate.probes())
-    if mixed and splits.get("certified") != TRAIN:
-        splits.pop("certified", None)
+    for probe in experiment.evaluate.probes():
+        for metric in getattr(probe, "metrics_on_own_shards", ()):
+            if splits.get(metric) != TRAIN:
+                splits.pop(metric, None)
     return splits
 
 

@@ -4,12 +4,11 @@ import math
 from copy import copy
 from dataclasses import replace
 from inspect import signature
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse, get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
-from offbeat.algorithms.server.fedavg import SampledRounds
 from offbeat.algorithms.server.method import BarrierMean, Buffer
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import hash_state, is_offbeat_class
@@ -18,6 +17,10 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded, is_builtin
 from offbeat.workers.work.configured import find_local_epochs
 from offbeat.workers.work.contract import Work
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+    from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
 Rule = TypeVar("Rule", Stop, Evaluate)
 STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
@@ -123,8 +126,17 @@ def convert_epochs(rule: Rule, task: Task, work: Work, round_gradients: int | No
 
 def get_cohort(method: Algorithm | Gossip) -> int | None:
     """Return how many workers a method samples for each round; None if it samples none."""
-    plan = getattr(method, "schedule", method)
-    return plan.cohort if isinstance(plan, Cohorts | SampledRounds) else None
+    return getattr(getattr(method, "schedule", method), "sampled_per_round", None)
+
+
+def is_all_reduce_sgd(method: object) -> TypeGuard["AllReduceSGD"]:
+    """Return whether all nodes take the same step, on the mean of their results."""
+    return getattr(method, "_family", None) == "all-reduce"
+
+
+def has_outer_rounds(method: object) -> TypeGuard["OuterRounds"]:
+    """Return whether a job is one local step, and the runtime decides when a round ends."""
+    return getattr(method, "_family", None) == "outer rounds"
 
 
 def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_steps: int) -> int:

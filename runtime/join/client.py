@@ -6,11 +6,11 @@ import time
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.absmax import Absmax
 from offbeat.core import system
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import FIRST_REMINDER_S, REMINDER_INTERVAL_S, log
@@ -23,6 +23,9 @@ from offbeat.runtime.engines.zmq.protocol.worker import MustRestart
 from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.worker import FAREWELL_S, Worker
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.compression.absmax import Absmax
 
 
 class BackgroundClient(Worker):
@@ -53,7 +56,7 @@ class BackgroundClient(Worker):
         shapes: str,
         memory: Callable[[int], NDArray[np.uint8]],
         forgets: bool = False,
-        compressor: Absmax | None = None,
+        compressor: "Absmax | None" = None,
         frozen: Digests | None = None,
         download_bits: int = 0,
     ) -> None:

@@ -14,7 +14,6 @@ from offbeat.runtime.run import checkpoint
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.contract import TEST, TRAIN, VALIDATION
 from offbeat.workers.tasks.locking import synchronized
-from offbeat.workers.tasks.paths import Paths
 from offbeat.workers.tasks.torch.fingerprint import (
     fingerprint_samples,
     fingerprint_values,
@@ -28,7 +27,7 @@ Record = dict[str, dict[str, Any]]
 
 
 def _find_torch_task(task: Task) -> TorchTask | None:
-    inner = task.task if isinstance(task, Paths) else task
+    inner = vars(task)["task"] if getattr(type(task), "uses_inner_task_data", False) else task
     return inner if isinstance(inner, TorchTask) else None
 
 

@@ -5,7 +5,6 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from offbeat.algorithms.server.fedavg import SampledRounds
 from offbeat.runtime.experiment.evaluation import default_samples, evaluates_subsets, is_small
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.contract import TEST, VALIDATION
@@ -59,7 +58,8 @@ def _count_evaluated_shards(experiment: Experiment) -> int | None:
     Each shard takes a forward pass of its own, which for a thousand would outweigh the training.
     """
     plan = getattr(experiment.algorithm, "schedule", None)
-    if not isinstance(plan, SampledRounds):
+    cohort: int | None = getattr(plan, "sampled_per_round", None)
+    if cohort is None:
         return None
     task: Any = experiment.task
     watched = [*experiment.stop.targets]
@@ -69,7 +69,7 @@ def _count_evaluated_shards(experiment: Experiment) -> int | None:
         watched.append("loss")
     if not all(metric.startswith((f"{VALIDATION}_", f"{TEST}_")) for metric in watched):
         return None  # a decision rests on the training metrics
-    shards = max(MIN_SHARDS, plan.cohort)
+    shards = max(MIN_SHARDS, cohort)
     return shards if 2 * shards <= task.workers else None
 
 

@@ -3,14 +3,13 @@
 import math
 import operator
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from offbeat.algorithms.attacks import Attackers
 from offbeat.algorithms.server import Update
-from offbeat.algorithms.server.neurons import NeuronLayout
+from offbeat.algorithms.server.contract import Server
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import dtype_of
@@ -21,6 +20,9 @@ from offbeat.workers.layout import find_embeddings, is_network
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.steps import LocalSteps
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.server.neurons import NeuronLayout
 
 MAX_SCHEDULED_STEPS = 2**40  # a learning-rate schedule counts as finished beyond this
 MAX_WARMUP_STEPS = 10**5  # searched for a schedule's peak
@@ -45,10 +47,10 @@ class ServerState:
         "_scheduler",
         "_seed",
         "_sends_model_parts",
-        "attackers",
         "cancel",
         "carry",
         "find_total_steps",
+        "forge_updates",
         "n",
         "on_device",
         "regions",
@@ -73,7 +75,8 @@ class ServerState:
         self.cancel = scheduler.cancel
         self.transfer_model = self.carry = scheduler.transfer_model
         self.speed = records.speed
-        self.attackers: Attackers | None = None
+        # Replaces some of a round's updates, in a fleet with Byzantine workers.
+        self.forge_updates: Callable[[Server, dict[int, NDArray]], dict[int, NDArray]] | None = None
         self.find_total_steps: Callable[[], float] | None = None  # where a schedule ends
         self._seed = seed
         self._scheduler = scheduler
@@ -195,7 +198,7 @@ class ServerState:
 
     def apply_attacks(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
         """Return a round's updates by worker, with those of Byzantine workers replaced."""
-        return got if self.attackers is None else self.attackers.answer(self, got)
+        return got if self.forge_updates is None else self.forge_updates(self, got)
 
     answers = apply_attacks  # the name in earlier releases
 
@@ -222,7 +225,7 @@ class ServerState:
         return self._embeddings
 
     @property
-    def neuron_layout(self) -> NeuronLayout | None:
+    def neuron_layout(self) -> "NeuronLayout | None":
         """The neurons of the model, if the work trains subnetworks."""
         return getattr(innermost(self._scheduler.work), "neuron_layout", None)
 

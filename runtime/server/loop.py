@@ -41,7 +41,7 @@ from offbeat.workers.run_progress import PROGRESS, RunProgress
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.torch.scope import use_scope
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.personal import evaluated, find_personal_layer
+from offbeat.workers.work.contract import find_personal_layer
 
 FAST_PATH = "vectorised arrivals"
 
@@ -94,7 +94,9 @@ class ServerLoop(Loop):
             if server_class is ServerState:  # the workers follow the schedule
                 workers.mark_job = self._mark_job
                 self.server.find_total_steps = self._estimate_total_steps
-        self.attackers = self.server.attackers = experiment.fleet.liars()
+        self.attackers = experiment.fleet.liars()
+        if self.attackers is not None:
+            self.server.forge_updates = self.attackers.answer
 
         # A custom algorithm may modify arrays in place, so it is given copies.
         self._copies_inputs = not is_builtin(self.algorithm)
@@ -402,7 +404,7 @@ class ServerLoop(Loop):
             if personal is None:
                 metrics = self._evaluate_task(self.x)
             else:
-                metrics = self._check_loss(evaluated(self.task, models, personal.mine(self.task)))
+                metrics = self._check_loss(personal.evaluate_worker_models(self.task, models))
             metrics |= self.algorithm.facts(self._server_view)
             metrics |= self._run_probes(self.x, models)
         if self.attackers:

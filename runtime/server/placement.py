@@ -12,18 +12,9 @@ from typing import TYPE_CHECKING, Any
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server import Algorithm
-from offbeat.algorithms.server.delay_adaptive import DelayAdaptive
-from offbeat.algorithms.server.local_sgd import StepSizePerWorker, Windows
 from offbeat.algorithms.server.method import (
-    BarrierMean,
-    Buffer,
-    DiscardStale,
     Method,
-    StalenessWeight,
-    StepSize,
 )
-from offbeat.algorithms.server.outer import Adam, Compensate, DelayedNesterov, Momentum
-from offbeat.algorithms.server.rescaled import Rescale
 from offbeat.core.state import Tree, move_arrays
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.in_process import InProcessBackend
@@ -39,20 +30,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("offbeat")
 
-TENSOR_RULES = (
-    Adam,
-    BarrierMean,
-    Buffer,
-    Compensate,
-    DelayAdaptive,
-    DelayedNesterov,
-    DiscardStale,
-    Momentum,
-    Rescale,
-    StalenessWeight,
-    StepSize,
-    StepSizePerWorker,
-)
 MAX_MEMORY_SHARE = 0.5  # of a GPU; the rest is left for data and activations
 SERVER_MODELS = 6  # the model, the rules' state and the temporaries of a step
 
@@ -99,13 +76,10 @@ def runs_on_tensors(method: object) -> bool:
     """Return whether all parts of a server method are built in, and compute on tensors too."""
     if not isinstance(method, Method) or not is_builtin(method):
         return False
-    plan = method.schedule
-    if isinstance(plan, Windows):
-        parts = [part for part in (plan.local, plan.shards, plan.ahead) if part is not None]
-        if not all(map(is_builtin, parts)):
-            return False
+    if not all(map(is_builtin, getattr(method.schedule, "policies", ()))):
+        return False
     return all(
-        isinstance(rule, TENSOR_RULES) and getattr(rule, "combine", None) is None
+        getattr(rule, "accepts_tensors", False) and getattr(rule, "combine", None) is None
         for rule in method.rules
     )
 

@@ -20,11 +20,11 @@ from offbeat.workers.work.compressed import SENT, Compressed
 from offbeat.workers.work.configured import AVERAGE
 from offbeat.workers.work.contract import (
     WorkerState,
+    find_personal_layer,
     get_server_input_shapes,
     get_update_size,
     make_worker_state,
 )
-from offbeat.workers.work.personal import OWN, find_personal_layer
 
 
 class WorkerStateStore:
@@ -168,4 +168,4 @@ class WorkerStateStore:
         personal = find_personal_layer(self._work)
         if personal is None:
             return x[None]
-        return personal.models(self._task, x, self.rows[OWN])
+        return personal.build_worker_models(self._task, x, self.rows)

@@ -23,7 +23,6 @@ from offbeat.runtime.gossip.loop import summarise_nodes
 from offbeat.runtime.studies.lines import Line, Table, encode_line, start_line
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
-from offbeat.workers.probes.landscape import between, hill
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 
@@ -85,6 +84,8 @@ def _execute(job: CellJob) -> Line:
     line = summarize_result(result, job.metric)
     second = build_second_experiment(job.table)
     if second is not None:
+        from offbeat.workers.probes.landscape import between, hill
+
         second_x = api.execute(second, None).x
         losses = between(experiment.task, result.x, second_x, BARRIER_POINTS)
         line["final"]["barrier"] = hill(losses)

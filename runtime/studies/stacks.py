@@ -16,12 +16,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.algorithms.server.contract import Server, Update
-from offbeat.algorithms.server.delay_adaptive import DelayAdaptive
 from offbeat.algorithms.server.method import (
-    Buffer,
-    DiscardStale,
     Rule,
-    StalenessWeight,
     StepSize,
     has_plain_schedule,
 )
@@ -37,11 +33,10 @@ from offbeat.workers.tasks.side_by_side import SideBySide
 MAX_CELLS = 8  # in one stack
 MAX_PARAMETERS = 2**15  # in one stack; beyond that, arithmetic dominates and stacking gains nothing
 # Only settings that do not depend on the model's values, its size or the wall clock are allowed.
-# To allow a new rule or task, add it here and to test_stacks.py.
+# To allow a new task, add it here and to test_stacks.py.
 STACKABLE_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "seed", "files"}
 STACKABLE_BUDGETS = {"steps", "seconds", "gradients"}
 STACKABLE_TASKS = ("logistic", "mlp", "quadratic")  # their memory does not grow with the batch
-STACKABLE_RULES = (Buffer, DelayAdaptive, DiscardStale, StalenessWeight)  # all are elementwise
 
 
 class StepSizePerParameter(Rule):
@@ -106,7 +101,8 @@ def _find_obstacle_in_parts(table: Table) -> str | None:
     if not has_plain_schedule(method):
         return "the method has its own way of assigning jobs"
     *rules, last_rule = method.rules
-    if type(last_rule) is not StepSize or any(type(rule) not in STACKABLE_RULES for rule in rules):
+    is_elementwise = all(vars(type(rule)).get("is_elementwise") for rule in rules)  # not inherited
+    if type(last_rule) is not StepSize or not is_elementwise:
         return "the method's update is not known to be elementwise"
     return None
 

@@ -12,11 +12,11 @@ import numpy as np
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.experiment.fitting import fit_settings
+from offbeat.runtime.experiment.training import has_outer_rounds
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet
 
@@ -54,9 +54,7 @@ def build_stand_in(
     size = STAND_IN_PARAMETERS
     if isinstance(method, Gossip):
         assert method.spec is not None
-        if isinstance(
-            method, OuterRounds
-        ):  # its step counts must be a negligible part of a message
+        if has_outer_rounds(method):  # its step counts must be a negligible part of a message
             size = OUTER_ENTRIES * (fleet.workers if method.gathers_updates else 4)
         if method.allreduce_scheme is not None:  # its pieces must be equal
             size = fleet.workers * ceil(size / fleet.workers)

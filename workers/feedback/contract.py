@@ -23,7 +23,7 @@ from offbeat.core.tensors import dtype_of, is_tensor, to_device, to_numpy
 
 __all__ = ["Feedback", "Jobs", "beside", "contractive", "none"]
 
-FEEDBACK = Registry("feedback")
+FEEDBACK = Registry("feedback", has_catalog=True)
 Rows = dict[str, Array]
 
 

@@ -4,13 +4,13 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import BeforeValidator, Field
 
-from offbeat.algorithms.attacks import ATTACKS, Attackers
+from offbeat.algorithms.base import ATTACKS
 from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_WORKERS, check_limit, check_memory, check_nesting
@@ -30,6 +30,9 @@ from offbeat.workers.fleet.fleet_file import FILE_KEY, LINK_SETTINGS, expand_fil
 from offbeat.workers.fleet.links import Delay, Links, Rate, network
 from offbeat.workers.fleet.speeds import BLOCK, Clock, Constant, Law, parse
 from offbeat.workers.fleet.traces import recorded_workers
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.attacks import Attackers
 
 __all__ = ["Fleet", "Outage", "Timing", "outside"]
 
@@ -135,7 +138,7 @@ class Fleet:
         """Whether gossip messages may be lost."""
         return self.loss > 0 if self.links is None else self.links.lossy
 
-    def liars(self) -> Attackers | None:
+    def liars(self) -> "Attackers | None":
         """Return the Byzantine workers and their attack, or None if there are none."""
         if bool(self.attackers) != bool(self.attack):
             raise ConfigError(
@@ -148,6 +151,8 @@ class Fleet:
                 f"attackers: there is no worker {max(self.attackers)}; they are "
                 f"0..{self.workers - 1}"
             )
+        from offbeat.algorithms.attacks import Attackers
+
         return Attackers(self.attackers, ATTACKS.parse(self.attack))
 
     def law(self) -> Law:

@@ -42,6 +42,7 @@ class Certify(Probe):
         self.radius = radius
         self.mix = mix
         self.own = own
+        self.metrics_on_own_shards = ("certified",) if own else ()
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
         if len(models) == 1:

@@ -14,13 +14,15 @@ from offbeat.workers.tasks.contract import Task
 
 __all__ = ["Probe"]
 
-PROBES = Registry("probe", group="offbeat.probes")
+PROBES = Registry("probe", group="offbeat.probes", has_catalog=True)
 
 
 class Probe(ABC):
     """Base class of probes. A probe keeps no state, so that a resumed run measures the same."""
 
     spec: Spec | None = None
+    metrics_on_own_shards: tuple[str, ...] = ()
+    """The metrics that switch to each worker's training samples if there are several models."""
 
     @abstractmethod
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:

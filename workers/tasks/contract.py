@@ -18,7 +18,7 @@ from offbeat.workers.tasks.torch.buffers import BufferLayout
 
 __all__ = ["Task", "lacking"]
 
-TASKS = Registry("task", group="offbeat.tasks")
+TASKS = Registry("task", group="offbeat.tasks", has_catalog=True)
 
 # The values of Task.splits.
 TRAIN = "train"

@@ -37,6 +37,8 @@ class Paths(Task):
             workers.
     """
 
+    uses_inner_task_data = True  # so a resume checks the data of ``task``
+
     def __init__(self, task: Task, grid: Sequence[int]) -> None:
         if isinstance(task, TorchTask):
             task = task.for_run(int(np.prod(grid)), None)

@@ -35,6 +35,8 @@ class DeltaSteps(Corrected):
     eta <- min(gamma |dy| / (2 |dg|), sqrt(1 + delta theta) eta) ;  theta = eta / previous eta.
     """
 
+    _accepts_tensors = True
+
     def __init__(self, steps: int, eta: float, gamma: float, delta: float) -> None:
         self.steps = steps
         self.eta = eta

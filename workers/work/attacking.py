@@ -5,7 +5,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.attacks import ATTACKS, Attack
+from offbeat.algorithms.attacks import Attack
+from offbeat.algorithms.base import ATTACKS
 from offbeat.core.array_types import as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
@@ -30,12 +31,20 @@ __all__ = ["Attacking", "attacking"]
 class Attacking(Work):
     """Runs ``work``, and applies ``attack`` to the updates of the shards in ``attackers``."""
 
+    only_alters_updates = True
+
     def __init__(self, attackers: list[int], attack: Attack, work: Work, seed: int) -> None:
         self.attackers = attackers
         self.attack = attack
         self.work = work
         self.seed = seed
         self.steps = work.steps
+
+    def list_task_errors(self, task: Task) -> list[str]:
+        last = max(self.attackers, default=0)
+        if last < task.workers:
+            return []
+        return [f"attacking: there is no worker {last}; they are 0..{task.workers - 1}"]
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
         return make_worker_state(self.work, n, x)

@@ -58,6 +58,8 @@ class BalancedWork(WorkWrapper):
         is_weighted: Whether results are weighted by their samples.
     """
 
+    _accepts_tensors = True
+
     def __init__(self, work: Work, batch: int, has_server: bool, is_weighted: bool = False) -> None:
         super().__init__(work)
         self._plan_names = PLAN_NAMES if is_weighted else PLAN_NAMES[:-1]

@@ -21,8 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor, Message, identity
-from offbeat.algorithms.compression.contract import Stack, made
-from offbeat.algorithms.compression.powersgd import LayerwisePowerSGD
+from offbeat.algorithms.compression.contract import Stack, WarmStarted, made
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
@@ -47,7 +46,7 @@ __all__ = ["Compressed", "RoundedInTransit", "compressed"]
 
 # Keys in the workers' state.
 SENT = "sent"  # h, which the worker and the server both hold
-WARM = "powersgd.q"  # the factors that PowerSGD starts from
+WARM = "powersgd.q"  # what a ``WarmStarted`` compressor starts from
 
 
 class Compressed(Work):
@@ -61,6 +60,8 @@ class Compressed(Work):
         feedback: The error feedback.
         seed: Seeds the compressor, together with each job's shard and minibatch index.
     """
+
+    binds_to_task = True
 
     def __init__(self, compressor: Compressor, work: Work, feedback: Feedback, seed: int) -> None:
         self.compressor = compressor
@@ -91,7 +92,7 @@ class Compressed(Work):
         d = get_update_size(self, x.size)
         x = np.zeros(d, x.dtype)
         self.feedback.check(self.compressor, d)
-        if isinstance(self.compressor, LayerwisePowerSGD) and self.compressor.warm_size:
+        if isinstance(self.compressor, WarmStarted) and self.compressor.warm_size:
             state = state | {WARM: np.zeros((n, self.compressor.warm_size), x.dtype)}
         if not self.feedback.needed(self.compressor, d):
             return state
@@ -206,8 +207,8 @@ class Compressed(Work):
         return [rng(self.seed, "compress update", *job) for job in address]
 
     def _compress_warm(self, v: Array, jobs: Jobs, kept: WorkerState) -> Message:
-        """Return PowerSGD's message of v, and replace the factors in ``kept``."""
-        assert isinstance(self.compressor, LayerwisePowerSGD)
+        """Return the message of v, and replace the compressor's state in ``kept``."""
+        assert isinstance(self.compressor, WarmStarted)
         warm = np.array(to_numpy(kept[WARM]))
         message = self.compressor.compress_warm(v, self._make_generators(jobs), warm)
         kept[WARM] = beside(warm, kept[WARM])

@@ -21,10 +21,10 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.passes import samples_in_passes
 from offbeat.workers.tasks.torch.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
 from offbeat.workers.tasks.views import WithWeightDecay
-from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import (
+    Corrected,
     Gradient,
     Work,
     WorkerState,
@@ -36,11 +36,9 @@ from offbeat.workers.work.contract import (
     make_worker_state,
     updated,
 )
-from offbeat.workers.work.corrected import Corrected
 from offbeat.workers.work.epochs import LocalEpochs
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.steps import LocalSteps, local_steps
-from offbeat.workers.work.subnetworks import NeuronSteps
 from offbeat.workers.work.wrapper import WorkWrapper
 
 if TYPE_CHECKING:
@@ -232,11 +230,11 @@ def _bind_to_task(work: Work, task: Task) -> Work:
             if find_local_epochs(inner) is not None:
                 _check_wraps_epochs(work)
                 work.steps = inner.steps
-    return work.for_task(task) if isinstance(work, Compressed | NeuronSteps | LocalSteps) else work
+    return work.for_task(task) if work.binds_to_task else work
 
 
 def _check_wraps_epochs(wrapper: Work) -> None:
-    if not isinstance(wrapper, Compressed | Attacking):
+    if not (isinstance(wrapper, Compressed) or wrapper.only_alters_updates):
         name = wrapper.spec.name if wrapper.spec else type(wrapper.unconfigured or wrapper).__name__
         raise ConfigError(f'work: "{name}" counts its own steps. Use local-steps(steps=...) in it.')
 
@@ -312,6 +310,8 @@ class ScheduledWork(WorkWrapper):
     variates such as SCAFFOLD's divide by it.
     """
 
+    _accepts_tensors = True
+
     def __init__(self, work: Corrected, rates: ScheduledRates, first_draw: int) -> None:
         super().__init__(work)
         self.rates = rates
@@ -380,6 +380,8 @@ class JobExtras:
 
 class WorkWithExtras(WorkWrapper):
     """Runs ``work`` with the buffers and weight decay of ``JobExtras``."""
+
+    _accepts_tensors = True
 
     def __init__(self, work: Work, extras: JobExtras) -> None:
         super().__init__(work)

@@ -11,7 +11,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from copy import copy
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from numpy.typing import NDArray
 
@@ -38,7 +38,7 @@ __all__ = [
     "width",
 ]
 
-WORK = Registry("work")
+WORK = Registry("work", has_catalog=True)
 
 WorkerState = dict[str, NDArray]
 """State that workers keep between jobs: name -> array with one row per worker."""
@@ -68,6 +68,23 @@ class Work(ABC):
     """Whether it is the worker side of one particular method, and unusable with others."""
     unconfigured: Any = None
     """The object from which an experiment derived this one; None if it is the user's original."""
+    binds_to_task: bool = False
+    """Whether a run must replace it by the result of ``for_task``."""
+    only_alters_updates: bool = False
+    """Whether it runs the jobs of ``work`` unchanged, and so suits the methods that that suits."""
+    needs_recomputed_buffers: bool = False
+    """Whether no job runs the whole model, so that evaluations need new BatchNorm statistics."""
+    # Of built-in rules: whether ``update`` takes tensors, and the state that may stay on a device.
+    _accepts_tensors: bool = False
+    _device_state_names: tuple[str, ...] = ()
+
+    def for_task(self, task: Task) -> "Work":
+        """Return a copy that is fitted to ``task``. It is called if ``binds_to_task`` is set."""
+        return self
+
+    def list_task_errors(self, task: Task) -> list[str]:
+        """Return a message for each of its options that does not suit ``task``."""
+        return []
 
     @property
     def is_plain_gradient(self) -> bool:
@@ -136,6 +153,28 @@ class Work(ABC):
         Returns:
             The losses ``[k]`` and the updates ``[k, update_size(d)]``.
         """
+
+
+class Corrected(Work):
+    """Base class of update rules that define their own local step. A schedule scales ``lr``."""
+
+    def with_lr_factor(self, factor: float) -> Self:
+        """Return a copy whose ``lr`` is multiplied by ``factor``, for a schedule."""
+        work: Any = copy(self)
+        work.lr *= factor
+        return work
+
+
+class PersonalizedWork(Work):
+    """Base class of update rules under which each worker of a server has a model of its own."""
+
+    @abstractmethod
+    def build_worker_models(self, task: Task, x: NDArray, state: WorkerState) -> NDArray:
+        """Return the workers' models ``[n, d]``, given the server's and all workers' state."""
+
+    @abstractmethod
+    def evaluate_worker_models(self, task: Task, models: NDArray) -> dict[str, float]:
+        """Return the metrics of ``models [n, d]``, which replace those of the server's model."""
 
 
 @renamed_members(INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE, wraps="_original")
@@ -220,6 +259,12 @@ def iter_layers(work: Work) -> Iterator[Work]:
         yield from iter_layers(as_work(work.work))
 
 
+def find_personal_layer(work: object) -> PersonalizedWork | None:
+    """Return the layer of ``work`` that gives each worker its own model, or None."""
+    layers = iter_layers(as_work(work))
+    return next((layer for layer in layers if isinstance(layer, PersonalizedWork)), None)
+
+
 def copy_rows(state: WorkerState, rows: int | slice = slice(None)) -> WorkerState:
     """Return writable copies of some rows of ``state``, or of all, each where its original is."""
     return {
@@ -279,6 +324,8 @@ def updated(
 
 class Gradient(Work):
     """Computes one stochastic gradient at the job's model."""
+
+    _accepts_tensors = True
 
     @property
     def is_plain_gradient(self) -> bool:

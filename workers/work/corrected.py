@@ -5,8 +5,7 @@ update. If the task computes on a device, only its gradients are computed there.
 """
 
 from collections.abc import Callable
-from copy import copy
-from typing import Any, Self, cast
+from typing import Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +17,7 @@ from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 from offbeat.workers.tasks.contract import ON_DEVICE, Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Work, WorkerState, get_update_size
+from offbeat.workers.work.contract import WORK, Corrected, WorkerState, get_update_size
 
 __all__ = [
     "Corrected",
@@ -85,18 +84,10 @@ def per_row(values: NDArray, like: ArrayT) -> ArrayT:
     return cast(ArrayT, column.astype(like.dtype))
 
 
-class Corrected(Work):
-    """Base class of update rules that define their own local step. A schedule scales ``lr``."""
-
-    def with_lr_factor(self, factor: float) -> Self:
-        """Return a copy whose ``lr`` is multiplied by ``factor``, for a schedule."""
-        work: Any = copy(self)
-        work.lr *= factor
-        return work
-
-
 class Proximal(Corrected):
     """FedProx steps: y <- y - lr (g(y) + mu (y - x))."""
+
+    _accepts_tensors = True
 
     def __init__(self, lr: float, mu: float, steps: int) -> None:
         self.lr = lr

@@ -5,38 +5,18 @@ from typing import TYPE_CHECKING
 from offbeat.core.array_types import as_declared
 from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.isolation import is_builtin
-from offbeat.workers.work.adaptive import DeltaSteps
-from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import SENT, Compressed
 from offbeat.workers.work.configured import (
     CompressedWithExtras,
-    ScheduledWork,
-    WorkWithExtras,
     innermost,
 )
-from offbeat.workers.work.contract import TENSORS, Gradient, Work, WorkerState, as_work, iter_layers
-from offbeat.workers.work.corrected import Proximal
-from offbeat.workers.work.entropy import EntropySteps
-from offbeat.workers.work.extragradient import Extragradient
+from offbeat.workers.work.contract import TENSORS, Work, WorkerState, as_work, iter_layers
 from offbeat.workers.work.steps import LocalSteps
 
 if TYPE_CHECKING:
     import torch
 
 __all__: list[str] = []
-
-# The other built-in rules compute on the host, or need inputs from a method that does.
-TENSOR_RULES = (
-    Gradient,
-    LocalSteps,
-    Proximal,
-    Extragradient,
-    DeltaSteps,
-    EntropySteps,
-    BalancedWork,
-    ScheduledWork,
-    WorkWithExtras,
-)
 
 
 def accepts_tensors(work: Work) -> bool:
@@ -46,7 +26,7 @@ def accepts_tensors(work: Work) -> bool:
     tensor or a NumPy array. A custom work gets NumPy arrays.
     """
     return is_builtin(work) and all(
-        isinstance(layer, TENSOR_RULES) or _compresses_on_device(layer)
+        layer._accepts_tensors or _compresses_on_device(layer)
         for layer in iter_layers(as_work(work))
     )
 
@@ -81,6 +61,4 @@ def _list_device_names(work: Work) -> list[str]:
     rule = innermost(work)
     if isinstance(rule, LocalSteps):
         names += [TENSORS, *rule.inner.moments]
-    elif isinstance(rule, Extragradient):
-        names.append("moved")
-    return names
+    return [*names, *rule._device_state_names]

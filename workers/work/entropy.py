@@ -30,6 +30,8 @@ MEAN_DECAY = 0.75  # decay of the walk's running mean
 class EntropySteps(Corrected):
     """Local steps of Entropy-SGD. ``entropy_sgd`` describes the arguments."""
 
+    _accepts_tensors = True
+
     def __init__(
         self,
         lr: float,

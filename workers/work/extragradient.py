@@ -23,6 +23,9 @@ class Extragradient(Corrected):
     Both evaluations of F use the same minibatch s. With two different ones, it can diverge.
     """
 
+    _accepts_tensors = True
+    _device_state_names = ("moved",)
+
     def __init__(self, lr: float, steps: int, momentum: float = 0.0) -> None:
         self.lr = lr
         self.steps = steps

@@ -34,12 +34,13 @@ from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import (
     WORK,
     OwnLoop,
+    PersonalizedWork,
     Work,
     WorkerState,
     as_work,
+    find_personal_layer,
     get_server_input_shapes,
     get_update_size,
-    iter_layers,
     make_worker_state,
     updated,
 )
@@ -52,7 +53,7 @@ NUDGE = 1e-4  # step of the finite difference that approximates a Hessian-vector
 OWN = "own"  # key of each worker's model in its state; only the personal entries are read
 
 
-class Personal(Work):
+class Personal(PersonalizedWork):
     """Fits each worker's personal parameters, then runs another update rule on the shared ones.
 
     ``personal`` describes the arguments.
@@ -90,6 +91,12 @@ class Personal(Work):
         y = np.array(np.broadcast_to(x, own.shape))
         y[:, mine] = to_numpy(own)[:, mine]
         return y
+
+    def build_worker_models(self, task: Task, x: NDArray, state: WorkerState) -> NDArray:
+        return self.models(task, x, state[OWN])
+
+    def evaluate_worker_models(self, task: Task, models: NDArray) -> dict[str, float]:
+        return evaluated(task, models, self.mine(task))
 
     def update(
         self,
@@ -151,12 +158,6 @@ def best(task: Task, y: NDArray, worker: int, mine: NDArray[np.intp]) -> NDArray
         return (compute_gradient(w + h * v) - compute_gradient(w - h * v)) / (2 * h)
 
     return newton.zero(compute_gradient, multiply_hessian, y[mine])
-
-
-def find_personal_layer(work: object) -> Personal | None:
-    """Return the ``Personal`` layer of ``work``, or None if it has none."""
-    layers = iter_layers(as_work(work))
-    return next((layer for layer in layers if isinstance(layer, Personal)), None)
 
 
 def evaluated(task: Task, models: NDArray, mine: NDArray[np.intp]) -> dict[str, float]:

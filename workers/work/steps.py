@@ -49,6 +49,8 @@ class LocalSteps(Work):
         fresh: Reset the optimiser's state for each job, instead of keeping it with the worker.
     """
 
+    _accepts_tensors = True
+    binds_to_task = True
     lr_schedule: ScheduledRates | None = None
     """The run's ``scheduler``, by whose factor the learning rate is multiplied."""
     first_draw = 0

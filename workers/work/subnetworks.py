@@ -94,6 +94,7 @@ class NeuronSteps(SubnetworkSteps):
     input keeps its size. The learning rate applies to the weights without that factor.
     """
 
+    binds_to_task = True
     neuron_layout: NeuronLayout | None = None
 
     def __init__(self, lr: float, steps: int, parts: int, batch_norm: bool = False) -> None:
@@ -109,6 +110,7 @@ class NeuronSteps(SubnetworkSteps):
         bound.spec = self.spec
         if layers:
             bound.neuron_layout = NeuronLayout(shapes, layers)
+            bound.needs_recomputed_buffers = self.batch_norm
         elif is_network(task):
             log.warning(
                 "ist: the model has no hidden layer that can be divided among %d workers: two "

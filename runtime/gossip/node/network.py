@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.algorithms.gossip.contract import SETUP
 from offbeat.core.capabilities import get_declared
 from offbeat.core.instances import copy_instance
@@ -23,6 +22,7 @@ from offbeat.core.tensors import get_device
 from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.training import has_outer_rounds
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.gossip.node.parts import divide_message
@@ -218,7 +218,7 @@ class Network:
         )
         self.reduced_sizes = [task.dim, *([self.mixed_buffers] if self.mixed_buffers else [])]
         self.bfloat16_from = math.inf
-        if isinstance(outer := experiment.algorithm, OuterRounds):
+        if has_outer_rounds(outer := experiment.algorithm):
             self.reduced_sizes.append(topology.n * REPORT_FIELDS)
             self.bfloat16_from = math.inf if outer.exact else outer.warmup_steps
 

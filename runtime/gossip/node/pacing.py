@@ -13,12 +13,15 @@ than the others' did is early, and moves its next deadline towards theirs.
 
 from collections.abc import Sequence
 from statistics import fmean, median_low
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.state import Stateful
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
 REPORT_FIELDS = 3  # a node's steps in its update, its seconds per step, and its ``lead_s``
 FIRST_ROUND_STEPS = 2  # no speed is known yet, and a first step has start-up costs
@@ -43,7 +46,7 @@ class RoundPacer(Stateful):
         run_steps: The steps of all nodes in the updates that have been applied.
     """
 
-    def __init__(self, method: OuterRounds, local_steps: int, node: int) -> None:
+    def __init__(self, method: "OuterRounds", local_steps: int, node: int) -> None:
         self._method = method
         self._local_steps = local_steps
         self._fixed: Sequence[int] | None = None

@@ -13,6 +13,7 @@ from offbeat.algorithms.compression.identity import Dense
 from offbeat.algorithms.compression.low_rank import Basis, Link
 from offbeat.algorithms.compression.runs import Runs
 from offbeat.algorithms.compression.sparse import Seeded, Sparse
+from offbeat.core.catalog import find_modules, import_part
 from offbeat.core.errors import PeerError
 
 FLOAT32 = np.dtype(np.float32)
@@ -77,6 +78,8 @@ def test_an_eight_bit_frame_is_recognised_only_for_its_own_length(d):
 
 @pytest.mark.parametrize("expected", [1000, None])
 def test_a_frame_for_a_longer_row_is_rejected_before_anything_is_allocated(expected):
+    for number in find_modules("codec"):
+        import_part("codec", number)
     frames = [cls.head(FLOAT32, d) + bytes(64) for cls in CODECS.values() for d in LENGTHS]
     frames += [Sparse(2**32 + 1000, np.array([[0]]), make_values(1)).encode()[0]]
     tracemalloc.start()

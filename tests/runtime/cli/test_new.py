@@ -108,7 +108,7 @@ def test_entry_points_of_other_packages_are_found(mine, monkeypatch, capsys):
     (there / "entry_points.txt").write_text(points)
     monkeypatch.syspath_prepend(mine)
     monkeypatch.delitem(vars(ALGORITHMS), "_installed")
-    monkeypatch.setattr(ALGORITHMS, "_factories", dict(ALGORITHMS._factories))
+    monkeypatch.setattr(ALGORITHMS, "_factories", {name: ALGORITHMS[name] for name in ALGORITHMS})
     result = offbeat.run(algorithm="theirs(lr=0.05)", **RUN)
     assert np.array_equal(result.x, offbeat.run(algorithm="pure(lr=0.05)", **RUN).x)
     with pytest.raises(offbeat.ConfigError, match=r'"broken" .* fails: ModuleNotFoundError'):

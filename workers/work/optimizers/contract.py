@@ -12,7 +12,7 @@ from offbeat.workers.tasks.contract import Task
 
 __all__ = ["Inner", "InnerOptimizer"]
 
-INNERS = Registry("inner optimiser")
+INNERS = Registry("inner optimiser", has_catalog=True)
 BLOCK = 2**15  # entries that an optimiser updates at a time, so that they stay in the CPU cache
 
 ELEMENTWISE = Capabilities(batch_invariant=True, elementwise=True)

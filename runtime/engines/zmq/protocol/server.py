@@ -15,7 +15,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.absmax import absmax
+from offbeat.algorithms.compression.contract import COMPRESSORS
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core import errors, model_state, shapes
 from offbeat.core.errors import PeerError
@@ -437,7 +437,7 @@ class ServerProtocol(PacedSender[Member]):
             assert part is not None
             self._collect_attachment(member, body.name, part)
         elif kind == "download":
-            member.downloads.compressor = absmax(body.bits) if body.bits else None
+            member.downloads.compressor = COMPRESSORS["absmax"](body.bits) if body.bits else None
             member.downloads.takes_forecasts = self.sends_forecasts
             if self.sends_forecasts:
                 self._send(member, "overlap", messages.Overlap(), now_s)
