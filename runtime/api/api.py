@@ -82,7 +82,6 @@ from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
 from offbeat.workers.fleet.balance import describe_starvation, summarize_shares
 from offbeat.workers.fleet.fleet import Fleet
-from offbeat.workers.fleet.traces import BATCH_EVENT
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.passes import samples_in_passes
@@ -521,10 +520,8 @@ def _replay(folder: Path, objects: Objects) -> Result:
     rows = read_trace(path)[: state["records"]["flushed"]]
     timers = read_timers(path) if experiment.real or experiment.fleet.links else None
     engine = loop(experiment, None, None, Trace(rows, state["records"]["events"], timers))
-    if engine.balancer is not None:
-        engine.balancer.replay(
-            row for row in read_trace_events(path) if row.get("event") == BATCH_EVENT
-        )
+    if engine.lifecycle is not None:
+        engine.lifecycle.replay(path)
     if isinstance(engine, OuterRoundsLoop):
         engine.replay(rows, read_trace_events(path))
     if "schedule_ends" in state:

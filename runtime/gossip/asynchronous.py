@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import get_device, is_finite, is_tensor, to_numpy
+from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.experiment.engines import LoopHooks
@@ -33,12 +33,11 @@ from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.items import ChannelValues, load_vector
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.vectors import stack_vectors
-from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
+from offbeat.runtime.run.records import Records
 from offbeat.workers.fleet.traffic import Traffic
 from offbeat.workers.run_progress import JobStart, RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.execution import computes_in_threads
-from offbeat.workers.work.balanced import DONE, write_plans
 from offbeat.workers.work.contract import WorkerState
 
 MAX_REPORTED_LINKS = 10_000  # the summary lists each link's ages up to this many
@@ -101,7 +100,6 @@ class AsynchronousLoop(VirtualGossipLoop):
         capacity = None if fleet.links is None else fleet.links.capacity
         self.traffic = Traffic(capacity) if capacity else None  # None: no link is shared
         self.look_s = math.inf  # when the next message on the shared links is due to finish
-        self._owed_s = np.zeros(self.n)  # for each node's messages since its last job began
         self._handlers: dict[str, Callable[..., None]] = {
             "mail": self._on_message,
             "through": self._on_transmitted,
@@ -119,20 +117,13 @@ class AsynchronousLoop(VirtualGossipLoop):
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         self._lend_buffers()
-        self._owed_s = np.array(state.get("owed_s", self._owed_s))
-
-    def state(self) -> dict[str, Any]:
-        return super().state() | ({} if self.costs is None else {"owed_s": self._owed_s.copy()})
 
     @property
     def step(self) -> int:
         """The average number of finished jobs per node."""
         return self.gradients_done // self.n
 
-    @property
-    def gradients(self) -> int:
-        if self.balancer is not None:
-            return super().gradients
+    def _count_gradients(self) -> int:
         return self.gradients_done * self.work.steps
 
     @property
@@ -208,9 +199,8 @@ class AsynchronousLoop(VirtualGossipLoop):
     def _send(self, i: int, send: Send) -> None:
         """Schedule the arrival of a message from node ``i``."""
         message = (i, send.kind, send.number, send.weight or 0.0, send.values, self.nodes[i].round)
-        if self.costs is not None:
-            self._owed_s[i] += self.costs.encode_s + self.costs.count_sending_s(1, send.nbytes)
-            self._owed_s[send.to] += self.costs.count_receiving_s(1, send.nbytes)
+        if self.lifecycle.costs is not None:
+            self.lifecycle.charge_message(i, send.to, send.nbytes)
         if self._fixed_delay_s is not None:
             heappush(
                 self.heap, (self.now_s + self._fixed_delay_s, self.order, "mail", send.to, message)
@@ -245,10 +235,7 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def _start_job(self, i: int, job: Compute) -> None:
         """Start a job of node ``i``, and schedule its end or the outage that interrupts it."""
-        start_s = self.now_s
-        if self.costs is not None:  # its one processor has had the step and the messages to do
-            start_s += self.costs.step_s + self._owed_s.item(i)
-            self._owed_s[i] = 0.0
+        start_s = self.lifecycle.begin_node_job(i, job.number, self.now_s, self.worker_state)
         self.jobs[i] = {
             "points": job.points,
             "number": job.number,
@@ -259,9 +246,6 @@ class AsynchronousLoop(VirtualGossipLoop):
         }
         if (progress := self.nodes[i].job_progress) is not None:
             self.jobs[i]["progress"] = list(progress)
-        if self.balancer is not None:
-            plan = self.balancer.start_job(i, job.number, start_s)
-            write_plans(self.worker_state, slice(i, i + 1), [plan])
         end_s = self.timing.clock.finish(i, job.number, start_s, self.work.steps)
         if self._absences:
             absences = self._absences[i]
@@ -288,27 +272,18 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def _tell_progress(self, node: AsynchronousNode, k: int) -> None:
         """Tell a node how far the run has come at the start of its round ``k``, which is now."""
-        if node.followed is not None:
-            node.follow(k, *self.length.plan_node_job(k, self.gradients, self.now_s))
+        if (progress := self.lifecycle.find_node_progress(k)) is not None:
+            node.follow(k, *progress)
 
     def _on_job_done(self, i: int) -> None:
         """Give node ``i`` the gradient of its finished job."""
         job = self.jobs[i]
         if job["gradients"] is None:
             self._compute_missing(job)
-        for name, row in job["kept"].items():
-            rows = self.worker_state[name]  # after a restore, the job's rows are arrays
-            rows[i] = load_vector(row, get_device(rows)) if is_tensor(rows) else to_numpy(row)
         now_s = self.now_s
-        self.records.rows.append(
-            (now_s, i, job["number"], job["read"], self.gradients_done, job["start_s"], now_s)
-        )
-        if len(self.records.rows) >= MAX_BUFFERED_ROWS:
-            self.records.flush()
+        row = now_s, i, job["number"], job["read"], self.gradients_done, job["start_s"], now_s
+        self.lifecycle.end_node_job(row, self.worker_state, job["kept"])
         self.gradients_done += 1
-        if self.balancer is not None:
-            seconds, samples = now_s - job["start_s"], int(self.worker_state[DONE][i])
-            self.balancer.finish_job(i, job["number"], seconds, samples, self.work.steps)
         node = self.nodes[i]
         self._tell_progress(node, node.round + 1)
         self._apply_effects(i, node.accept(job["gradients"]))

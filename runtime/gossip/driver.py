@@ -174,10 +174,9 @@ class GossipDriver(RecoveringLoop):
             return self._evaluating.time_s
         return self._clock_s() if self._paused_at_s is None else self._paused_at_s
 
-    @property
-    def gradients(self) -> int:
-        if self._evaluating is None or self.experiment.balance is not None:
-            return super().gradients
+    def _count_gradients(self) -> int:
+        if self._evaluating is None:
+            return super()._count_gradients()
         return self._evaluating.jobs * self.work.steps
 
     def _count_all_samples(self) -> int:
@@ -281,7 +280,7 @@ class GossipDriver(RecoveringLoop):
 
     @property
     def _reported_gradients(self) -> int:
-        if self.experiment.balance is not None:
+        if self._counts_samples:
             return self.gradients
         return (self.records.arrivals + len(self._rows)) * self.work.steps
 

@@ -9,15 +9,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.compute.remote_gradients import RemoteWork
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.method_costs import find_compute_factor, find_costs
+from offbeat.runtime.experiment.method_costs import find_compute_factor
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import SAMPLES
+from offbeat.runtime.run.job_lifecycle import JobLifecycle
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.contract import Task
@@ -74,15 +74,8 @@ class GossipLoop(Loop):
         """The nodes' mean ``[d]``."""
         return self.models().mean(axis=0)
 
-    @property
-    def gradients(self) -> int:
-        """Gradients of all nodes, counting each local step."""
-        if self.experiment.balance is not None:
-            return self._count_all_samples() // self.experiment.resizable_batch
-        return self.records.arrivals * self.work.steps
-
     def count_samples(self) -> NDArray | None:
-        if self.balancer is not None or self.experiment.balance is None:
+        if self.lifecycle is not None or not self._counts_samples:
             return super().count_samples()
         counts = self.counts()  # of nodes that plan their own batches
         return np.array([counts.get(SAMPLES.format(i), 0) for i in range(self.n)])
@@ -158,6 +151,7 @@ class VirtualGossipLoop(GossipLoop):
         **hooks: Callbacks for checkpoints and progress.
     """
 
+    lifecycle: JobLifecycle
     worker_state: WorkerState  # the optimiser state and the buffers [n, ...] of all nodes
 
     def __init__(
@@ -179,11 +173,8 @@ class VirtualGossipLoop(GossipLoop):
         self.device = self.network.device if backend is None else None
         self.fleet = experiment.fleet
         self.timing = self.fleet.timing(experiment.seed, 0, factor=find_compute_factor(experiment))
-        self.costs = find_costs(experiment)
-        if experiment.balance is not None:
-            self.balancer = JobBalancer(experiment, self.timing.clock)
-            self.balancer.record = records.note
-            self.timing.use_clock(self.balancer.clock)
+        self.lifecycle = JobLifecycle(experiment, self.timing)
+        self.lifecycle.attach(self)
 
     def _make_worker_state(self) -> WorkerState:
         """Return the initial state of all nodes' workers."""

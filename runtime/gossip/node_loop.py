@@ -15,8 +15,10 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
+from queue import SimpleQueue
 from typing import Any
 
 import numpy as np
@@ -24,9 +26,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import OffbeatError, PeerError
 from offbeat.core.tensors import is_tensor, to_numpy
-from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.job_thread import JobThread
 from offbeat.runtime.gossip.messages import (
     Begin,
     Command,
@@ -42,13 +42,7 @@ from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node.outer import OuterNode
 from offbeat.runtime.gossip.node.vectors import Vectors
-from offbeat.runtime.gossip.speed_messages import (
-    EARLY_JOBS,
-    INTERVAL_S,
-    SPEEDS,
-    decode_speeds,
-    encode_speeds,
-)
+from offbeat.runtime.gossip.node_jobs import JobResult, NodeJobs
 from offbeat.workers.work.contract import WorkerState
 
 RETRANSMIT_S = 5.0  # wall time without progress after which a node repeats its messages
@@ -109,17 +103,12 @@ class NodeLoop:
         }
         self._steps = experiment.work.steps
         self._intervals = experiment.intervals
+        self._lifecycle = NodeJobs(experiment, self._record_input)
         self._tracing = experiment.record.trace
         self._reports_losses = compute_elsewhere is not None and hasattr(experiment.task, "report")
 
         # Emulated speeds and links
         fleet = experiment.fleet
-        self._clock = fleet.timing(experiment.seed, 0).clock
-        self._balancer: JobBalancer | None = None
-        if experiment.balance is not None:
-            self._balancer = JobBalancer(experiment, self._clock)
-            self._clock = self._balancer.clock
-        self._speeds_sent_s = dict.fromkeys(nodes, -math.inf)  # wall time
         self._speeds_are_measured = fleet.law().measured
         self._time_scale = experiment.pace
         self._zero_s = 0.0  # the monotonic clock at the start of the run
@@ -203,7 +192,8 @@ class NodeLoop:
             return
         self._queue.append(partial(self._receive, envelopes))
         try:
-            self._report_errors(self._run_borrowed)
+            with self._reporting_errors():
+                self._run_borrowed()
         finally:
             self._turn_lock.release()
 
@@ -217,7 +207,7 @@ class NodeLoop:
             self._put(partial(self._answer, question, subject))
             return
         self._halting_question = question
-        threading.Thread(target=self._report_errors, args=(self._halt,), daemon=True).start()
+        threading.Thread(target=self._halt, daemon=True).start()
 
     def freeze(self, question: int) -> None:
         """Query the "state", and handle no event from then on until ``thaw`` is called.
@@ -246,7 +236,7 @@ class NodeLoop:
 
     def computed(self, i: int, number: int, losses: list[float], gradient: Vectors) -> None:
         """Deliver the result of job ``number`` of node ``i``, which was computed elsewhere."""
-        self._put(partial(self._on_result, i, number, losses, gradient))
+        self._put(partial(self._on_result_from_elsewhere, i, number, (losses, gradient)))
 
     def failed(self, error: Exception) -> None:
         """End the run with ``error``, because a job could not be computed elsewhere."""
@@ -301,17 +291,14 @@ class NodeLoop:
     # -- The thread ------------------------------------------------------------------------------
 
     def _run_thread(self) -> None:
-        with self._turn_lock:
-            self._report_errors(self._run_until_ended)
+        with self._turn_lock, self._reporting_errors():
+            with self._lock:
+                self._start_nodes()  # before any message that is already queued
+            while not self._ended:
+                self._take_turn()
+                if self._is_idle and not self._ended:
+                    self._sleep()
         self._job_thread.finish()
-
-    def _run_until_ended(self) -> None:
-        with self._lock:
-            self._start_nodes()  # before any message that is already queued
-        while not self._ended:
-            self._take_turn()
-            if self._is_idle and not self._ended:
-                self._sleep()
 
     def _run_borrowed(self) -> None:
         """Take a few turns on a delivering thread, and wake the loop's thread if work is left."""
@@ -326,10 +313,11 @@ class NodeLoop:
         if not self._is_idle or self._ended or self._next_timer_s() < self._sleeps_until_s:
             self._wake.set()
 
-    def _report_errors(self, function: Callable[[], None]) -> None:
-        """Call ``function``. An exception ends the loop and goes into the report."""
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        """An exception in the block ends the loop, and goes into the report."""
         try:
-            function()
+            yield
         except Exception as error:
             with self._lock:
                 if isinstance(error, OffbeatError):
@@ -364,7 +352,7 @@ class NodeLoop:
     def _halt(self) -> None:
         """Halt the nodes as soon as their state is complete, even if a job is running."""
         while self._halting_question is not None and not self._ended:
-            with self._lock:
+            with self._reporting_errors(), self._lock:
                 self._try_halt()
             time.sleep(HALT_POLL_S)
 
@@ -396,7 +384,9 @@ class NodeLoop:
             self._outgoing = []
             self._send(outgoing)
         if self._jobs and not self._ended:
-            self._compute(*self._jobs.popleft())
+            end_job = self._compute(*self._jobs.popleft())
+            if end_job is not None:
+                self._handle(end_job)
 
     @property
     def _is_idle(self) -> bool:
@@ -485,8 +475,7 @@ class NodeLoop:
         for envelope in envelopes:
             node = self.nodes[envelope.to]
             try:
-                if envelope.kind == SPEEDS and self._balancer is not None and envelope.items:
-                    self._balancer.speeds.adopt_estimates(decode_speeds(envelope.items[0], node.n))
+                if self._lifecycle.take_message(envelope):
                     continue
                 effects = node.receive(
                     envelope.frm,
@@ -590,17 +579,17 @@ class NodeLoop:
     def _schedule(self, time_s: float, event: Event) -> None:
         heapq.heappush(self._timers, (time_s, next(self._timer_order), event))
 
-    def _compute(self, i: int, job: Compute, requested_s: float) -> None:
+    def _compute(self, i: int, job: Compute, requested_s: float) -> Event | None:
+        """Begin a job, and return the event that ends it unless that comes later."""
+        node = self.nodes[i]
         self._job_start_s[i] = self.now_s() if self._speeds_are_measured else requested_s
-        if self._balancer is not None:
-            self.nodes[i].set_batch(*self._balancer.start_job(i, job.number, self._job_start_s[i]))
+        self._lifecycle.begin_job(node, job.number, self._job_start_s[i])
         if self._compute_elsewhere is not None:
             self._compute_elsewhere(i, job)
-            return
-        node = self.nodes[i]
+            return None
         if isinstance(node, OuterNode):  # else each step of its all-reduce would wait for a job
             self._job_thread.submit(lambda: self.computed(i, job.number, *node.compute_job(job)))
-            return
+            return None
         with self._lock:  # a new query is not handled until the job's result has been
             is_read = self._frozen or self._halting_question is not None
             in_place = self._speeds_are_measured and not is_read
@@ -609,7 +598,7 @@ class NodeLoop:
         began_s = time.monotonic()
         result = node.compute_job(job, in_place)
         self._last_job_s = 0.0 if self._last_job_s is None else time.monotonic() - began_s
-        self._on_result(i, job.number, *result)
+        return self._take_result(i, job.number, result)
 
     def _copy_if_useful(self, state: WorkerState) -> WorkerState | None:
         """Return a copy of a worker's state on the host, or None if that is not worth its time."""
@@ -619,50 +608,65 @@ class NodeLoop:
             return None
         return {name: np.array(to_numpy(row)) for name, row in state.items()}
 
-    def _on_result(self, i: int, number: int, losses: list[float], gradient: Vectors) -> None:
-        """Give a node its gradient now, or once the job's emulated time has passed."""
+    def _take_result(self, i: int, number: int, result: JobResult) -> Event | None:
+        """Return the event that ends a job. If its emulated time has not passed, schedule it."""
         if self._reports_losses:
-            self._report.losses += losses
+            self._report.losses += result[0]
         start_s = self._job_start_s.pop(i)
-        event = partial(self._finish_job, i, number, losses, gradient, start_s)
-        due_s = self._clock.finish(i, number, start_s, self._steps)
+        event = partial(self._end_job, i, number, result, start_s)
+        due_s = self._lifecycle.clock.finish(i, number, start_s, self._steps)
         if due_s > self.now_s():
             self._schedule(due_s, event)
-        else:
-            self._handle(event)
+            return None
+        return event
 
-    def _finish_job(
-        self, i: int, number: int, losses: list[float], gradient: Vectors, start_s: float
-    ) -> None:
+    def _on_result_from_elsewhere(self, i: int, number: int, result: JobResult) -> None:
+        if end_job := self._take_result(i, number, result):
+            end_job()
+
+    def _end_job(self, i: int, number: int, result: JobResult, start_s: float) -> None:
         node = self.nodes[i]
-        now_s = self.now_s()
         self._last_progress_s[i] = time.monotonic()
-        step = node.round
-        is_current = node.job is not None and node.job.number == number
-        sent_in = step + node.job_delay
-        if isinstance(node, OuterNode):
-            self._record_input(i, "set_job_seconds", now_s - start_s)
-            node.set_job_seconds(now_s - start_s)
-        effects = node.computed(number, losses, gradient)
+        row, effects = self._lifecycle.end_job(node, number, result, start_s, self.now_s())
         self._state_before.pop(i, None)
-        if self._balancer is not None and is_current:
-            self._learn_speed(self._balancer, i, number, now_s - start_s)
-        self._record_input(i, "done", number)
-        self._report.rows.append((now_s, i, number, step, sent_in, start_s, now_s))
+        self._outgoing += self._lifecycle.make_messages(node, self.nodes)
+        self._report.rows.append(row)
         self._apply_effects(i, effects)
 
-    def _learn_speed(self, balancer: JobBalancer, i: int, number: int, seconds: float) -> None:
-        """Record a finished job's batch, and now and then tell the neighbours the known speeds."""
-        node = self.nodes[i]
-        computed = balancer.finish_job(i, number, seconds, node.last_batch_size, self._steps)
-        self._record_input(i, "set_batch", *(computed if computed.mean_size else computed[:2]))
-        is_early = balancer.speeds.jobs[i] <= EARLY_JOBS
-        if not is_early and time.monotonic() - self._speeds_sent_s[i] < INTERVAL_S:
-            return
-        self._speeds_sent_s[i] = time.monotonic()
-        table = encode_speeds(balancer.speeds, i, node.task.dim, node.network.dtype)
-        for j in sorted(node.neighbours - self.nodes.keys()) if table is not None else ():
-            self._outgoing.append(Envelope(j, i, node.incarnation, 0, SPEEDS, 0, (table,)))
+
+class JobThread(threading.Thread):
+    """Runs the jobs of nodes that must pass on messages while they compute.
+
+    It is a daemon, so a stuck job cannot keep its process alive.
+
+    Args:
+        on_error: Receives what a job raises, after which the thread ends.
+    """
+
+    def __init__(self, on_error: Callable[[Exception], None]) -> None:
+        super().__init__(daemon=True)
+        self._on_error = on_error
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+
+    def submit(self, job: Callable[[], None]) -> None:
+        """Queue a job. The first one starts the thread."""
+        self._jobs.put(job)
+        if self.ident is None:
+            self.start()
+
+    def run(self) -> None:
+        """Run the queued jobs until ``finish`` is called."""
+        try:
+            while (job := self._jobs.get()) is not None:
+                job()
+        except Exception as error:
+            self._on_error(error)
+
+    def finish(self) -> None:
+        """Wait for the queued jobs, and end the thread."""
+        self._jobs.put(None)
+        if self.ident is not None:
+            self.join()
 
 
 def _copy_totals(report: NodeReport) -> NodeReport:

@@ -57,7 +57,7 @@ class OuterRoundsLoop(SynchronousLoop):
                 pacer.fix_counts(recorded[i, k, k], recorded[i, k, k + 1])
         if self._recorded_totals:
             self._total = self._recorded_totals.get(k, self._total)
-        elif progress := self._plan_progress():
+        elif progress := self.lifecycle.find_round_progress():
             self._total = progress.total
         reports = self._warm_up() if self.pacers[0].is_warming_up else self._train_round()
         for pacer in self.pacers:

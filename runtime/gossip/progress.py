@@ -12,7 +12,7 @@ from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.gossip.messages import Follow
 
 MIN_GROWTH = 1.01  # of the gradients between two commands to asynchronous nodes
-MIN_PAUSED_GROWTH = 1.1  # the same for synchronous nodes with ``balance``, which must pause
+MIN_PAUSED_GROWTH = 1.1  # the same for nodes in uneven rounds, which must pause
 TIME_SHARE = 0.02  # of the run between two commands to synchronous nodes
 
 

@@ -149,10 +149,7 @@ class ReplayLoop(GossipLoop):
         """Always 0: a replay has no clock."""
         return 0.0
 
-    @property
-    def gradients(self) -> int:
-        if self.experiment.balance is not None:
-            return super().gradients
+    def _count_gradients(self) -> int:
         return self._done * self.work.steps
 
     def models(self) -> NDArray:

@@ -29,8 +29,6 @@ from offbeat.runtime.gossip.round_blocks import RoundBlocks
 from offbeat.runtime.gossip.round_clock import Waits
 from offbeat.runtime.gossip.round_timer import RoundTimer
 from offbeat.runtime.run.records import Records
-from offbeat.workers.run_progress import RunProgress
-from offbeat.workers.work.balanced import DONE, write_plans
 
 
 class SynchronousLoop(VirtualGossipLoop):
@@ -61,7 +59,7 @@ class SynchronousLoop(VirtualGossipLoop):
         self.bytes = 0
         self.messages = 0
         self.messages_lost = 0
-        self.timer = RoundTimer(self.network, self.timing, self.costs)
+        self.timer = RoundTimer(self.network, self.timing, self.lifecycle.costs)
         self.clock = self.timer.clock
         self.worker_state = self._make_worker_state()  # shared with ``arithmetic``
         self.arithmetic = self.arithmetic_class(
@@ -77,7 +75,6 @@ class SynchronousLoop(VirtualGossipLoop):
         self._blocks: RoundBlocks | None = None  # if the fast path applies
         self._last_node_bytes: list[NDArray] = []  # [n] for each part: sent in the last round
         self._last_round_bytes = 0  # their sum
-        self._follows_run = experiment.schedule_follows_run
 
     @property
     def step(self) -> int:
@@ -100,9 +97,10 @@ class SynchronousLoop(VirtualGossipLoop):
 
     def _start(self) -> None:
         zero_s = np.zeros(self.n)
-        self._plan_batches(0, zero_s)
-        if self.arithmetic.initialize(self._plan_progress):
-            self._finish_jobs(0, Waits(zero_s, zero_s, zero_s), None)
+        self.lifecycle.begin_round(0, zero_s, self.worker_state)
+        if self.arithmetic.initialize(self.lifecycle.find_round_progress):
+            done_s = self.timer.finish_jobs(0, Waits(zero_s, zero_s, zero_s), None)
+            self.lifecycle.end_round(0, zero_s, done_s, self.worker_state, None)
             self.clock.start_s = self.end_s  # the first round has no ``ask`` before it
 
     def _advance(self) -> bool:
@@ -117,14 +115,15 @@ class SynchronousLoop(VirtualGossipLoop):
         # Before computing, so its caches do not split a freed [n, d].
         waits = self.timer.find_waits(graph, k, self._last_node_bytes, outage)
         before = arithmetic.set_present(present)
-        self._plan_batches(k + 1, waits.start_s)
+        self.lifecycle.begin_round(k + 1, waits.start_s, self.worker_state)
         received = arithmetic.receive_buffers(graph)
         if not self.method.overlap:
             arithmetic.mix_buffers(graph, received)
-        arithmetic.compute_round(k, self._plan_progress())
+        arithmetic.compute_round(k, self.lifecycle.find_round_progress())
         if self.method.overlap:  # the messages came while the nodes computed
             arithmetic.mix_buffers(graph, received)
-        self._finish_jobs(k + 1, waits, present)
+        done_s = self.timer.finish_jobs(k + 1, waits, present)
+        self.lifecycle.end_round(k + 1, waits.start_s, done_s, self.worker_state, present)
         if arithmetic.all_reduce():
             self._count_all_reduce()
         self.timer.add_step(present)
@@ -134,12 +133,6 @@ class SynchronousLoop(VirtualGossipLoop):
         if self.round == 1:  # all long-lived arrays exist now, so freed blocks stay whole
             retain_freed_memory()
         return True
-
-    def _plan_progress(self) -> RunProgress | None:
-        """Return how far the run has come in this round, if its schedule follows that."""
-        if not self._follows_run:
-            return None
-        return self.length.plan_round(self.round, self.time_s, self.gradients)
 
     def _send(self, graph: RoundGraph) -> None:
         """Deliver and count the messages that were published in the previous round."""
@@ -168,28 +161,6 @@ class SynchronousLoop(VirtualGossipLoop):
         self.bytes += 2 * (self.n - 1) * nbytes
         self.messages += schedule.messages
         self.timer.add_all_reduce(self.round, nbytes)
-
-    def _plan_batches(self, number: int, start_s: NDArray) -> None:
-        """Choose the batches of job ``number`` of all nodes, in a run with ``balance``."""
-        if self.balancer is not None:
-            starts = enumerate(start_s.tolist())
-            plans = [self.balancer.start_job(i, number, at_s) for i, at_s in starts]
-            write_plans(self.worker_state, slice(None), plans)
-
-    def _finish_jobs(self, number: int, waits: Waits, present: NDArray | None) -> None:
-        """Advance the clocks by job ``number`` of every available node, and record it."""
-        start_s = waits.start_s
-        done_s = self.timer.finish_jobs(number, waits, present)
-        if present is None:
-            self.records.round(self.round, number, None, start_s, done_s)
-        else:
-            active = np.flatnonzero(present)
-            self.records.round(self.round, number, active, start_s[active], done_s[active])
-        if self.balancer is not None:
-            samples = self.worker_state[DONE].astype(int).tolist()
-            for i in range(self.n) if present is None else np.flatnonzero(present).tolist():
-                seconds = done_s.item(i) - start_s.item(i)
-                self.balancer.finish_job(i, number, seconds, samples[i], self.work.steps)
 
     # -- Fast path -----------------------------------------------------------------------------
 
@@ -227,7 +198,7 @@ class SynchronousLoop(VirtualGossipLoop):
             for end_s in ends_s:
                 if blocks.is_compressed and self.round > first:
                     blocks.collect_messages()
-                self.arithmetic.compute_round(self.round, self._plan_progress())
+                self.arithmetic.compute_round(self.round, self.lifecycle.find_round_progress())
                 self.clock.end_s = end_s
                 self.round += 1
                 if time.monotonic() >= self._alarm_s:

@@ -12,7 +12,6 @@ import numpy as np
 from offbeat.core.errors import ConfigError, Diverged, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.state import Stateful
-from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.experiment import metrics, training
 from offbeat.runtime.experiment.experiment import Experiment
@@ -22,6 +21,7 @@ from offbeat.runtime.run import signals
 from offbeat.runtime.run.best import BestModel, Monitor
 from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.evaluations import Evaluations
+from offbeat.runtime.run.job_lifecycle import JobLifecycle
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.run.saver import CheckpointSaver
 from offbeat.runtime.run.signals import Abandoned, abandon_after, defer_interrupts
@@ -57,6 +57,8 @@ class Loop(ABC, Stateful):
 
     _STATE: Sequence[str] = ("_next_step", "_next_s", "_next_gradients")
 
+    lifecycle: JobLifecycle | None = None  # None if other processes begin and end the jobs
+
     def __init__(
         self,
         experiment: Experiment,
@@ -76,7 +78,7 @@ class Loop(ABC, Stateful):
         self.stop = experiment.ends
         self.evaluate = experiment.intervals
         self.length = RunLength(experiment)
-        self.balancer: JobBalancer | None = None  # if this process plans the batches of the jobs
+        self._counts_samples = experiment.balance is not None
         self._probes = experiment.evaluate.probes()
         self.evaluations = Evaluations(experiment, recorded=save is not None)
         self.monitor = Monitor(experiment)
@@ -130,8 +132,14 @@ class Loop(ABC, Stateful):
 
     @property
     def gradients(self) -> int:
-        """Gradients in the results that arrived."""
-        return self.records.arrivals
+        """Gradients in the results that arrived, counting each local step."""
+        if self._counts_samples:
+            return self._count_all_samples() // self.experiment.resizable_batch
+        return self._count_gradients()
+
+    def _count_gradients(self) -> int:
+        """Return ``gradients`` of a run in which all batches are whole."""
+        return self.records.arrivals * self.experiment.work.steps
 
     @property
     @abstractmethod
@@ -148,7 +156,7 @@ class Loop(ABC, Stateful):
 
         In such a run ``gradients`` counts them too, in whole batches.
         """
-        return None if self.balancer is None else self.balancer.speeds.samples
+        return None if self.lifecycle is None else self.lifecycle.count_samples()
 
     def named_buffers(self) -> dict[str, np.ndarray] | None:
         """Return the buffers of the saved model by name; None if it has none that change."""
@@ -199,8 +207,8 @@ class Loop(ABC, Stateful):
             shared |= self.loop_model.state()
         shared |= self.monitor.state(self._name_buffers)
         shared["revision"] = self.revision
-        if self.balancer is not None:
-            shared["balancer"] = self.balancer.state()
+        if self.lifecycle is not None:
+            shared |= self.lifecycle.state()
         if self.length.ends:
             shared["schedule_ends"] = [list(end) for end in self.length.ends]
         return {**shared, "records": self.records.state(), "loop": super().state()}
@@ -213,10 +221,8 @@ class Loop(ABC, Stateful):
             log.warning("%s", MOVED_END)
         self.monitor.restore(state)
         self.records.restore(state["records"])
-        if self.balancer is not None:
-            if "balancer" not in state:
-                raise ConfigError("balance cannot be added on resume. Start a new run with it.")
-            self.balancer.restore(state["balancer"])
+        if self.lifecycle is not None:
+            self.lifecycle.restore(state)
         super().restore(state["loop"])
         if self.loop_model is not None:
             self.loop_model.restore(state)
@@ -465,7 +471,7 @@ class Loop(ABC, Stateful):
         """Return the counters that each row of metrics starts with."""
         self.records.flush()
         row = {"time_s": self.time_s, "step": self.step, "gradients": self.gradients}
-        if self.experiment.balance is not None:
+        if self._counts_samples:
             row["samples"] = self._count_all_samples()
         if self._epoch_gradients is not None:
             row["epoch"] = self.gradients / self._epoch_gradients

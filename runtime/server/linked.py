@@ -155,8 +155,8 @@ class LinkedScheduler(JobScheduler):
     # -- Jobs ------------------------------------------------------------------------------------
 
     def _start_job(self, job: Job, start_s: float) -> None:
-        if self.balancer is not None:
-            self._plan_batch(job, start_s)
+        if not self._is_plain_gradient:
+            self.lifecycle.begin_server_job(job, start_s)
         job.start_s = job.end_s = job.time_s = math.inf
         job.order = self._order
         job.late = False

@@ -153,8 +153,8 @@ class LiveScheduler(JobScheduler):
         self._forecast_s[job.worker] = self.now_s
 
     def _start_job(self, job: Job, start_s: float) -> None:
-        if self.balancer is not None:
-            self._plan_batch(job, start_s)
+        if not self._is_plain_gradient:
+            self.lifecycle.begin_server_job(job, start_s)
         forecast_s = self._forecast_s.pop(job.worker, None)
         if forecast_s is not None and self.backend.count_download_bytes(job) is None:
             job.assigned_s = forecast_s  # its emulated download began then

@@ -33,7 +33,6 @@ from offbeat.runtime.server.linked import LinkedScheduler
 from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.optimizer import OptimizingServerState
 from offbeat.runtime.server.placement import choose_device, fetch_tensors, move_rules
-from offbeat.runtime.server.progress import ServerProgress
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
 from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks, LoopCallbacks, find_obstacle
 from offbeat.workers.fleet.traces import UNEVEN
@@ -69,9 +68,8 @@ class ServerLoop(Loop):
         super().__init__(experiment, records, **hooks)
         self.algorithm = cast(Algorithm, copy.deepcopy(experiment.algorithm))
         self.workers = workers
-        self.balancer = workers.balancer
-        if self.balancer is not None:
-            self.balancer.record = records.note
+        self.lifecycle = workers.lifecycle
+        self.lifecycle.attach(self)
         workers.own_data = self.algorithm.own_data
         workers.regional = self.algorithm.regional
         if isinstance(workers, LiveScheduler):
@@ -88,12 +86,11 @@ class ServerLoop(Loop):
         if isinstance(self.server, OptimizingServerState):
             assert experiment.mean_optimizer is not None
             self.server.set_optimizer(experiment.mean_optimizer, self._locate_step)
-        self._positions: ServerProgress | None = None
-        if experiment.schedule_follows_run:
-            self._positions = ServerProgress(experiment, self.length)
-            if server_class is ServerState:  # the workers follow the schedule
-                workers.mark_job = self._mark_job
-                self.server.find_total_steps = self._estimate_total_steps
+        self._follows_run = experiment.schedule_follows_run
+        if server_class is not ServerState:  # the schedule is the server's, not the workers'
+            self.lifecycle.tells_progress = False
+        elif self._follows_run:
+            self.server.find_total_steps = self._estimate_total_steps
         self.attackers = experiment.fleet.liars()
         if self.attackers is not None:
             self.server.forge_updates = self.attackers.answer
@@ -146,11 +143,7 @@ class ServerLoop(Loop):
     def buffers(self) -> NDArray | None:
         return self.workers.buffers()
 
-    @property
-    def gradients(self) -> int:
-        """Gradients in the results that have arrived, counting each local step."""
-        if self.balancer is not None:
-            return self.balancer.speeds.batches
+    def _count_gradients(self) -> int:
         return self.records.arrivals + self.workers.extra
 
     def _find_lr_factor(self) -> float:
@@ -160,14 +153,15 @@ class ServerLoop(Loop):
 
     def _locate_step(self) -> RunProgress | None:
         """Return the run's progress at the next server step, if the schedule follows that."""
-        if self._positions is None:
+        if not self._follows_run:
             return None
-        return self._positions.locate_step(self.step, self.gradients, self.time_s)
-
-    def _mark_job(self, job: Job) -> None:
-        # A replay knows the times of arrivals, but not of every assignment.
-        assert self._positions is not None
-        self._positions.mark_job(job, self.step, self.gradients, self.workers.arrived_s)
+        assert self.experiment.scheduler is not None
+        step = self.step
+        gradients = self.gradients  # which already counts the step's last result
+        total = self.length.estimate_gradients(step + 1, gradients, self.time_s)
+        if self.experiment.scheduler.unit == "epochs":
+            return RunProgress(max(0, gradients - 1), 1.0, total)
+        return RunProgress(step, 1.0, total * (step + 1) / max(1, gradients))
 
     def _estimate_total_steps(self) -> float:
         """Return the mean local steps per shard at the end of the run; inf if not known."""

@@ -9,16 +9,14 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError
 from offbeat.core.state import Stateful, check_keys, dump_state, load_state, move_arrays
-from offbeat.core.tensors import dtype_of
 from offbeat.runtime.compute.backend import (
     MAX_FAILURES,
     ComputeBackend,
@@ -27,7 +25,6 @@ from offbeat.runtime.compute.backend import (
     ProcessLost,
 )
 from offbeat.runtime.compute.in_process import InProcessBackend
-from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.compute.jobs import (
     Job,
     JobOptions,
@@ -39,12 +36,12 @@ from offbeat.runtime.compute.jobs import (
 )
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.method_costs import find_compute_factor, find_costs, is_compressed
+from offbeat.runtime.experiment.method_costs import find_compute_factor, is_compressed
+from offbeat.runtime.run.job_lifecycle import JobLifecycle
 from offbeat.runtime.server.outages import Outages, StrandedJob
 from offbeat.runtime.server.service import ServerService
 from offbeat.runtime.server.worker_state import WorkerStateStore
 from offbeat.workers.tasks.isolation import guarded
-from offbeat.workers.work.balanced import DONE, PLAN_NAMES
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.configured import find_local_epochs
 from offbeat.workers.work.contract import get_update_size
@@ -81,9 +78,8 @@ class JobScheduler(ABC, Stateful):
         regional: The number of regional servers. The loop copies it from the algorithm.
         job_end_s: Returns when a job ends, given worker, job number and start. None if the fleet
             has network delays.
-        balancer: Plans the batches of a run with ``balance``.
+        lifecycle: Begins and ends the jobs. Plain gradients have no state or inputs, and skip it.
         service: The server's own time, if the fleet has costs.
-        mark_job: Adds the run's progress to a new job, if the schedule follows it.
         arrived_s: The time of the last arrival, unless jobs are plain gradients.
     """
 
@@ -110,13 +106,10 @@ class JobScheduler(ABC, Stateful):
         download_bytes = int(select_model_part(work, task, x).nbytes)
         factor = find_compute_factor(experiment)
         timing = fleet.timing(experiment.seed, download_bytes, upload_size_differs, factor)
-        self.balancer: JobBalancer | None = None
-        if experiment.balance is not None:
-            self.balancer = JobBalancer(experiment, timing.clock)
-            timing.use_clock(self.balancer.clock)
+        self.lifecycle = JobLifecycle(experiment, timing)
         self.service: ServerService | None = None
         self._sending_s = 0.0  # that a worker needs for a result
-        if (costs := find_costs(experiment)) is not None:
+        if (costs := self.lifecycle.costs) is not None:
             self.service = ServerService(costs, download_bytes)
             dense_bytes = 0 if is_compressed(experiment) else self._model_bytes
             self._sending_s = costs.encode_s + costs.count_sending_s(1, dense_bytes)
@@ -133,7 +126,6 @@ class JobScheduler(ABC, Stateful):
         self.outages = Outages(fleet, experiment.seed, self._list_jobs)
         self._mark_load_changed = self.outages.loads.changed.add  # called for every job
 
-        self.mark_job: Callable[[Job], None] | None = None
         self.now_s = 0.0
         self.arrived_s = 0.0
         self.outstanding = 0
@@ -258,8 +250,7 @@ class JobScheduler(ABC, Stateful):
         job.draw = self._drawn[job.shard]
         self._drawn[job.shard] += job.steps
         self.most_steps = max(self.most_steps, job.steps)
-        if self.mark_job is not None:
-            self.mark_job(job)
+        self.lifecycle.assign_server_job(job, self.arrived_s)
 
     def transfer_model(self, region: int, back: bool, token: int) -> bool:
         """Send a model from a regional server to the global one, or ``back``.
@@ -410,23 +401,11 @@ class JobScheduler(ABC, Stateful):
         """Count the gradients of an arrived job, and store its worker's new state."""
         self.extra += job.steps - 1
         self.arrived_s = job.time_s
-        self.store.commit(job)
-        if self.balancer is not None:
-            samples = int(self.store.rows[DONE][job.worker])
-            seconds = self._measure_job_s(job)
-            self.balancer.finish_job(job.worker, job.number, seconds, samples, job.steps)
+        self.lifecycle.end_server_job(job, self._measure_job_s(job), self.store)
 
     def _measure_job_s(self, job: Job) -> float:
         """Return for how long an arrived job computed."""
         return job.end_s - job.start_s
-
-    def _plan_batch(self, job: Job, start_s: float) -> None:
-        """Give a job that starts now the batch that ``balance`` chooses."""
-        assert self.balancer is not None
-        plan = self.balancer.start_job(job.worker, job.number, start_s)
-        values = (np.array(value, dtype_of(job.x)) for value in plan)
-        names = PLAN_NAMES if plan.mean_size else PLAN_NAMES[:-1]
-        job.note = (job.note or {}) | dict(zip(names, values, strict=False))
 
     def _retry(self, job: Job, traceback: str) -> None:
         """Submit a job that raised again; raise ComputeError after ``MAX_FAILURES`` attempts."""
@@ -546,7 +525,7 @@ class JobScheduler(ABC, Stateful):
         state["timers"] = sorted(self._timers)
         if self.service is not None:
             state["service"] = self.service.state()
-        if self.mark_job is not None:
+        if self.lifecycle.tells_progress:
             state["arrived_s"] = self.arrived_s
         state["jobs"] = [
             {key: getattr(job, key) for key in JOB_FIELDS if hasattr(job, key)}

@@ -120,8 +120,8 @@ class VirtualScheduler(JobScheduler):
                     job.worker_state = copy_rows(job.worker_state)
 
     def _start_job(self, job: Job, start_s: float) -> None:
-        if self.balancer is not None:
-            self._plan_batch(job, start_s)
+        if not self._is_plain_gradient:
+            self.lifecycle.begin_server_job(job, start_s)
         worker = job.worker
         if self.job_end_s is not None:  # without network delays, it arrives when it ends
             job.start_s = start_s

@@ -14,7 +14,6 @@ from offbeat.core.deadline import limit_jobs
 from offbeat.core.errors import ComputeError
 from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import to_numpy, use_device
-from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.distributed.node import DistributedNode
 from offbeat.runtime.distributed.outer_node import DistributedOuterNode
 from offbeat.runtime.distributed.transport import Transport
@@ -23,22 +22,18 @@ from offbeat.runtime.engines.torch.group import RankLost
 from offbeat.runtime.engines.torch.link_probe import measure_ranks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.workers.fleet.balance import Estimate
-from offbeat.workers.fleet.speeds import Instant
+from offbeat.runtime.gossip.node_jobs import NodeJobs, Speeds
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.torch.device import get_task_device
 from offbeat.workers.tasks.torch.execution import use_cores
 
 
 class RankReport(NamedTuple):
-    """The trace rows of a rank's latest jobs, and its counters since the start of the run.
-
-    With ``balance`` it also has the speeds that the rank knows.
-    """
+    """A rank's latest trace rows, its counters since the start, and the speeds that it knows."""
 
     rows: list[tuple[float, ...]]
     counts: dict[str, int]
-    speeds: dict[int, Estimate]
+    speeds: Speeds
 
 
 def choose_backend(device: str) -> str:
@@ -78,7 +73,7 @@ class RankNode:
             transport.counts_stream_waits = True  # or the next job's time would include the wait
             self._node = node_class(network, transport)
         self._node.limit = 0
-        self._balancer = None if experiment.balance is None else JobBalancer(experiment, Instant())
+        self._lifecycle = NodeJobs(experiment)
         self.computing: int | None = None  # the number of the current job; any thread may read it
         if self._device.type == "cpu":
             retain_freed_memory()  # every round frees and allocates whole models
@@ -97,10 +92,9 @@ class RankNode:
         """Tell the node the run's progress at the start of round ``k``, for its schedule."""
         self._node.follow(k, position, rate, total)
 
-    def adopt_speeds(self, speeds: Mapping[int, Estimate]) -> None:
-        """Take the other ranks' speeds, for ``balance``."""
-        assert self._balancer is not None
-        self._balancer.speeds.adopt_estimates(speeds)
+    def adopt_speeds(self, speeds: Speeds) -> None:
+        """Take the speeds from the other ranks' reports."""
+        self._lifecycle.adopt_speeds(speeds)
 
     def run_until(self, rounds: int, now_s: float) -> RankReport:
         """Train until this many rounds are complete. ``now_s`` is the run's time."""
@@ -124,28 +118,18 @@ class RankNode:
 
     def _compute_jobs(self, zero_s: float) -> RankReport:
         node = self._node
-        balancer = self._balancer
-        steps = node.network.experiment.work.steps
         rows: list[tuple[float, ...]] = []
         while (job := node.job) is not None:
             start_s = time.monotonic() - zero_s
-            if balancer is not None:
-                node.set_batch(*balancer.start_job(node.i, job.number, start_s))
+            self._lifecycle.begin_job(node, job.number, start_s)
             self.computing = job.number
-            losses, gradient = node.compute_job(job, in_place=True)
+            result = node.compute_job(job, in_place=True)
             self.computing = None
             end_s = time.monotonic() - zero_s
-            sent_in = node.round + node.job_delay
-            rows.append((end_s, node.i, job.number, node.round, sent_in, start_s, end_s))
-            if isinstance(node, DistributedOuterNode):
-                node.set_job_seconds(end_s - start_s)
-            node.computed(job.number, losses, gradient)
-            del gradient  # before the next one is allocated
-            if balancer is not None:
-                seconds = end_s - start_s
-                balancer.finish_job(node.i, job.number, seconds, node.last_batch_size, steps)
-        speeds = {} if balancer is None else balancer.speeds.list_estimates()
-        return RankReport(rows, dict(node.counts), speeds)
+            # This node sends its own messages, so its effects are not needed.
+            rows.append(self._lifecycle.end_job(node, job.number, result, start_s, end_s)[0])
+            del result  # before the next gradient is allocated
+        return RankReport(rows, dict(node.counts), self._lifecycle.list_speeds())
 
     @contextmanager
     def _computing(self) -> Iterator[None]:

@@ -60,7 +60,7 @@ from offbeat.runtime.gossip.node.method_node import MethodNode, copy_optimizer_s
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode
 from offbeat.runtime.gossip.node.synchronous import GOT
-from offbeat.runtime.gossip.node.vectors import NOTHING, Vectors, copy_vector
+from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
 
 if TYPE_CHECKING:
     import torch
@@ -280,9 +280,10 @@ class AsynchronousNode(GossipNode):
         offers = self._make_offers() if self._starts_differently or self.method.pushes else []
         return offers + self._advance()
 
-    def _on_gradient(self, gradient: Vectors) -> list[Effect]:
+    def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:
+        gradient = self._close_job(gradients)
         if self.is_initialized:
-            self._tell(gradient)
+            self._call_method(self.method.tell, self._load_gradient(gradient))
         else:
             self._tell_first(gradient)
             self.is_initialized = True

@@ -233,16 +233,20 @@ class GossipNode(ABC, Stateful):
             when = f"after round {self.round}"
             raise make_divergence_error(f"the model of node {self.i}", when) from None
 
+    @abstractmethod
     def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:
         """Take the gradients of the current job, which the caller has checked to be finite."""
+
+    def _close_job(self, gradients: tuple[Array, ...]) -> Vectors:
+        """Keep the state that the job has left, and return its result as the method takes it."""
         self.job = None
         if self._state_after is not None:
             self.worker_state = self._state_after
             self._state_after = None
             if DONE in self.worker_state:
                 steps = self.network.experiment.work.steps
-                self.counts[SAMPLES.format(self.i)] += steps * self.last_batch_size
-        return self._on_gradient(gradients if len(gradients) > 1 else gradients[0])
+                self.counts[SAMPLES.format(self.i)] += steps * int(self.worker_state[DONE][0])
+        return gradients if len(gradients) > 1 else gradients[0]
 
     def repeat(self) -> list[Effect]:
         """Request the current job again on a new minibatch, because it was lost."""
@@ -296,11 +300,6 @@ class GossipNode(ABC, Stateful):
         """Take the ``BatchPlan`` of the current job, and of later ones."""
         write_plans(self.worker_state, slice(None), [BatchPlan(size, micro, deadline_s, mean_size)])
         return []
-
-    @property
-    def last_batch_size(self) -> int:
-        """The samples per minibatch of the last finished job, in a run with ``balance``."""
-        return int(self.worker_state[DONE][0])
 
     def again(self) -> Sequence[Effect]:
         """Return earlier messages that may not have arrived, for retransmission."""
@@ -400,10 +399,6 @@ class GossipNode(ABC, Stateful):
         """Handle a message that is not a handshake."""
 
     @abstractmethod
-    def _on_gradient(self, gradient: Vectors) -> list[Effect]:
-        """Handle the result of the current job."""
-
-    @abstractmethod
     def _advance(self) -> list[Effect]:
         """Advance as far as possible without further input."""
 
@@ -463,9 +458,6 @@ class GossipNode(ABC, Stateful):
 
     def _ask(self) -> Compute:
         return self._request_job(self._call_method(self.method.ask))
-
-    def _tell(self, gradient: Vectors) -> None:
-        self._call_method(self.method.tell, self._load_gradient(gradient))
 
     def _tell_first(self, gradient: Vectors) -> None:
         self.network.set_learning_rate(self.round, self.progress)

@@ -20,7 +20,6 @@ from offbeat.runtime.gossip.node.items import Item, compress_message, load_vecto
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS, RoundPacer, count_reported_steps
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
-from offbeat.runtime.gossip.node.vectors import Vectors
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.configured import innermost
@@ -85,7 +84,8 @@ class OuterNode(SynchronousNode):
             return None
         return RunProgress(self.pacer.position, self.pacer.rate, self.followed[1].total)
 
-    def _on_gradient(self, gradient: Vectors) -> list[Effect]:
+    def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:
+        gradient = self._close_job(gradients)
         update: Any = self._load_gradient(gradient)
         self.pacer.count_step(self._step_s)
         if self.pacer.is_warming_up:

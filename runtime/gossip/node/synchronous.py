@@ -116,7 +116,8 @@ class SynchronousNode(GossipNode):
         self.jobs = self.round + 1
         return self._advance()
 
-    def _on_gradient(self, gradient: Vectors) -> list[Effect]:
+    def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:
+        gradient = self._close_job(gradients)
         if not self.is_initialized:
             self.node.end_start_phase()
             self._tell_first(gradient)
@@ -257,7 +258,7 @@ class SynchronousNode(GossipNode):
         assert self.gradient is not None
         (gradient,) = self.gradient
         self.gradient = None
-        self._tell(gradient)
+        self._call_method(self.method.tell, self._load_gradient(gradient))
         self.node.drop_mixes(self.method.channels)
         self._mix_received()
         value = self.node._take_contribution(self._all_reduce is not None)

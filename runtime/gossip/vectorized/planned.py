@@ -98,7 +98,7 @@ class VectorizedPairLoop(AsynchronousLoop):
         period = network.topology.period
         if self._fixed_delay_s is None:
             return "message delays vary"
-        if self.costs is not None:
+        if self.lifecycle.costs is not None:
             return "the fleet has costs"
         if network.loss:
             return "message loss is enabled"

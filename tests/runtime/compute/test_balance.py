@@ -12,7 +12,7 @@ from torch import nn
 import offbeat
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.extend import Task, select_window
-from offbeat.runtime.gossip.speed_messages import decode_speeds, encode_speeds
+from offbeat.runtime.gossip.node_jobs import decode_speeds, encode_speeds
 from offbeat.workers.fleet.balance import Balance, Balancer, BatchPlan
 
 SLOW = "4 1.0 stragglers=1x4"
@@ -216,6 +216,7 @@ def test_noise_alone_shrinks_few_batches():
     assert result.final["samples"] > 0.9 * 200 * 16 * 32
 
 
+@pytest.mark.cover
 @pytest.mark.each(9)
 @pytest.mark.parametrize(
     "fleet", [NOISY, LINKS, f"{NOISY} availability=failures(20,2) on_outage=lose"]
