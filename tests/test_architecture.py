@@ -313,6 +313,13 @@ def test_doctests_pass():
     assert int(passed[1]) >= len(modules)
 
 
+def test_the_reading_list_names_files_that_exist():
+    page = (ROOT / "docs" / "architecture.md").read_text()
+    listed = re.findall(r"^\| \d+ \| `(.+?)`", page, re.MULTILINE)
+    assert listed
+    assert [path for path in listed if path not in SOURCES] == []
+
+
 def test_every_method_has_an_entry_for_its_page():
     from offbeat.algorithms import gossip, server
 

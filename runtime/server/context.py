@@ -12,17 +12,20 @@ from offbeat.algorithms.server import Update
 from offbeat.algorithms.server.contract import Server
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.tensors import dtype_of
+from offbeat.core.state import check_keys
+from offbeat.core.tensors import dtype_of, to_numpy
 from offbeat.runtime.compute.jobs import JobOptions, ServerInputs, select_model_part
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.server.scheduler import JobScheduler
 from offbeat.workers.layout import find_embeddings, is_network
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.configured import innermost
+from offbeat.workers.work.contract import WorkerState, copy_rows
 from offbeat.workers.work.steps import LocalSteps
 
 if TYPE_CHECKING:
     from offbeat.algorithms.server.neurons import NeuronLayout
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
 MAX_SCHEDULED_STEPS = 2**40  # a learning-rate schedule counts as finished beyond this
 MAX_WARMUP_STEPS = 10**5  # searched for a schedule's peak
@@ -276,3 +279,38 @@ class ScheduledServerState(ServerState):
 
     def replace(self, x: NDArray) -> None:
         super().replace(self.x + self.lr_factor() * (x - self.x))
+
+
+class OptimizingServerState(ServerState):
+    """A server whose steps are those of a torch optimiser."""
+
+    __slots__ = ("_find_progress", "_optimizer", "_optimizer_state")
+    has_optimizer = True
+
+    def set_optimizer(
+        self, optimizer: "MeanOptimizer", find_progress: Callable[[], RunProgress | None]
+    ) -> None:
+        """Start ``optimizer``. ``find_progress`` tells its schedule how far the run has come."""
+        self._optimizer = optimizer
+        self._optimizer_state = optimizer.init_state(self.x)
+        self._find_progress = find_progress
+
+    def apply(self, delta: NDArray, lr_factor: float = 1.0) -> None:
+        """Step on the gradient ``delta``, with the learning rate times ``lr_factor``."""
+        gradient = delta if self.on_device else delta.astype(self.x.dtype, copy=False)
+        self._optimizer.progress = self._find_progress()
+        self.x = self._optimizer.step_in_place(
+            self.x, gradient, self._optimizer_state, self.step, lr_factor
+        )
+        if not self.on_device:
+            self.x.setflags(write=False)
+        self.step += 1
+
+    def dump_optimizer(self) -> WorkerState:
+        """Return a copy of the optimiser's state on the host."""
+        return {name: to_numpy(values).copy() for name, values in self._optimizer_state.items()}
+
+    def load_optimizer(self, state: Mapping[str, NDArray]) -> None:
+        """Continue from what ``dump_optimizer`` returned."""
+        check_keys("the server's optimiser", state, self._optimizer_state)
+        self._optimizer_state = copy_rows(dict(state))

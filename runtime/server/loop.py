@@ -28,10 +28,9 @@ from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
-from offbeat.runtime.server.context import ScheduledServerState, ServerState
+from offbeat.runtime.server.context import OptimizingServerState, ScheduledServerState, ServerState
 from offbeat.runtime.server.linked import LinkedScheduler
 from offbeat.runtime.server.live import LiveScheduler
-from offbeat.runtime.server.optimizer import OptimizingServerState
 from offbeat.runtime.server.placement import choose_device, fetch_tensors, move_rules
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
 from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks, LoopCallbacks, find_obstacle

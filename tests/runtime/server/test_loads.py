@@ -2,7 +2,7 @@
 
 from random import Random
 
-from offbeat.runtime.server.loads import WorkerLoads
+from offbeat.runtime.server.outages import WorkerLoads
 
 
 def test_the_least_loaded_worker_matches_a_linear_search():

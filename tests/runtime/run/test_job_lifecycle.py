@@ -4,8 +4,8 @@ import pytest
 
 import offbeat
 from offbeat.algorithms.gossip import motef, motef_vr
-from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.experiment.engines import zmq
+from offbeat.runtime.run.job_lifecycle import JobBalancer
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import TASKS
 
