@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkContext, ForkServerContext, SpawnContext
@@ -42,7 +42,7 @@ class ProcessSupervisor:
         self._daemon = daemon
         self._children: dict[str, BaseProcess] = {}
 
-    def start(self, name: str, target: Callable[..., object], *arguments: Any) -> None:
+    def start(self, name: str, target: Callable[..., object], *arguments: object) -> None:
         """Start a process that calls ``target(*arguments)``. The name must be free."""
         assert name not in self._children
         child = self._context.Process(target=target, args=arguments, daemon=self._daemon)

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from heapq import heappop, heappush
 from types import MappingProxyType
-from typing import Any, Unpack
+from typing import Any, NotRequired, TypedDict, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -45,10 +45,22 @@ MAX_REPORTED_LINKS = 10_000  # the summary lists each link's ages up to this man
 PairEvent = tuple[float, int, str, int, tuple[Any, ...]]  # time, order, kind, node, arguments
 
 
+class SimulatedJob(TypedDict):
+    """A node's current job. These names are checkpoint keys."""
+
+    points: tuple[Array, ...]
+    number: int
+    start_s: float
+    read: int  # the finished jobs of all nodes when it was requested
+    gradients: tuple[Array, ...] | None  # None until they are computed
+    kept: WorkerState  # the worker's state after it
+    progress: NotRequired[list[float]]  # a ``RunProgress``, if the schedule follows the run
+
+
 class AsynchronousLoop(VirtualGossipLoop):
     """One asynchronous gossip run. It takes the arguments of ``VirtualGossipLoop``."""
 
-    # These attribute names, the event kinds and the keys of ``jobs`` are checkpoint keys.
+    # These attribute names and the event kinds are checkpoint keys.
     _STATE = (
         *VirtualGossipLoop._STATE,
         "now_s",
@@ -89,7 +101,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         self.gradients_done = 0  # finished jobs of all nodes
         self.order = 0  # of the next event; breaks ties
         self.heap: list[PairEvent] = []
-        self.jobs: dict[int, dict[str, Any]] = {}  # each node's current job
+        self.jobs: dict[int, SimulatedJob] = {}
         self.undelivered = 0  # messages to nodes that never rejoin
         # Both by directed link i * n + j.
         self.seen: dict[int, int] = {}  # the round that j was in when i last received from it
@@ -280,6 +292,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         job = self.jobs[i]
         if job["gradients"] is None:
             self._compute_missing(job)
+        assert job["gradients"] is not None
         now_s = self.now_s
         row = now_s, i, job["number"], job["read"], self.gradients_done, job["start_s"], now_s
         self.lifecycle.end_node_job(row, self.worker_state, job["kept"])
@@ -328,7 +341,7 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     # -- Gradients -----------------------------------------------------------------------------
 
-    def _compute_missing(self, due: dict[str, Any]) -> None:
+    def _compute_missing(self, due: SimulatedJob) -> None:
         """Compute all missing gradients, or only the one that is due if the model is large."""
         size = due["points"][0].nbytes
         jobs = {i: job for i, job in self.jobs.items() if job is due}
@@ -351,8 +364,8 @@ class AsynchronousLoop(VirtualGossipLoop):
             job["kept"] = {name: rows[row] for name, rows in state.items()}
 
     def _list_job_starts(self, i: int) -> list[JobStart]:
-        job = self.jobs.get(i, {})
-        if "progress" not in job:
+        job = self.jobs.get(i)
+        if job is None or "progress" not in job:
             return []
         return [(job["number"] * self.work.steps, RunProgress(*job["progress"]))]
 

@@ -5,20 +5,24 @@ Each node has the pacer of a live one. The nodes that it lets take another step 
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.halves import round_to_bfloat16
+from offbeat.core.array_types import Array
 from offbeat.core.errors import make_divergence_error
 from offbeat.core.tensors import is_finite, to_numpy
+from offbeat.runtime.compute.backend import ComputeBackend
+from offbeat.runtime.experiment.engines import LoopHooks
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.outer import compress_update
 from offbeat.runtime.gossip.node.pacing import RoundPacer, count_reported_steps
 from offbeat.runtime.gossip.node.vectors import copy_vector, stack_vectors
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
-from offbeat.runtime.run.records import get_column
+from offbeat.runtime.run.records import Records, get_column
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.views import scale_rows
 from offbeat.workers.work.batching import update_jobs
@@ -33,8 +37,15 @@ class OuterRoundsLoop(SynchronousLoop):
 
     _STATE = (*SynchronousLoop._STATE, "pacers", "jobs")
 
-    def __init__(self, *arguments: Any, **hooks: Any) -> None:
-        super().__init__(*arguments, **hooks)
+    def __init__(
+        self,
+        experiment: Experiment,
+        records: Records,
+        backend: ComputeBackend | None = None,
+        initial: NDArray | None = None,
+        **hooks: Unpack[LoopHooks],
+    ) -> None:
+        super().__init__(experiment, records, backend, initial, **hooks)
         self._local_steps = self.experiment.round_steps
         self.pacers = [RoundPacer(self.method, self._local_steps, i) for i in range(self.n)]
         self.jobs = [1] * self.n  # the number of each node's next job; as always, 0 is reserved
@@ -104,11 +115,11 @@ class OuterRoundsLoop(SynchronousLoop):
         self.method.apply_global_mean(self.node, factor * mean)
         return reports
 
-    def _send_updates(self) -> tuple[Any, NDArray]:
+    def _send_updates(self) -> tuple[Array, NDArray]:
         """Return the mean of the nodes' updates, and when each node has it."""
         frame_bytes: list[int] = []
 
-        def compress(updates: NDArray) -> Any:
+        def compress(updates: NDArray) -> Array:
             if not is_finite(updates):
                 raise make_divergence_error("a node's model", f"in round {self.round}")
             rows = []

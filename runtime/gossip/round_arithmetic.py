@@ -3,7 +3,7 @@
 import logging
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,6 +30,9 @@ from offbeat.workers.tasks.contract import PREFETCH, Task
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
 from offbeat.workers.work.contract import Work, WorkerState, copy_rows
+
+if TYPE_CHECKING:
+    import torch
 
 log = logging.getLogger("offbeat")
 
@@ -72,7 +75,7 @@ class RoundArithmetic:
         work: Work,
         worker_state: WorkerState,
         initial: NDArray | None,
-        device: Any,
+        device: "torch.device | None",
         now_s: Callable[[], float],
     ) -> None:
         self.network = network

@@ -280,7 +280,7 @@ class JobBalancer(Stateful):
         known_cost = fleet.fixed_cost if self._is_measured else emulated_cost
         self.speeds = Balancer(rules, fleet.workers, batch, known_cost)
         self.clock = BalancedClock(clock, fleet.workers, batch, emulated_cost)
-        self.record: Callable[[dict[str, Any]], None] = lambda event: None
+        self.record: Callable[[Mapping[str, object]], None] = lambda event: None
         self.micro: dict[int, int] = {}  # by worker, the micro-batch of its current job
         self.recorded: dict[int, list[float]] = {}  # by worker, the values of its last event
         self.mean_sizes: dict[int, float] = {}  # by worker, that of its current job

@@ -467,7 +467,7 @@ class Loop(ABC, Stateful):
         ends = zip(done, (stop.steps, stop.seconds, stop.gradients), strict=True)
         return min(1.0, max(part / (end or math.inf) for part, end in ends))
 
-    def _make_row(self) -> dict[str, Any]:
+    def _make_row(self) -> dict[str, float]:
         """Return the counters that each row of metrics starts with."""
         self.records.flush()
         row = {"time_s": self.time_s, "step": self.step, "gradients": self.gradients}

@@ -7,7 +7,7 @@ metrics are appended to JSON-lines files.
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -360,7 +360,7 @@ class Records:
         self.events.append(row)
         self._write("trace.jsonl", json.dumps(row) + "\n")
 
-    def note(self, row: dict[str, Any]) -> None:
+    def note(self, row: Mapping[str, object]) -> None:
         """Write a row to the trace file that only a replay reads."""
         self.flush()
         self._write("trace.jsonl", json.dumps(row) + "\n")

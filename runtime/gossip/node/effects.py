@@ -1,14 +1,20 @@
 """The actions that a gossip node requests from whatever runs it."""
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import HEADER
 from offbeat.core.array_types import Array
-from offbeat.runtime.gossip.node.items import ChannelValues, Item, count_item_bytes, encode_item
+from offbeat.runtime.gossip.node.items import (
+    ChannelValues,
+    Item,
+    OutgoingItem,
+    count_item_bytes,
+    encode_item,
+)
 
 WEIGHT_BYTES = HEADER + 8
 
@@ -33,7 +39,7 @@ class Send:
         to: int,
         kind: str,
         number: int,
-        items: Sequence[Any] = (),
+        items: Sequence[OutgoingItem] = (),
         values: ChannelValues | None = None,
         weight: float | None = None,
         nbytes: int | None = None,

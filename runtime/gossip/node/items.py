@@ -1,7 +1,7 @@
 """The items of gossip messages, one per channel: how they are compressed, sent and validated."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -48,6 +48,10 @@ class CodedVector:
     def nbytes(self) -> int:
         """The size of ``frame``."""
         return len(self.frame) if self.message is None else int(self.message.nbytes)
+
+
+OutgoingItem: TypeAlias = "Item | Array | CodedVector"
+"""An item before it is encoded."""
 
 
 class PackedVector(Packed):
@@ -108,8 +112,10 @@ def compress_message(
     return compressor._compress_difference(x, minus, generator)
 
 
-def encode_item(item: Array | CodedVector) -> Item:
+def encode_item(item: OutgoingItem) -> Item:
     """Return an item as it is transmitted. A tensor is copied to the host."""
+    if item is None or isinstance(item, bytes):
+        return item
     return item.frame if isinstance(item, CodedVector) else to_numpy(item)
 
 
@@ -138,7 +144,7 @@ def decode_items(items: Sequence[Item], sizes: Sequence[int], dtype: np.dtype) -
     return decoded
 
 
-def count_item_bytes(item: Item | Array | CodedVector) -> int:
+def count_item_bytes(item: OutgoingItem) -> int:
     """Return the size of an item in bytes."""
     if item is None or isinstance(item, bytes):
         return len(item or b"")

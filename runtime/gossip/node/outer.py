@@ -6,7 +6,7 @@ two jobs, and ends the round. So, as with every all-reduce, nothing travels betw
 
 import logging
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -25,13 +25,16 @@ from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.contract import Work, copy_rows
 
+if TYPE_CHECKING:
+    import torch
+
 log = logging.getLogger("offbeat")
 
 RUN_STEPS = "run steps"  # a node's counter of the steps of all nodes, for a peer without a driver
 
 
 def compress_update(
-    network: Network, update: Array, node: int, round_: int, device: Any
+    network: Network, update: Array, node: int, round_: int, device: "torch.device | None"
 ) -> tuple[Array, bytes | None]:
     """Return a node's update as the others decode it, and its frame unless it is all-reduced."""
     method = network.method
@@ -52,8 +55,16 @@ def compress_update(
 class OuterNode(SynchronousNode):
     """A node whose rounds consist of several jobs. It takes the arguments of ``GossipNode``."""
 
-    def __init__(self, network: Network, i: int, **options: Any) -> None:
-        super().__init__(network, i, **options)
+    def __init__(
+        self,
+        network: Network,
+        i: int,
+        *,
+        incarnation: int = 0,
+        joining: bool = False,
+        closes: bool = True,
+    ) -> None:
+        super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
         self._local_steps = network.experiment.round_steps
         self.pacer = RoundPacer(self.method, self._local_steps, i)
         self._all_gather = AllGatherProtocol(self.n, i, network.reduced_sizes, network.dtype)

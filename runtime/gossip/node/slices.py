@@ -32,7 +32,7 @@ class RecordingNode:
             return self._assigned[field]
         return defer(getattr(self._node, field))
 
-    def __setattr__(self, field: str, value: Any) -> None:
+    def __setattr__(self, field: str, value: object) -> None:
         if field.startswith("_"):
             super().__setattr__(field, value)
         else:
