@@ -9,6 +9,7 @@ from offbeat.core.imports import forbid_code
 from offbeat.runtime.api.seed_groups import Comparison, SeedGroup, name_steps
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.report import recorded
+from offbeat.runtime.report.prediction import describe_predictions
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.judge import Judge
@@ -30,7 +31,7 @@ class RunCollection:
         runs: The runs that have results.
         failed: The cells of studies that ended with an error.
         studies: The studies.
-        notes: How each study was tuned.
+        notes: How each study was tuned, and how well simulated runs predicted real ones.
         warnings: Missing, failed and diverging runs, and tuning grids that were too narrow.
     """
 
@@ -199,6 +200,7 @@ def collect_runs(folders: Sequence[Path]) -> RunCollection:
             single_runs += recorded.read_runs(folder)
     recorded.label_recorded_runs(single_runs)
     collection.runs += single_runs
+    collection.notes += describe_predictions(single_runs)
     diverging = [run for run in collection.runs if run.row[DIVERGING]]
     if diverging:
         names = _list_names(diverging)

@@ -32,25 +32,47 @@ DATA_OPTIONS = (
     "sampling",
 )
 MAX_VALUES = 8  # of one option
-MAX_VALUE_LENGTH = 120  # characters
+MAX_VALUE_LENGTH = 400  # characters; the calibrated speeds of sixteen workers fit
 
 
 def describe_configuration(runs: Sequence[RecordedRun]) -> list[tuple[str, str]]:
     """Return (section, text) rows. Values that differ between runs are separated by " | "."""
     sections: dict[str, list[object]] = {key: [] for key in FIRST_SECTIONS}
+    # A real fleet shares few settings with its simulation, so each gets its own rows.
+    fleets: dict[str, list[object]] = {}
     for run in runs:
         for key, value in _split_off_data(run).items():
-            if key not in HIDDEN_SECTIONS:
+            if key == "fleet":
+                title = f"{run.axes['clock']} fleet" if "clock" in run.axes else key
+                fleets.setdefault(title, []).append(value)
+            elif key not in HIDDEN_SECTIONS:
                 sections.setdefault(key, []).append(value)
     rows = []
     for key, values in sections.items():
-        tables_by_name: dict[str, list[Mapping[str, object]]] = {}
-        for value in values:
-            if isinstance(value, Mapping):
-                tables_by_name.setdefault(str(value.get("name", "")), []).append(value)
-        rows += [(key, _describe_tables(name, tables)) for name, tables in tables_by_name.items()]
-        rows.append((key, _join_values(v for v in values if not isinstance(v, Mapping))))
+        for title, members in fleets.items() if key == "fleet" else [(key, values)]:
+            rows += _describe_section(title, members)
     return [(key, text) for key, text in rows if text]
+
+
+def _describe_section(title: str, values: Sequence[object]) -> list[tuple[str, str]]:
+    """Return a row for each named part of a section, and then rows for its nested tables."""
+    tables_by_name: dict[str, list[Mapping[str, object]]] = {}
+    nested: dict[str, list[object]] = {}
+    for value in values:
+        if not isinstance(value, Mapping):
+            continue
+        options = {}
+        for key, option in value.items():
+            if isinstance(option, Mapping):
+                nested.setdefault(key, []).append(option)
+            else:
+                options[key] = option
+        tables_by_name.setdefault(str(value.get("name", "")), []).append(options)
+    rows = [(title, _describe_tables(name, tables)) for name, tables in tables_by_name.items()]
+    rows.append((title, _join_values(v for v in values if not isinstance(v, Mapping))))
+    for key, members in nested.items():
+        rows += _describe_section(f"{title}.{key}", members)
+    return rows
 
 
 def _split_off_data(run: RecordedRun) -> Table:

@@ -58,6 +58,20 @@ class RecordedRun:
         return self.line["topology"] is not None
 
     @property
+    def is_peer(self) -> bool:
+        """Whether this is the folder of one separately started gossip node."""
+        return self.folder is not None and (self.folder / PEER).exists()
+
+    @property
+    def has_real_clock(self) -> bool:
+        """Whether its times were measured instead of simulated."""
+        settings = self.line["settings"]
+        engine = settings.get("engine", "virtual")
+        name = engine if isinstance(engine, str) else engine["name"]
+        default = "real" if name in ("ray", "zmq", "torch") else "virtual"
+        return bool(settings.get("clock", default) == "real")
+
+    @property
     def trace_path(self) -> Path | None:
         """The path of its trace, or None if it has none."""
         path = None if self.folder is None else self.folder / "trace.jsonl"
@@ -213,15 +227,17 @@ def read_spec(part: Table) -> Spec:
 def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
     """Reduce the runs' ``axes`` to the labels that distinguish them.
 
-    Runs that differ only in their seed get equal axes. Other runs with the same method, topology
-    and mode get the axis "run", with their folder's name. That includes runs with a part that was
-    made in Python, whose settings are not recorded.
+    Runs that differ only in their seed get equal axes. Other runs with the same method, topology,
+    mode and clock get the axis "run", with their folder's name. That includes runs with a part that
+    was made in Python, whose settings are not recorded.
     """
     for key in ("algorithm", "topology", *FACTORIES):
         specs = [spec if isinstance(spec := run.axes[key], Spec) else Spec("", {}) for run in runs]
         for run, text in zip(runs, label_specs(specs), strict=True):
             run.axes[key] = text
-    for key in ("topology", "mode", *FACTORIES):
+    for run in runs:
+        run.axes["clock"] = "real" if run.has_real_clock else "simulated"
+    for key in ("topology", "mode", "clock", *FACTORIES):
         if len({run.axes.get(key, "") for run in runs}) == 1:
             for run in runs:
                 run.axes.pop(key, None)
@@ -240,6 +256,5 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
 
 def _identify_setting(run: RecordedRun) -> str:
     """Return a text that is equal for runs that are known to differ only in their seed."""
-    is_peer = run.folder is not None and (run.folder / PEER).exists()
-    settings = None if is_peer else describe_without_seed(run.line["settings"])
+    settings = None if run.is_peer else describe_without_seed(run.line["settings"])
     return settings or str(run.folder)
