@@ -2,6 +2,7 @@
 
 from importlib.util import find_spec
 from pathlib import Path
+from shlex import quote
 from typing import Annotated, Any, NamedTuple
 
 import typer
@@ -146,7 +147,7 @@ def demo(
         console.print(part.lesson, highlight=False)
     if ray and not has_ray:
         print_plain(f"\nTo see it on real Ray actors too: {describe_install_command('ray')}")
-    print_plain(f"\nAn interactive report: offbeat report {out / PARTS[0].name}")
+    print_plain(f"\nAn interactive report: offbeat report {quote(str(out / PARTS[0].name))}")
     print_plain("An experiment to start from: offbeat new experiment first")
 
 

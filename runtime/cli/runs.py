@@ -1,11 +1,13 @@
 """Shared by the commands: creating run folders, running what is in them, printing the results."""
 
+import logging
 import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import chain, count
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 import typer
@@ -28,6 +30,7 @@ from offbeat.runtime.run.signals import finish_after_interrupt
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
 MAX_NAME_BYTES = 200  # of a folder; file systems allow 255
+MAX_WARNINGS = 1000  # that are remembered, so that no note repeats one
 RUNS = Path("runs")
 DEFAULT_WIDTH = 140  # characters per line, if the output is not a terminal
 console = Console(width=None if is_terminal() else DEFAULT_WIDTH, markup=False, emoji=False)
@@ -172,6 +175,30 @@ def run_and_report(
         raise Diverged("\n".join(diverged))
 
 
+class _WarningCollector(logging.Handler):
+    """Remembers the first ``MAX_WARNINGS`` different warnings."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.messages: set[str] = set()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if len(self.messages) < MAX_WARNINGS:
+            self.messages.add(record.getMessage())
+
+
+@contextmanager
+def _collect_warnings() -> Iterator[set[str]]:
+    """Yield the set of warnings that offbeat logs in the block, which the user has then seen."""
+    collector = _WarningCollector()
+    logger = logging.getLogger("offbeat")
+    logger.addHandler(collector)
+    try:
+        yield collector.messages
+    finally:
+        logger.removeHandler(collector)
+
+
 def _run_all(
     parts: dict[str, Path], folder: Path, experiment: Experiment | None, **options: Any
 ) -> tuple[dict[str, api.Result], list[str]]:
@@ -180,7 +207,7 @@ def _run_all(
     diverged: list[str] = []
     for label, part in parts.items():
         try:
-            with ProgressBar(label, console) as progress:
+            with _collect_warnings() as warned, ProgressBar(label, console) as progress:
                 if experiment is not None:
                     result = api.execute(experiment, part, progress=progress, **options)
                 else:
@@ -192,10 +219,11 @@ def _run_all(
             continue
         except ComputeError as error:
             can_resume = checkpoint.has_checkpoint(part / "checkpoint")
-            hint = f"\nthe last checkpoint is intact: offbeat resume {folder}" if can_resume else ""
-            raise ComputeError(f"{error}{hint}") from None
+            hint = f"\nthe last checkpoint is intact: offbeat resume {quote(str(folder))}"
+            raise ComputeError(f"{error}{hint if can_resume else ''}") from None
         for note in result.notes:
-            console.print(note, style="yellow", markup=False)
+            if note not in warned:
+                console.print(note, style="yellow", markup=False)
         results[label] = result
         if result.reason == "interrupted":
             break
@@ -237,7 +265,7 @@ def _print_results(results: dict[str, api.Result], folder: Path) -> None:
         if lost := result.facts.get("messages_lost"):
             print_plain(f"{label}: {lost:,} of {result.facts['messages']:,} messages lost")
     if any(result.reason == "interrupted" for result in results.values()):
-        print_plain(f"interrupted; continue with: offbeat resume {folder}")
+        print_plain(f"interrupted; continue with: offbeat resume {quote(str(folder))}")
         raise typer.Exit(INTERRUPTED)
     from offbeat.runtime.api.plots import write_overview
 

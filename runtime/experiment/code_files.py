@@ -7,6 +7,7 @@ and the server sends only digests. The copies may differ in their paths and line
 import hashlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 from offbeat.core.errors import ConfigError, StorageError
@@ -77,7 +78,7 @@ def adopt_local_code(table: Mapping[str, Any], local: Sequence[Path]) -> dict[st
         return dict(table)
     copies = _match_files(named, local, "the server's experiment")
     if missing := [Path(path).name for path in named if path not in copies]:
-        flags = " ".join(f"--task {Path(path).name}" for path in named)
+        flags = " ".join(f"--task {quote(Path(path).name)}" for path in named)
         raise ConfigError(
             f"{missing[0]} is a Python file, and settings from another machine may not run code "
             f"here. Copy it to this machine and name it: offbeat join ADDRESS {flags}"

@@ -4,9 +4,11 @@ The run's own thread waits on the socket's file descriptor, so there is no event
 queue between threads. While the run evaluates or saves, messages wait in the socket.
 """
 
+import platform
+import re
 import select
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.metadata import version
 from itertools import takewhile
@@ -87,6 +89,25 @@ def _has_forecasts(experiment: "Experiment") -> bool:
     return is_overridden and experiment.own_loops and experiment.clock == "real"
 
 
+def format_join_command(endpoint: str, code: Iterable[str], own_loops: bool, has_keys: bool) -> str:
+    """Return the command that starts a worker. Words in capitals are for the user to fill in.
+
+    Args:
+        endpoint: Where the server listens. A wildcard is replaced by this machine's name.
+        code: The Python files of which a worker needs copies.
+        own_loops: Whether the workers are the user's training scripts.
+        has_keys: Whether the server admits only workers with a key.
+    """
+    host = platform.node() or "HOST"
+    address = quote(re.sub(r"^tcp://(0\.0\.0\.0|\[::\]):", f"tcp://{host}:", endpoint))
+    if own_loops:
+        command = f"offbeat launch {address} --script SCRIPT.py"
+    else:
+        flags = "".join(f" --task {quote(Path(path).name)}" for path in code)
+        command = f"offbeat join {address}{flags}"
+    return f"{command} --keys FOLDER --name NAME" if has_keys else command
+
+
 class ZmqBackend(ComputeBackend):
     """Computes jobs on workers that connect over ZeroMQ, from this machine or others.
 
@@ -112,7 +133,8 @@ class ZmqBackend(ComputeBackend):
         if options.device is not None and options.processes == 0:
             log.warning(
                 f'engine = "zmq": device="{options.device}" is for workers that the server starts, '
-                "and it starts none. Pass --device to offbeat join."
+                "and it starts none. Pass --device to offbeat "
+                + ("launch." if experiment.own_loops else "join.")
             )
         if options.server_device is not None:
             devices.check(self._task, options.server_device, here=True)
@@ -123,9 +145,6 @@ class ZmqBackend(ComputeBackend):
         table = experiment.worker_table()
         if not experiment.own_loops:
             table |= describe_worker_code(table, experiment.task)
-        self._task_flags = "".join(
-            f" --task {quote(Path(path).name)}" for path in table.get("code", ())
-        )
         x = experiment.task.initial(experiment.seed)
         kinds = make_work_kinds(experiment.task, x, experiment.work, experiment.moments_stay)
         self._local: LocalWorkers | None = None
@@ -161,6 +180,9 @@ class ZmqBackend(ComputeBackend):
             self._listener.listen(self._protocol, self._route.endpoint, sockets.FAILED)
             self.endpoint = self._route.open(
                 self._listener.endpoint, self._claim, options.suspect_after_s
+            )
+            self._join_command = format_join_command(
+                self.endpoint, table.get("code", ()), experiment.own_loops, key_folder is not None
             )
             # Cached: it costs as much as a message.
             self._descriptor = self._listener.router.fileno()
@@ -501,13 +523,12 @@ class ZmqBackend(ComputeBackend):
             self._alone_s = now_s
             self._reminder = Reminder()
             return
-        command = f"offbeat join {quote(self.endpoint)}{self._task_flags}"
         if self._max_idle_s is not None and now_s - self._alone_s > self._max_idle_s:
             raise ComputeError(
                 f"no worker has been connected for {self._max_idle_s:.0f} s. Start some with "
-                f"{command}, and resume the run."
+                f"{self._join_command}, and resume the run."
             )
         are_starting = self._local is not None and now_s - self._alone_s < REMINDER_INTERVAL_S
         if not are_starting and self._reminder.due(now_s):
-            text = f"waiting for workers; start some with: {command}"
+            text = f"waiting for workers; start some with: {self._join_command}"
             log_event("waiting", text, WARNING, here=[])

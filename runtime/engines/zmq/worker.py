@@ -453,7 +453,8 @@ def build_from_welcome(
     table = tomllib.loads(text)
     if table["work"]["name"] == "own-loop":
         raise ConfigError(
-            "the workers of this run are training loops. Join it from one, with offbeat.join."
+            "the workers of this run are training loops. Join it from one, with offbeat.join. "
+            "Start that script with: offbeat launch ADDRESS --script SCRIPT.py"
         )
     try:
         task, work = build_for_worker(table, code)
