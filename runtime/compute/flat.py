@@ -1,4 +1,4 @@
-"""Copies between a module's trainable parameters and one flat vector, on the CPU or a GPU."""
+"""Matches a run's flat model with a user's module, and exchanges it with a training loop."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.halves import BFloat
 from offbeat.core import shapes
 from offbeat.core.array_types import Array
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
-from offbeat.core.model_state import Arrays, Digests, list_names
+from offbeat.core.model_state import Digests, list_names
 from offbeat.core.modules import unwrap_names
+from offbeat.core.parameter_vector import ParameterVector
 from offbeat.core.shapes import Shapes, describe_difference
-from offbeat.core.tensors import allocate_host, is_tensor, to_device
+from offbeat.core.tensors import allocate_host, dtype_of
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.contract import Task
@@ -158,12 +160,12 @@ def list_trainable(
     return parameters
 
 
-class FlatParameters:
-    """The trainable parameters of a module as one vector, in alphabetical order of their names.
+class JobExchange(ParameterVector):
+    """Loads each job's model into a training loop's module, and encodes the change as its result.
 
-    The parameters keep their own storage. They are looked up by name and copied at the start and
-    at the end of a job, so a loop may rebind ``p.data`` or replace a parameter in between. Frozen
-    parameters and buffers stay local, as in torch's own periodic model averaging.
+    The vector is in alphabetical order of the parameters' names. They are looked up at the start
+    and at the end of a job, so a loop may rebind ``p.data`` or replace a parameter in between.
+    Frozen parameters and buffers stay local, as in torch's own periodic model averaging.
 
     Args:
         module: The loop's model. It is not changed.
@@ -179,9 +181,9 @@ class FlatParameters:
 
         self._measure(module)
         # Host memory for outgoing differences, in full and in half precision.
-        self._out = allocate_host(self.dim, self._torch_dtype, self._device)
-        self._half = allocate_host(self.dim, torch.int16, self._device) if bf16 else None
-        self.local = LocalState(module, dict(self.shapes), save_frozen)
+        self._out = allocate_host(self.dim, self._torch_dtype, self.device)
+        self._half = allocate_host(self.dim, torch.int16, self.device) if bf16 else None
+        self.local = LocalState(module, self.names, save_frozen)
 
     def _measure(self, module: nn.Module) -> None:
         """Record which parameters the run shares."""
@@ -192,18 +194,14 @@ class FlatParameters:
         trainable = list_trainable(module)
         full_names = map_parameter_names(module)
         first = trainable[0][1]
-        self.shapes = [(name, tuple(p.shape)) for name, p in trainable]
-        self.parameters = [p for _, p in trainable]
-        self.dim = sum(p.numel() for p in self.parameters)
-        self._full_names = [full_names[name] for name, _ in trainable]
+        super().__init__(dict(trainable), first.device)
+        self._full_names = [full_names[name] for name in self.names]
         self._known_names = set(full_names.values())
-        self._device = first.device
         self._torch_dtype = first.dtype
-        self._gpu = first.device.type != "cpu"
-        self.dtype = np.dtype(str(first.dtype).removeprefix("torch."))
+        self.dtype = dtype_of(first)
         self._base: Tensor | None = None  # the model that the current job started from
 
-    def _find_parameters(self) -> None:
+    def parameters(self) -> list[Tensor]:
         """Look the shared parameters up again: the loop may have replaced some.
 
         Raises:
@@ -216,7 +214,7 @@ class FlatParameters:
             for name, p in current.items()
             if id(p) not in shared and p.requires_grad
         ]
-        for name, (_, shape) in zip(self._full_names, self.shapes, strict=True):
+        for name, shape in zip(self._full_names, self.shapes, strict=True):
             p = current.get(name)
             if p is None:
                 problems.append(f"{name} was removed")
@@ -227,45 +225,31 @@ class FlatParameters:
                 f"the model's trainable parameters changed after offbeat.join: "
                 f"{list_names(problems)}. Add, prune, resize or convert layers before joining."
             )
-        self.parameters = [current[name] for name in self._full_names]
-
-    def _pair_with(self, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
-        """Return each parameter's data with its piece of ``vector [d]``."""
-        pieces = vector.split([p.numel() for p in self.parameters])
-        pairs = zip(self.parameters, pieces, strict=True)
-        return [(p.data, piece.view(p.shape)) for p, piece in pairs]
+        return [current[name] for name in self._full_names]
 
     def values(self) -> NDArray:
-        """Return a copy of the parameters ``[d]``."""
-        self._find_parameters()
+        """Return a copy of the parameters ``[d]`` on the host."""
         vector = np.empty(self.dim, self.dtype)
-        for data, piece in self._pair_with(self._torch.from_numpy(vector)):
-            piece.copy_(data)
+        self.read_parameters(out=self._torch.from_numpy(vector))
         return vector
 
     def encode_constants(self) -> bytes:
         """Return the frozen parameters and buffers as a constants file."""
         return self.local.encode_constants()
 
-    def collect_buffers(self) -> Arrays:
-        """Return the small buffers and any other changed entries, to send with a result."""
-        return self.local.collect_buffers()
-
     def memory(self, nbytes: int) -> NDArray[np.uint8]:
         """Return host memory to receive a model in; it is page-locked if the model is on a GPU."""
-        buffer: NDArray[np.uint8] = allocate_host(nbytes, self._torch.uint8, self._device).numpy()
+        buffer: NDArray[np.uint8] = allocate_host(nbytes, self._torch.uint8, self.device).numpy()
         return buffer
 
     def receive(self, x: Array) -> None:
         """Set the job's starting model ``x [d]``, which must not change until the job ends."""
-        self._base = x if is_tensor(x) else to_device(x, self._device)
+        self._base = self.as_tensor(x)
 
     def load(self) -> None:
         """Copy the model that was received into the parameters, in place."""
-        self._find_parameters()
         assert self._base is not None
-        for data, piece in self._pair_with(self._base):
-            data.copy_(piece)
+        self.write(self._base)
 
     def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
         """Return x_received - x, once per job: ``[d]``, or a compressor's frame.
@@ -274,35 +258,26 @@ class FlatParameters:
             fresh: Whether to use new memory, and not that of the previous result.
             exact: Whether to ignore ``bf16``.
         """
-        self._find_parameters()
         assert self._base is not None
-        out = allocate_host(self.dim, self._torch_dtype, self._device) if fresh else self._out
+        out = allocate_host(self.dim, self._torch_dtype, self.device) if fresh else self._out
         # On a GPU the received model is a private copy, so it can be overwritten.
-        change = self._base if self._gpu else out
-        self._subtract_into(change)
-        return self._packed(change, out, exact)
+        change = self.subtract_from(self._base, self._base if self.stays_on_device else out)
+        self._base = None
+        return self._encode_change(change, out, exact)
 
     @property
     def stays_on_device(self) -> bool:
         """Whether the loop computes on a device on which a gossip node can hold its vectors."""
-        return self._gpu
+        return self.device.type != "cpu"
 
     def compute_change(self) -> Tensor:
         """Like ``moved``, but return a new tensor on the device, and leave the received model."""
-        self._find_parameters()
         assert self._base is not None
-        change = self._torch.empty_like(self._base)
-        self._subtract_into(change)
+        change = self.subtract_from(self._base, self._torch.empty_like(self._base))
+        self._base = None
         return change
 
-    def _subtract_into(self, change: Tensor) -> None:
-        assert self._base is not None
-        pairs = zip(self._pair_with(self._base), self._pair_with(change), strict=True)
-        for (data, received), (_, piece) in pairs:
-            self._torch.sub(received, data.to(self._device), out=piece)
-        self._base = None
-
-    def _packed(self, change: Tensor, out: Tensor, exact: bool) -> NDArray | bytes:
+    def _encode_change(self, change: Tensor, out: Tensor, exact: bool) -> NDArray | bytes:
         """Return ``change [d]`` as bfloat16 bytes, or as an array in the host memory ``out``."""
         torch = self._torch
         if self._half is not None and not exact:
@@ -343,3 +318,6 @@ def adopt_loop_model(experiment: Experiment, layout: Shapes, x: NDArray, frozen:
         task.frozen = frozen
         if task.start is None:
             task.begin(x)
+
+
+__getattr__ = old_names(__name__)

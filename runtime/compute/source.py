@@ -11,7 +11,7 @@ from typing import Protocol
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import FIRST_REMINDER_S, REMINDER_INTERVAL_S, log
 from offbeat.core.model_state import Digests, compare_frozen
-from offbeat.runtime.compute.flat import FlatParameters
+from offbeat.runtime.compute.flat import JobExchange
 from offbeat.runtime.compute.jobs import Job
 
 POLL_S = 0.5  # a wait is interrupted this often, to handle signals
@@ -148,7 +148,7 @@ class ActorSource(JobSource):
         super().__init__(on_result)
         self._frozen = frozen
 
-    def attach(self, parameters: FlatParameters) -> "ActorSource":
+    def attach(self, parameters: JobExchange) -> "ActorSource":
         """Check the parameters of a joining loop, and return this source.
 
         Raises:

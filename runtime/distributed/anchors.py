@@ -11,12 +11,11 @@ import torch
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.allreduce import AllReduceSGD
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.distributed.edits import EditDetector
 from offbeat.runtime.distributed.parameters import LoopParameters
 from offbeat.runtime.distributed.transport import Transport
+from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_sgd
 
 
 class Fields(NamedTuple):
@@ -36,10 +35,10 @@ FIELDS = {
 
 def find_fields(method: Gossip) -> Fields | None:
     """Return what an edit must reset; None if the method may take it for a local step."""
-    if isinstance(method, OuterRounds):
+    if has_outer_rounds(method):
         return Fields(("anchor", "x", "sent"), ("u", "error"), ("anchor", "u"))
-    if isinstance(method, AllReduceSGD):
-        is_plain_mean = type(method) is AllReduceSGD and method.lr == 1 and not method.momentum
+    if is_all_reduce_sgd(method):
+        is_plain_mean = method.is_plain_sgd and method.lr == 1 and not method.momentum
         return None if is_plain_mean else Fields(("x",), ("u",), ("x", "u"))
     return FIELDS.get(get_method_name(method))
 
@@ -84,7 +83,7 @@ class Anchors:
 
     def _reset(self, node: Any, indices: set[int]) -> None:
         self._parameters.reshard()
-        self._replace(node, self.fields.models, indices, self._parameters.read())
+        self._replace(node, self.fields.models, indices, self._parameters.read_parameters())
         self._replace(node, self.fields.momenta, indices, None)
         self.flagged |= indices
 

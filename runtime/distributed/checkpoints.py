@@ -10,8 +10,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from offbeat.algorithms.gossip.allreduce import AllReduceSGD
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed import state_dicts
 from offbeat.runtime.distributed.groups import open_host_group
@@ -19,6 +17,7 @@ from offbeat.runtime.distributed.parameters import compute_checksums
 from offbeat.runtime.distributed.ranks import find_difference
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.state_dicts import ALL_RANKS, Entry, name_rank
+from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_sgd
 
 # These libraries assume that all ranks hold the same model and state, and offer no hook.
 TORCH_CHECKPOINT = "torch.distributed.checkpoint"
@@ -76,7 +75,7 @@ def _copy_model(replica: Replica) -> Entry:
     sums = zip(compute_checksums(frozen), replica.frozen_checksums, strict=True)
     changed = [index for index, (now, first) in enumerate(sums) if now != first]
     return {
-        "parameters": parameters.read() if hidden is None else hidden.clone(),
+        "parameters": parameters.read_parameters() if hidden is None else hidden.clone(),
         "buffers": {name: parameters.copy_own(one) for name, one in parameters.name_buffers()},
         "frozen": {index: parameters.copy_own(frozen[index]) for index in changed},
     }
@@ -157,7 +156,8 @@ def _select_entry(
 
 def _has_shared_anchor(replica: Replica) -> bool:
     """Return whether any rank's state will do for another, because the method only all-reduces."""
-    return isinstance(replica.setup.experiment.algorithm, AllReduceSGD | OuterRounds)
+    method = replica.setup.experiment.algorithm
+    return is_all_reduce_sgd(method) or has_outer_rounds(method)
 
 
 def _check_same_checkpoint(replica: Replica, steps: list[int], size: int, indices: list) -> None:

@@ -14,9 +14,10 @@ from numpy.typing import NDArray
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.gradients import GradientAverager
-from offbeat.runtime.distributed.parameters import LoopParameters, get_local, sample_entries
+from offbeat.runtime.distributed.parameters import LoopParameters, sample_entries
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.transport import Transport
 

@@ -19,7 +19,8 @@ from torch import Tensor
 from torch.autograd import Variable
 
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.distributed.parameters import LoopParameters, get_dense, get_local
+from offbeat.core.parameter_vector import get_dense, get_local
+from offbeat.runtime.distributed.parameters import LoopParameters
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.transport import PendingSum, Transport
 
@@ -174,7 +175,7 @@ class GradientAverager:
         *pieces, flags = bucket.split([*sizes, flag_count])
         divisor = len(self._transport.ranks) / (self._weight or 1)
         for index, piece in zip(indices, pieces, strict=True):
-            share = self._means[index] = piece.view(self._parameters.shapes[index][1])
+            share = self._means[index] = piece.view(self._parameters.shapes[index])
             gradient = self._trainable[index].grad
             if gradient is None:
                 share.zero_()
@@ -266,7 +267,9 @@ class GradientAverager:
             if offer is not None:
                 vector = self._parameters.read_gradient()
                 self._transport.broadcast(vector, source)
-                for (p, piece), exists in zip(self._parameters.split(vector), offer, strict=True):
+                for (p, piece), exists in zip(
+                    self._parameters.pair_with(vector), offer, strict=True
+                ):
                     layout = p.grad.sparse_dim() if p.grad is not None and p.grad.is_sparse else 0
                     p.grad = None
                     if exists:

@@ -18,10 +18,11 @@ from torch.optim import Optimizer
 from offbeat.algorithms.base import get_method_name
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
+from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.anchors import Anchors, find_fields
 from offbeat.runtime.distributed.node import DistributedNode
-from offbeat.runtime.distributed.parameters import compute_checksums, get_local
+from offbeat.runtime.distributed.parameters import compute_checksums
 from offbeat.runtime.distributed.progress import Progress
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.settings import Setup
@@ -263,7 +264,7 @@ class LoopNode:
         parameters.write(x, self._frozen)
         own_gradients = [(p, p.grad) for p in parameters.trainable.values()]
         try:
-            for p, piece in parameters.split(gradient):
+            for p, piece in parameters.pair_with(gradient):
                 p.grad = torch.empty_like(p) if p.requires_grad else None
                 if p.grad is not None:
                     get_local(p.grad).copy_(piece)
@@ -364,7 +365,7 @@ class LoopNode:
     def read_model(self) -> Tensor:
         """Return this node's model, which for a few methods is not the point of its gradient."""
         parameters = self._parameters
-        model = parameters.read()
+        model = parameters.read_parameters()
         if (own := self.node.model) is not self.points[0]:
             offset = parameters.as_tensor(own) - parameters.as_tensor(self.points[0])
             model += parameters.as_tensor(parameters.replace_pieces(offset, self._frozen, None))

@@ -1,4 +1,4 @@
-"""A training loop's parameters and gradients as one vector. They keep their own storage."""
+"""Tracks the tensors of a training loop's model, and restores them after temporary changes."""
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -13,20 +13,10 @@ from torch.nn.utils.rnn import pad_sequence
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.modules import unwrap_names
+from offbeat.core.parameter_vector import ParameterVector, get_local
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.runtime.compute.flat import list_trainable
 from offbeat.workers.tasks.contract import Task
-
-
-def get_local(tensor: Tensor) -> Tensor:
-    """Return this rank's memory of a tensor that may be sharded. Writing to it is not tracked."""
-    data = tensor.data
-    return data.to_local() if hasattr(data, "to_local") else data
-
-
-def get_dense(gradient: Tensor) -> Tensor:
-    """Return this rank's entries of a gradient that may be sparse or sharded."""
-    return gradient.to_dense() if gradient.is_sparse else get_local(gradient)
 
 
 def sample_entries(tensors: Sequence[Tensor], count: int) -> Tensor:
@@ -46,10 +36,11 @@ def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     return [int(tensor.view(kinds[tensor.itemsize]).sum()) for tensor in tensors]
 
 
-class LoopParameters:
-    """The trainable parameters of a module, or this rank's shards of them, in the module's order.
+class LoopParameters(ParameterVector):
+    """Tracks a rank's trainable and frozen parameters and its buffers, which the loop may change.
 
-    Vectors have at least float32, also if the parameters have less.
+    The vector holds this rank's shards, in the module's order. It has at least float32, also if
+    the parameters have less.
 
     Raises:
         ConfigError: There are none, or they are on several devices.
@@ -68,15 +59,17 @@ class LoopParameters:
         names = unwrap_names(module, named)
         self.trainable = {n: named[full] for n, full in names.items() if named[full].requires_grad}
         self.frozen = {n: named[full] for n, full in names.items() if n not in self.trainable}
-        self.shapes = [(name, tuple(get_local(p).shape)) for name, p in self.trainable.items()]
-        self.sizes = [get_local(p).numel() for p in self.trainable.values()]
-        first = get_local(next(iter(self.trainable.values())))
-        self.device = first.device
+        shards = {name: get_local(p) for name, p in self.trainable.items()}
+        super().__init__(shards, next(iter(shards.values())).device)
         self.dtypes = [p.dtype for p in self.trainable.values()]
         self.dtype = reduce(torch.promote_types, self.dtypes, torch.float32)
         self._is_rounded = set(self.dtypes) != {self.dtype}
         self._preserved: dict[tuple[int, torch.Size], Tensor] = {}
         self._ids = set(map(id, named.values()))
+
+    def parameters(self) -> list[Tensor]:
+        """Return the parameters that were trainable at first; ``check_shared`` refuses others."""
+        return list(self.trainable.values())
 
     def reshard(self) -> None:
         """Drop the gathered copies that ``fully_shard`` keeps after a forward pass."""
@@ -104,7 +97,7 @@ class LoopParameters:
     def have_their_shapes(self) -> bool:
         """Return False if a parameter was resized in place, as an embedding with new tokens is."""
         pairs = zip(self.trainable.values(), self.shapes, strict=True)
-        return all(get_local(p).shape == shape for p, (_, shape) in pairs)
+        return all(get_local(p).shape == shape for p, shape in pairs)
 
     def count_writes(self) -> int:
         """Return how often the parameters have been written to, except through ``.data``."""
@@ -124,37 +117,13 @@ class LoopParameters:
 
     def allocate(self) -> Tensor:
         """Return an uninitialised vector."""
-        return torch.empty(sum(self.sizes), dtype=self.dtype, device=self.device)
-
-    def split(self, vector: Array) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Yield each parameter with a view of its entries in ``vector``."""
-        pieces = self.as_tensor(vector).split(self.sizes)
-        for p, piece, (_, shape) in zip(self.trainable.values(), pieces, self.shapes, strict=True):
-            yield p, piece.view(shape)
-
-    def as_tensor(self, vector: Array) -> Tensor:
-        """Return a node's vector as a tensor on the parameters' device."""
-        tensor: Tensor = vector if is_tensor(vector) else to_device(vector, self.device)
-        return tensor
-
-    def read(self) -> Tensor:
-        """Return a copy of the parameters."""
-        vector = self.allocate()
-        for p, piece in self.split(vector):
-            piece.copy_(get_local(p))
-        return vector
+        return torch.empty(self.dim, dtype=self.dtype, device=self.device)
 
     def read_since(self, start: Array) -> Tensor:
-        """Like ``read``, but with the digits of ``start`` that writing it has rounded away."""
+        """Return the parameters, with the digits of ``start`` that writing it has rounded away."""
         if not self._is_rounded:
-            return self.read()
+            return self.read_parameters()
         return self.as_tensor(start) - self.subtract_from(start)
-
-    def write(self, vector: Array, skipped: Collection[int] = ()) -> None:
-        """Copy ``vector`` into the parameters, except those with the ``skipped`` indices."""
-        for index, (p, piece) in enumerate(self.split(vector)):
-            if index not in skipped:
-                get_local(p).copy_(piece)
 
     def replace_pieces(
         self, vector: Array, indices: Collection[int], source: Array | None
@@ -166,25 +135,6 @@ class LoopParameters:
         for index in indices:
             pieces[index].copy_(replacements[index])
         return result if is_tensor(vector) else to_numpy(result)
-
-    def subtract_from(self, start: Array) -> Tensor:
-        """Return ``start``, rounded as ``write`` does, minus the parameters."""
-        change = self.allocate()
-        for (p, before), (_, piece) in zip(self.split(start), self.split(change), strict=True):
-            if p.dtype != self.dtype:
-                before = before.to(p.dtype).to(self.dtype)
-            torch.sub(before, get_local(p), out=piece)
-        return change
-
-    def read_gradient(self) -> Tensor:
-        """Return a copy of the gradient, which is zero for parameters without one."""
-        vector = self.allocate()
-        for p, piece in self.split(vector):
-            if p.grad is None:
-                piece.zero_()
-            else:
-                piece.copy_(get_dense(p.grad))
-        return vector
 
     def list_gradients(self, selected: Sequence[Tensor] = ()) -> list[Tensor]:
         """Return the memory of the gradients that exist, of the ``selected`` parameters or all."""
@@ -198,7 +148,7 @@ class LoopParameters:
         """
         if self.device.type != "cpu" or self._is_rounded:
             return bool(self.subtract_from(vector).any())  # the host waits once
-        pairs = ((get_local(p).numpy(), piece.numpy()) for p, piece in self.split(vector))
+        pairs = ((get_local(p).numpy(), piece.numpy()) for p, piece in self.pair_with(vector))
         return not all(np.array_equal(*pair) for pair in pairs)  # faster than torch.equal
 
     @contextmanager
@@ -225,7 +175,7 @@ class LoopParameters:
     def preserved(self, others: Sequence[Tensor] = ()) -> Iterator[Tensor]:
         """Yield a copy of the parameters. Afterwards, restore them, the buffers and ``others``."""
         self.reshard()
-        own = self.read()
+        own = self.read_parameters()
         tables = [(part._buffers, dict(part._buffers)) for part in self.module.modules()]
         values = [(buffer, buffer.clone()) for buffer in (*self.list_buffers(), *others)]
         self._preserved = {(one.data_ptr(), one.shape): value for one, value in values}
@@ -265,13 +215,13 @@ class LoopTask(Task):
     def __init__(self, parameters: LoopParameters, workers: int) -> None:
         self._parameters = parameters
         self.workers = workers
-        self.dim = sum(parameters.sizes)
-        self.shapes = parameters.shapes
-        self.tensor_names = list(parameters.trainable)
+        self.dim = parameters.dim
+        self.shapes = parameters.named_shapes
+        self.tensor_names = parameters.names
         self.tensors = parameters.sizes
 
     def initial(self, seed: int) -> NDArray:
-        return to_numpy(self._parameters.read())
+        return to_numpy(self._parameters.read_parameters())
 
     @property
     def computes_on_device(self) -> bool:

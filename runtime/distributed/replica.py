@@ -15,13 +15,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
+from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.consistency import ConsistencyCheck
 from offbeat.runtime.distributed.gradients import GradientAverager
 from offbeat.runtime.distributed.loop_node import LoopNode
 from offbeat.runtime.distributed.members import Members
 from offbeat.runtime.distributed.outer_loop_node import OuterLoopNode
 from offbeat.runtime.distributed.ownership import Ownership
-from offbeat.runtime.distributed.parameters import compute_checksums, get_local
+from offbeat.runtime.distributed.parameters import compute_checksums
 from offbeat.runtime.distributed.progress import LOSS, START, Progress
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.settings import Setup
@@ -361,7 +362,7 @@ class Replica:
         """Return a copy of this node's model."""
         self.parameters.reshard()
         has_node = self.uses_node and not self.is_closed
-        return self.loop.read_model() if has_node else self.parameters.read()
+        return self.loop.read_model() if has_node else self.parameters.read_parameters()
 
     def _list_unequal_frozen(self) -> list[Tensor]:
         """Return the frozen parameters that differ between the ranks, as a teacher's do."""

@@ -10,8 +10,6 @@ from torch.optim import LBFGS, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
-from offbeat.algorithms.gossip.allreduce import AllReduceSGD
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import hash_state
 from offbeat.runtime.distributed.parameters import LoopParameters, LoopTask
@@ -20,7 +18,12 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.experiment.momentum import fit_momentum, replaces_momentum
-from offbeat.runtime.experiment.training import adapt_to_optimizer, find_optimizer_use
+from offbeat.runtime.experiment.training import (
+    adapt_to_optimizer,
+    find_optimizer_use,
+    has_outer_rounds,
+    is_all_reduce_sgd,
+)
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.topologies import Topology
 from offbeat.topologies.convert import as_topology
@@ -47,13 +50,13 @@ class Setup(NamedTuple):
     def averages_gradients(self) -> bool:
         """Whether the method is "allreduce", whose backward passes communicate."""
         method = self.experiment.algorithm
-        return type(method) is AllReduceSGD and method.optimizer_use == "mean"
+        return is_all_reduce_sgd(method) and method.is_plain_sgd and method.optimizer_use == "mean"
 
     @property
     def is_timed(self) -> bool:
         """Whether ranks may take unequal numbers of steps, and communicate at different ones."""
         method = self.experiment.algorithm
-        return isinstance(method, OuterRounds) and method.is_timed
+        return has_outer_rounds(method) and method.is_timed
 
 
 def make_setup(
@@ -176,7 +179,7 @@ def make_experiment(
     local_steps: int,
 ) -> Experiment:
     """Return the settings of ``nodes`` nodes that each train ``parameters``."""
-    steps = local_steps if isinstance(method, OuterRounds) else 1  # others see one job per round
+    steps = local_steps if has_outer_rounds(method) else 1  # others see one job per round
     table = {
         "task": LoopTask(parameters, nodes),
         "algorithm": [method],
@@ -213,8 +216,8 @@ def describe_settings(
         "seed": experiment.seed,
         "the shard of the model": _describe_shard(parameters),
         "the dtype of the parameters": ", ".join(sorted(set(map(str, parameters.dtypes)))),
-        **{f'the shape of "{name}"': list(shape) for name, shape in parameters.shapes},
-        "the order of the parameters": _digest(repr(list(parameters.trainable)).encode()),
+        **{f'the shape of "{name}"': list(shape) for name, shape in parameters.named_shapes},
+        "the order of the parameters": _digest(repr(parameters.names).encode()),
     }
 
 

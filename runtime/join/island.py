@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar, cast
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.compute.flat import FlatParameters
+from offbeat.runtime.compute.flat import JobExchange
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import Source
 from offbeat.runtime.join.process_group import ProcessGroupMonitor, make_picklable
-from offbeat.runtime.join.sharded_params import DistributedParameters
+from offbeat.runtime.join.sharded_params import ShardedExchange
 
 if TYPE_CHECKING:
     from torch import nn
@@ -25,13 +25,13 @@ CONTINUE, OVER, SUPERSEDED, RAISED = range(4)  # what the leader broadcasts afte
 
 def make_island(
     module: nn.Module,
-    make_source: Callable[[FlatParameters], Source],
+    make_source: Callable[[JobExchange], Source],
     bf16: bool,
     owns: bool,
     group: ProcessGroup | None,
     timeout_s: float,
     save_frozen: bool = True,
-) -> tuple[FlatParameters, Source]:
+) -> tuple[JobExchange, Source]:
     """Return the parameters and the job source of a loop, alone or as part of an island.
 
     Args:
@@ -52,11 +52,11 @@ def make_island(
     elif group is not None:
         raise ConfigError("a group was passed to join, but torch.distributed is not initialised")
     if group is None or (dist.get_world_size(group) == 1 and not _is_distributed(module)):
-        parameters = FlatParameters(module, bf16, save_frozen)
+        parameters = JobExchange(module, bf16, save_frozen)
         return parameters, make_source(parameters)
     monitor = ProcessGroupMonitor(group, timeout_s)
     try:
-        distributed = DistributedParameters(module, bf16, owns, monitor, save_frozen)
+        distributed = ShardedExchange(module, bf16, owns, monitor, save_frozen)
         return distributed, Island(monitor, distributed, make_source)
     except BaseException:
         monitor.leave(failed=True)
@@ -86,8 +86,8 @@ class Island(Source):
     def __init__(
         self,
         group: ProcessGroupMonitor,
-        parameters: DistributedParameters,
-        make_source: Callable[[FlatParameters], Source],
+        parameters: ShardedExchange,
+        make_source: Callable[[JobExchange], Source],
     ) -> None:
         self._group = group
         self._parameters = parameters

@@ -9,7 +9,7 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import is_finite
-from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
+from offbeat.runtime.compute.flat import JobExchange, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
 from offbeat.runtime.engines.zmq.peer import PeerProcess
@@ -29,7 +29,7 @@ class LoopSource(JobSource):
         peers: The names and addresses of all nodes.
         me: This node's index among them.
         folder: Its run directory.
-        flat: The loop's parameters.
+        exchange: The loop's parameters.
         **options: Further arguments of ``PeerProcess``.
 
     Raises:
@@ -44,7 +44,7 @@ class LoopSource(JobSource):
         peers: Sequence[PeerAddress],
         me: int,
         folder: Path,
-        flat: FlatParameters,
+        exchange: JobExchange,
         **options: Any,
     ) -> None:
         super().__init__(self._forward_result)
@@ -54,7 +54,9 @@ class LoopSource(JobSource):
                 'a training loop needs a run with work = "own-loop(steps=50)", not '
                 f'work = "{experiment.work.spec}"'
             )
-        adopt_loop_model(experiment, flat.shapes, flat.values(), flat.local.digests)
+        adopt_loop_model(
+            experiment, exchange.named_shapes, exchange.values(), exchange.local.digests
+        )
         self._finished_message = _describe_finished(experiment, folder)
         self._peer = PeerProcess(
             experiment, peers, me, folder, elsewhere=self._offer_job, **options
@@ -62,7 +64,7 @@ class LoopSource(JobSource):
         self._thread = threading.Thread(target=self._run_thread, name="peer", daemon=True)
         self._model = self._peer.policy.loop_model = make_loop_model(folder)
         try:
-            self._model.start(flat.shapes, flat.encode_constants())
+            self._model.start(exchange.named_shapes, exchange.encode_constants())
         except BaseException:
             self._peer.close()
             raise

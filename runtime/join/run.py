@@ -28,11 +28,11 @@ from weakref import WeakSet
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.absmax import Absmax, absmax
+from offbeat.algorithms.compression.contract import COMPRESSORS
 from offbeat.core import shapes, system
 from offbeat.core.array_types import as_declared
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.runtime.compute.flat import FlatParameters
+from offbeat.runtime.compute.flat import JobExchange
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, Source, log
 from offbeat.runtime.engines.zmq.protocol.messages import MAX_TEXT
@@ -40,13 +40,15 @@ from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.join.client import BackgroundClient
 from offbeat.runtime.join.island import make_island
 from offbeat.runtime.join.placement import read_placement
-from offbeat.runtime.join.sharded_params import DistributedParameters
+from offbeat.runtime.join.sharded_params import ShardedExchange
 from offbeat.runtime.run.folders import read_original_rules
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.distributed import ProcessGroup
     from torch.optim import Optimizer
+
+    from offbeat.algorithms.compression.absmax import Absmax
 
 ISLAND_TIMEOUT_S = 120.0  # outlasts a long call that holds the interpreter lock
 MAX_ISLAND_TIMEOUT_S = 86400
@@ -70,7 +72,7 @@ class Run:
 
     def __init__(
         self,
-        source: Callable[[FlatParameters], Source],
+        source: Callable[[JobExchange], Source],
         model: nn.Module,
         patience_s: float | None,
         **options: Any,
@@ -94,7 +96,9 @@ class Run:
             raise ConfigError("this model is already in a run. Leave that one first.")
         _joined.add(self._model)
         try:
-            self._flat, self._source = make_island(self._model, self._make_source, **self._options)
+            self._exchange, self._source = make_island(
+                self._model, self._make_source, **self._options
+            )
         except BaseException:
             _joined.discard(self._model)
             raise
@@ -197,14 +201,14 @@ class Run:
 
     def _send_result(self, job: Job, loss: float | None) -> None:
         moved: NDArray | bytes
-        if self._source.accepts_tensors and self._flat.stays_on_device:
-            moved = as_declared(self._flat.compute_change())
+        if self._source.accepts_tensors and self._exchange.stays_on_device:
+            moved = as_declared(self._exchange.compute_change())
         else:
-            moved = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
+            moved = self._exchange.moved(fresh=not self._source.delivered, exact=not job.steps)
         if job.steps:
-            job.buffers = self._flat.collect_buffers()
+            job.buffers = self._exchange.local.collect_buffers()
         else:
-            job.constants = self._flat.encode_constants()
+            job.constants = self._exchange.encode_constants()
         spent_s = time.perf_counter() - self._began_s
         self._source.send_result(job.set_result(loss, moved, spent_s=spent_s))
 
@@ -213,7 +217,7 @@ class Run:
         self._job = None
         self._began_s = time.perf_counter()
         while (job := self._source.next_job(self._patience_s)) is not None:
-            self._flat.receive(job.x)
+            self._exchange.receive(job.x)
             if job.steps:
                 break
             self._send_result(job, None)  # a job of zero steps requests the loop's current model
@@ -221,7 +225,7 @@ class Run:
         if job is None:
             self.over = True
             return
-        self._flat.load()
+        self._exchange.load()
         self._job = job
         self._worker = job.worker
         self._steps_done = 0
@@ -346,9 +350,9 @@ def join(
         raise ConfigError(
             f"island_timeout_s = {island_timeout_s!r}: use 1 to {MAX_ISLAND_TIMEOUT_S} seconds"
         )
-    source: Callable[[FlatParameters], Source]
+    source: Callable[[JobExchange], Source]
     if has_server:
-        compressor = absmax(bits) if bits else None
+        compressor = COMPRESSORS["absmax"](bits) if bits else None
         source = partial(
             _connect_to_server, address, name, key_folder, compressor, int(download_bits or 0)
         )
@@ -374,12 +378,12 @@ def join(
     )
 
 
-def _find_actor_source(flat: FlatParameters) -> Source:
+def _find_actor_source(exchange: JobExchange) -> Source:
     """Return the source of the Ray actor that runs this thread's loop."""
-    if isinstance(flat, DistributedParameters):
+    if isinstance(exchange, ShardedExchange):
         raise ConfigError('join("ray") supports single processes, not a torch.distributed group')
     try:
-        return CURRENT_ACTOR_SOURCE.get().attach(flat)
+        return CURRENT_ACTOR_SOURCE.get().attach(exchange)
     except LookupError:
         raise ConfigError(
             'join("ray") must be called in a function that Ray runs. Name it in the experiment, '
@@ -393,7 +397,7 @@ def _prepare_peer(
     name: str,
     folder: str | Path | None,
     options: dict[str, Any],
-) -> Callable[[FlatParameters], Source]:
+) -> Callable[[JobExchange], Source]:
     """Return a function that creates the job source of the gossip node ``name``."""
     from offbeat.runtime.engines.zmq.hosts import read_hosts
     from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
@@ -425,19 +429,28 @@ def _connect_to_server(
     keys: Path | None,
     compressor: Absmax | None,
     download_bits: int,
-    flat: FlatParameters,
+    exchange: JobExchange,
 ) -> Source:
-    if len(text := shapes.encode_shapes(flat.shapes)) > MAX_TEXT:
+    if len(text := shapes.encode_shapes(exchange.named_shapes)) > MAX_TEXT:
         raise ConfigError(
-            f"the names and shapes of the model's {len(flat.shapes)} parameters take {len(text)} "
-            f"bytes; at most {MAX_TEXT} can be sent"
+            f"the names and shapes of the model's {len(exchange.names)} parameters take "
+            f"{len(text)} bytes; at most {MAX_TEXT} can be sent"
         )
-    like = np.broadcast_to(np.zeros((), flat.dtype), flat.dim)
+    like = np.broadcast_to(np.zeros((), exchange.dtype), exchange.dim)
     # It overwrites the received model with the result.
-    forgets = isinstance(flat, DistributedParameters)
-    digests = flat.local.digests
+    forgets = isinstance(exchange, ShardedExchange)
+    digests = exchange.local.digests
     return BackgroundClient(
-        address, name, keys, like, text, flat.memory, forgets, compressor, digests, download_bits
+        address,
+        name,
+        keys,
+        like,
+        text,
+        exchange.memory,
+        forgets,
+        compressor,
+        digests,
+        download_bits,
     )
 
 

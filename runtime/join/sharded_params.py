@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from itertools import pairwise
+from collections.abc import Callable, Collection
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, cast
 
 from numpy.typing import NDArray
 
 from offbeat.core import shapes
 from offbeat.core.array_types import Array
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import fetch_tensor
 from offbeat.core.tensors import allocate_host, to_device, to_numpy
-from offbeat.runtime.compute.flat import FlatParameters
+from offbeat.runtime.compute.flat import JobExchange
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.join.process_group import ProcessGroupMonitor
 
@@ -25,13 +26,13 @@ if TYPE_CHECKING:
     Visitor = Callable[[slice, Tensor], object]
 
 
-class DistributedParameters(FlatParameters):
-    """The trainable parameters of a module that several processes train together.
+class ShardedExchange(JobExchange):
+    """The exchange of an island, whose processes hold replicas or shards of one module.
 
     The parameters stay where they are, as plain tensors or DTensors, and are gathered and
     distributed one at a time. On CPUs, a parameter that is sharded by rows moves without being
     assembled. Only the leader holds the flat vector, on its CPU: the received model, which is then
-    overwritten with the result. All methods except ``values`` and ``receive`` are collective.
+    overwritten with the result. Loading a model and computing a result are collective.
 
     Args:
         module: The loop's model.
@@ -59,7 +60,7 @@ class DistributedParameters(FlatParameters):
         self._owns = owns
         self._group = group
         group.call_collectively(self._inspect)
-        layouts = group.all_gather(shapes.encode_shapes(self.shapes))
+        layouts = group.all_gather(shapes.encode_shapes(self.named_shapes))
         for process, layout in enumerate(layouts):
             if layout != layouts[0]:
                 mismatch = shapes.describe_difference(
@@ -72,12 +73,12 @@ class DistributedParameters(FlatParameters):
                 )
         torch = self._torch
         self._half = (
-            allocate_host(self.dim, torch.int16, self._device) if bf16 and group.is_leader else None
+            allocate_host(self.dim, torch.int16, self.device) if bf16 and group.is_leader else None
         )
         initial = torch.empty(self.dim if group.is_leader else 0, dtype=self._torch_dtype)
         self._visit("when they join", lambda span, part: initial[span].copy_(part), check=True)
         self.initial: Tensor | None = initial
-        self.local = LocalState(module, dict(self.shapes), save_frozen, self._fetch, self._unite)
+        self.local = LocalState(module, self.names, save_frozen, self._fetch, self._unite)
         # A gossip node saves the constants on the leader alone, but gathering them is collective.
         self._constants = None if owns else self.local.encode_constants()
 
@@ -110,7 +111,9 @@ class DistributedParameters(FlatParameters):
         self._reshard()
         self._measure(self._module)
         self._dtensor_class = DTensor
-        for (name, _), p in zip(self.shapes, self.parameters, strict=True):
+        self._spans = [slice(*ends) for ends in pairwise(accumulate(self.sizes, initial=0))]
+        parameters = self.parameters()
+        for name, p in zip(self.names, parameters, strict=True):
             if hasattr(p, "ds_id"):
                 raise ConfigError("DeepSpeed hides its parameters. Use fully_shard.")
             dtensor = self._as_dtensor(p)
@@ -120,7 +123,7 @@ class DistributedParameters(FlatParameters):
                 raise ConfigError(f"processes outside of this island hold a part of {name}")
             if any(placement.is_partial() for placement in dtensor.placements):
                 raise ConfigError(f"{name} is placed as {dtensor.placements}: an unreduced sum")
-        self._moves_by_rows = [self._is_sharded_by_rows(p) for p in self.parameters]
+        self._moves_by_rows = [self._is_sharded_by_rows(p) for p in parameters]
 
     def _as_dtensor(self, p: Tensor) -> DTensor | None:
         return p if isinstance(p, self._dtensor_class) else None
@@ -130,7 +133,8 @@ class DistributedParameters(FlatParameters):
         from torch.distributed.tensor import Shard
 
         dtensor = self._as_dtensor(p)
-        if dtensor is None or not p.numel() or self._gpu or len(dtensor.placements) != 1:
+        is_on_host = self.device.type == "cpu"
+        if dtensor is None or not p.numel() or not is_on_host or len(dtensor.placements) != 1:
             return False
         (placement,) = dtensor.placements
         is_by_rows = type(placement) is Shard and placement.dim == 0
@@ -141,25 +145,24 @@ class DistributedParameters(FlatParameters):
         for module in self._fsdp_modules:
             module.reshard()
 
+    def parameters(self) -> list[Tensor]:
+        self._reshard()
+        return super().parameters()
+
     def _visit(self, when: str, visit: Visitor, check: bool = False) -> None:
         """Pass every parameter to ``visit`` on the leader, and verify that all replicas agree.
 
         With ``check``, also verify that each DTensor can be distributed again after gathering.
         """
         torch = self._torch
-        end = 0
         checksum: Tensor | int = 0
         problem = ""
-        self._reshard()
-        self._find_parameters()
-        entries = zip(self.shapes, self.parameters, self._moves_by_rows, strict=True)
+        entries = zip(self.names, self.parameters(), self._spans, self._moves_by_rows, strict=True)
         with torch.no_grad():
-            for (name, _), p, by_rows in entries:
-                start = end
-                end += p.numel()
+            for name, p, span, by_rows in entries:
                 dtensor = self._as_dtensor(p)
                 if dtensor is not None and by_rows and not check:
-                    self._gather(dtensor, start, visit)
+                    self._gather(dtensor, span.start, visit)
                     continue
                 whole = (p if dtensor is None else dtensor.full_tensor()).contiguous()
                 if check and dtensor is not None:
@@ -169,7 +172,7 @@ class DistributedParameters(FlatParameters):
                 bits = whole.view(torch.int32 if p.dtype == torch.float32 else torch.int64)
                 checksum = checksum + bits.sum(dtype=bits.dtype)  # a wider sum is 30 times slower
                 if self._group.is_leader:
-                    visit(slice(start, end), whole.view(-1).cpu())
+                    visit(span, whole.view(-1).cpu())
         checksums, problems = zip(*self._group.all_gather((int(checksum), problem)), strict=True)
         if problem := next(filter(None, problems), ""):
             raise ConfigError(f"{problem}, which cannot be gathered")
@@ -199,18 +202,14 @@ class DistributedParameters(FlatParameters):
             if self._group.is_leader:
                 visit(span, part)
 
-    def _scatter(self, p: DTensor, start: int) -> None:
-        """Send each process its rows of the leader's received model."""
+    def _scatter(self, p: DTensor, start: int, x: Tensor) -> None:
+        """Send each process its rows of the leader's vector ``x``."""
         local = p.to_local()
         for process, span in enumerate(self._find_row_spans(p, start)):
-            part = self._read_received(span) if self._group.is_leader else local.view(-1)
+            part = x[span] if self._group.is_leader else local.view(-1)
             self._group.transfer(part, 0, process)
             if self._group.is_leader and not process:
                 local.copy_(part.view(local.shape))
-
-    def _read_received(self, span: slice) -> Tensor:
-        assert self._base is not None
-        return self._base[span]
 
     def values(self) -> NDArray:
         """Return the parameters ``[d]`` at joining. Only the leader has them."""
@@ -224,28 +223,30 @@ class DistributedParameters(FlatParameters):
 
     def receive(self, x: Array | None) -> None:
         """Set the job's starting model on the leader; the other processes pass None."""
-        if x is not None:
+        if x is None:
+            self._base = self._torch.empty(0)
+        else:
             x = to_numpy(x)
             may_overwrite = self._owns and x.flags.writeable
             self._base = to_device(x if may_overwrite else x.copy(), self._torch.device("cpu"))
 
-    def load(self) -> None:
+    def write(self, x: Array, skipped: Collection[int] = ()) -> None:
+        """Distribute the leader's ``x`` over the parameters of all processes."""
         torch = self._torch
-        end = 0
-        self._reshard()
-        self._find_parameters()
+        x = self.as_tensor(x)
+        entries = zip(self.parameters(), self._spans, self._moves_by_rows, strict=True)
         with torch.no_grad():
-            for p, by_rows in zip(self.parameters, self._moves_by_rows, strict=True):
-                start = end
-                end += p.numel()
+            for index, (p, span, by_rows) in enumerate(entries):
+                if index in skipped:
+                    continue
                 dtensor = self._as_dtensor(p)
                 if dtensor is not None and by_rows:
-                    self._scatter(dtensor, start)
+                    self._scatter(dtensor, span.start, x)
                     continue
                 if self._group.is_leader:
-                    whole = self._read_received(slice(start, end)).view(p.shape).to(self._device)
+                    whole = x[span].view(p.shape).to(self.device)
                 else:
-                    whole = torch.empty(p.shape, dtype=p.dtype, device=self._device)
+                    whole = torch.empty(p.shape, dtype=p.dtype, device=self.device)
                 self._group.copy(whole)
                 if dtensor is None:
                     p.copy_(whole)
@@ -254,10 +255,11 @@ class DistributedParameters(FlatParameters):
 
     def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
         """Return x_received - x on the leader, and empty bytes on the other processes."""
-        self._visit("after a job", lambda span, part: self._read_received(span).sub_(part))
         change = self._base
+        assert change is not None
+        self._visit("after a job", lambda span, part: change[span].sub_(part))
         self._base = None
-        return b"" if change is None else self._packed(change, change, exact)
+        return self._encode_change(change, change, exact) if self._group.is_leader else b""
 
     def sync_buffers(self) -> None:
         """Copy the leader's buffers, such as BatchNorm's running statistics, to all processes."""
@@ -275,3 +277,6 @@ def _find_local_part(p: DTensor, whole: Tensor) -> Tensor:
     from torch.distributed.tensor import distribute_tensor
 
     return distribute_tensor(whole, p.device_mesh, p.placements, src_data_rank=None).to_local()
+
+
+__getattr__ = old_names(__name__)

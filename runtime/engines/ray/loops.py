@@ -22,7 +22,7 @@ from offbeat.core import shapes
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.model_state import decode_metadata
 from offbeat.core.tensors import is_finite
-from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
+from offbeat.runtime.compute.flat import JobExchange, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.compute.runner import Runner
@@ -137,9 +137,13 @@ class ModelRead(BaseException):
 class ModelProbe(ActorSource):
     """A job source that only reads the model of the loop that joins it."""
 
-    def attach(self, flat: FlatParameters) -> ActorSource:
+    def attach(self, exchange: JobExchange) -> ActorSource:
         """Record the model and abort the loop."""
-        self.seen = shapes.encode_shapes(flat.shapes), flat.values(), flat.encode_constants()
+        self.seen = (
+            shapes.encode_shapes(exchange.named_shapes),
+            exchange.values(),
+            exchange.encode_constants(),
+        )
         raise ModelRead
 
 

@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, prune, vector_to_parameters
 
 import offbeat
-from offbeat.runtime.compute.flat import FlatParameters
+from offbeat.runtime.compute.flat import JobExchange
 
 STEPS = 15  # three jobs of five steps
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
@@ -107,7 +107,7 @@ def test_one_worker_gives_the_model_and_loss_of_the_plain_loop(step):
     with serve(net) as (address, ended):
         train(address, net, step)
     np.testing.assert_allclose(
-        ended["result"].x, FlatParameters(plain.requires_grad_()).values(), atol=1e-6
+        ended["result"].x, JobExchange(plain.requires_grad_()).values(), atol=1e-6
     )
     assert ended["result"].final["loss"] == pytest.approx(np.nanmean(losses[-5:]), rel=1e-5)
 
@@ -125,7 +125,7 @@ def test_a_joined_model_can_be_saved_with_safetensors(tmp_path):
 
 def test_channels_last_is_kept():
     net = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
-    flat, strides = FlatParameters(net), net.weight.stride()
+    flat, strides = JobExchange(net), net.weight.stride()
     flat.receive(x := np.arange(flat.dim, dtype=np.float32))
     flat.load()
     assert net.weight.stride() == strides

@@ -14,7 +14,7 @@ import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core.errors import ComputeError, Refused
 from offbeat.runtime.api import api
-from offbeat.runtime.compute.flat import FlatParameters, map_parameter_names
+from offbeat.runtime.compute.flat import JobExchange, map_parameter_names
 from offbeat.runtime.engines.zmq.protocol.messages import Welcome
 from offbeat.runtime.engines.zmq.worker import build_from_welcome
 from offbeat.runtime.experiment.loading import from_table
@@ -196,7 +196,7 @@ def test_parameter_names_are_those_of_the_wrapped_module(wrap, tmp_path):
             p.fill_(7.0)
     there = {k: torch.from_numpy(v) for k, v in offbeat.weights(folder, wrapped).items()}
     wrapped.load_state_dict(there, strict=True)
-    np.testing.assert_array_equal(FlatParameters(wrapped).values(), ended["result"].x)
+    np.testing.assert_array_equal(JobExchange(wrapped).values(), ended["result"].x)
     with pytest.raises(offbeat.ConfigError, match=r"differs from the run's: .* is only there"):
         offbeat.weights(folder, nn.Linear(1, 1))
 
@@ -210,7 +210,7 @@ def test_only_wrapper_prefixes_are_removed_from_names():
     holder = Holder()
     assert [*map_parameter_names(holder)] == [name for name, _ in holder.named_parameters()]
     with pytest.raises(offbeat.ConfigError, match="the model is lazy"):
-        FlatParameters(nn.LazyLinear(2))
+        JobExchange(nn.LazyLinear(2))
 
 
 def test_bfloat16_halves_the_traffic():
@@ -219,10 +219,10 @@ def test_bfloat16_halves_the_traffic():
         run = fit(at, net, bf16=True)
     assert run.jobs >= 3
     assert np.isfinite(ended["result"].x).all()
-    one = FlatParameters(little(64), bf16=True)
+    one = JobExchange(little(64), bf16=True)
     one.receive(np.zeros(one.dim, np.float32))
     assert len(one.moved()) < 2 * one.dim + 64
-    raw = FlatParameters(little(64))
+    raw = JobExchange(little(64))
     raw.receive(np.zeros(raw.dim, np.float32))
     moved = raw.moved()
     np.testing.assert_array_equal(moved, -flat(little(64)))
@@ -255,7 +255,7 @@ def test_parameters_are_copied_and_keep_their_own_storage():
     net = little()
     before = flat(net)
     starts = [p.data_ptr() for _, p in sorted(net.named_parameters())]
-    vector = FlatParameters(net)
+    vector = JobExchange(net)
     np.testing.assert_array_equal(vector.values(), before)
     x = np.arange(vector.dim, dtype=np.float32)
     vector.receive(x)

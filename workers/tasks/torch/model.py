@@ -21,6 +21,7 @@ from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.weight_norm import WeightNorm
 
 from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.parameter_vector import ParameterVector
 from offbeat.core.tensors import has_float64, move_tensor, use_device
 from offbeat.workers.tasks.torch.buffers import BufferLayout
 from offbeat.workers.tasks.torch.denominators import Denominators
@@ -46,8 +47,8 @@ class Objective(ABC):
         """Return the loss of the loaded ``model`` on a batch."""
 
 
-class TorchModel:
-    """A module with its loss.
+class TorchModel(ParameterVector):
+    """Computes the loss of a module, and its derivatives, at the vector that is ``loaded``.
 
     Args:
         module: The network.
@@ -71,11 +72,7 @@ class TorchModel:
         self.loss = loss
         self.arguments = arguments
         self.autocast = autocast
-        self.device = torch.device("cpu")
-        trainable = self.trainable_parameters()
-        self.names = list(trainable)
-        self.shapes = [parameter.shape for parameter in trainable.values()]
-        self.sizes = [parameter.numel() for parameter in trainable.values()]
+        super().__init__(self.trainable_parameters(), torch.device("cpu"))
         self.layout: BufferLayout | None = None
         self._locate_tensors()
 
@@ -210,14 +207,9 @@ class TorchModel:
                 parameter.data = torch.from_numpy(piece).view(parameter.shape)
 
     def parameters(self) -> list[Tensor]:
-        """Return the trainable parameters, in the order of the model vector."""
+        """Return the trainable parameters, which the user may have replaced."""
         parameters = [owner._parameters[key] for owner, key in self._parameter_places]
         return cast(list[Tensor], parameters)
-
-    def split(self, x: Tensor) -> list[Tensor]:
-        """Return views of the vector ``x [d]`` in the shapes of the parameters."""
-        pieces = zip(x.split(self.sizes), self.shapes, strict=True)
-        return [piece.view(shape) for piece, shape in pieces]
 
     def replicate(self) -> "TorchModel":
         """Return a copy for another thread. It shares the memory of all tensors."""
@@ -345,27 +337,6 @@ class TorchModel:
         if others:
             row[self.layout.floats :] = torch.cat(others).cpu().numpy()
         return row
-
-    def read_parameters(self) -> Tensor:
-        """Return the loaded module's parameters as a new vector ``[d]``."""
-        return torch.cat([p.detach().reshape(-1) for p in self.parameters()])
-
-    def read_gradient(self, out: Tensor | None = None) -> Tensor:
-        """Return the loaded module's gradient ``[d]``; zero where the loss uses no parameter.
-
-        ``out`` may be the vector that is loaded, if the parameters are no longer needed.
-        """
-        pieces = []
-        for parameter in self.parameters():
-            grad = parameter.grad
-            if grad is None:
-                grad = torch.zeros_like(parameter)
-            elif grad.layout != torch.strided:
-                grad = grad.to_dense()
-            elif out is not None and _shares_memory(grad, out):
-                grad = grad.clone()  # a custom backward function has returned a parameter
-            pieces.append(grad.detach().reshape(-1))
-        return torch.cat(pieces, out=out)
 
     def precision(self) -> AbstractContextManager[object]:
         """Return the context in which the forward pass and the loss are computed."""
@@ -549,10 +520,6 @@ def _unsynchronized(layers: Sequence[nn.SyncBatchNorm]) -> Iterator[None]:
     finally:
         for layer in layers:
             vars(layer).pop("forward", None)
-
-
-def _shares_memory(one: Tensor, other: Tensor) -> bool:
-    return one.untyped_storage().data_ptr() == other.untyped_storage().data_ptr()
 
 
 def move_function(function: Function, device: torch.device) -> Function:

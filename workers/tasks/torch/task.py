@@ -248,7 +248,7 @@ class TorchTask(Task):
         self.to(devices.find_module_device(module) if device is None else device)
         self.tensor_names = model.names
         self.tensors = model.sizes
-        self.dim = sum(model.sizes)
+        self.dim = model.dim
         self.matrices = self._find_matrices()
         self._initial = model.read_parameters().cpu().numpy()
         self._findings = trials.BatchFindings()

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional
 
 import offbeat
-from offbeat.runtime.compute.flat import FlatParameters
+from offbeat.runtime.compute.flat import JobExchange
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.experiment.loading import from_table
@@ -218,7 +218,7 @@ def test_random_draws_on_the_device_depend_only_on_the_job(name, task):
 @EACH_DEVICE
 def test_a_training_loops_parameters_are_exchanged_on_the_device(name):
     module = nn.Linear(2, 1).to(name)
-    flat = FlatParameters(module, False)
+    flat = JobExchange(module, False)
     received = np.array([1, 2, 3], np.float32)
     flat.receive(received)
     flat.load()
