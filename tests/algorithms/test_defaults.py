@@ -45,6 +45,7 @@ def list_modes(name):
     return [mode for mode in ("synchronous", "asynchronous") if getattr(method, mode)]
 
 
+@pytest.mark.cover("kind name mode", "name speeds")
 @pytest.mark.each(388)
 @pytest.mark.parametrize("speeds", ["1.0", "lognormal(1.0)"])
 @pytest.mark.parametrize(

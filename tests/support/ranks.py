@@ -1,5 +1,6 @@
 """A pool of real ``torch.distributed`` processes on loopback, which run functions of test files."""
 
+import gc
 import os
 import signal
 import sys
@@ -53,8 +54,11 @@ def fork_rank(rank, store, connections):
 def launch_ranks(control):
     """Import once what takes seconds. Each request replaces the ranks, until ``control`` closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the pool ends them
+    gc.disable()
     for name in PRELOADED:
         import_module(name)
+    gc.freeze()  # or each rank would scan, and so copy, all that was imported
+    gc.enable()
     while True:
         try:
             connections = control.recv()

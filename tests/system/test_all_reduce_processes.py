@@ -35,6 +35,7 @@ def test_processes_match_the_simulator_also_when_resumed(name, tmp_path):
     assert live.facts["bytes"] == simulated.facts["bytes"]
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("clock", ["real", "virtual"])
 @pytest.mark.parametrize("model", ["mlp(digits, dtype=float64)", "batch norm"])

@@ -53,6 +53,7 @@ def count_mean_batches(result):
     return np.array(result.facts["worker_samples"]) / jobs
 
 
+@pytest.mark.cover
 @pytest.mark.parametrize("balance", ["batch", "deadline", "batch(weights=samples)"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("engine", ENGINES)

@@ -42,6 +42,7 @@ def assert_close(result, expected):
 # -- ZeroMQ ------------------------------------------------------------------------------------
 
 
+@pytest.mark.cover
 @pytest.mark.each(3)
 @pytest.mark.parametrize("settings", [SERVER, GOSSIP], ids=["server", "gossip"])
 @pytest.mark.parametrize("given_as", ["object", "spec"])

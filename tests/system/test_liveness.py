@@ -63,6 +63,7 @@ def is_alive(pid):
         return False
 
 
+@pytest.mark.cover
 @pytest.mark.parametrize("kind", ["server", "gossip", "all-reduce"])
 @pytest.mark.parametrize("fault", ["bug", "stuck"])
 def test_a_run_gives_up_if_new_processes_fail_too(kind, fault, tmp_path):

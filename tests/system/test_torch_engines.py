@@ -190,6 +190,7 @@ def test_loader_processes_change_no_result_on_real_engines(engine, case, tmp_pat
     assert "has no effect" not in capfd.readouterr().err
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize(
     "options",

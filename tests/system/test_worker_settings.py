@@ -129,6 +129,7 @@ def test_default_settings_do_not_make_a_process_import_torch():
     assert subprocess.run(command, check=False, timeout=60).returncode == 0
 
 
+@pytest.mark.cover
 @pytest.mark.usefixtures("preload_nothing")
 @pytest.mark.parametrize("kind", ["server", "gossip"])
 @pytest.mark.parametrize("engine", ENGINES)

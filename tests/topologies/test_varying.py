@@ -150,6 +150,7 @@ def test_a_function_that_cannot_be_pickled_is_passed_again(tmp_path):
     np.testing.assert_array_equal(offbeat.replay(tmp_path, topology=locked).x, result.x)
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("engine", ["zmq", "ray(workers_per_actor=3)"])
 @pytest.mark.parametrize("given", [nx.cycle_graph(6), [EVEN, ODD], lambda k: random_graph(k)])

@@ -38,6 +38,7 @@ TRACKING = [
 ]
 
 
+@pytest.mark.cover
 @pytest.mark.each(5)
 @pytest.mark.each(8)
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ def test_the_case_table_is_not_accidentally_small():
     assert len(CASES) > 250
 
 
+@pytest.mark.cover("name loss", "name start", "graph loss")
 @pytest.mark.each(88)
 @pytest.mark.parametrize(
     ("name", "graph", "loss", "start"),
@@ -76,6 +77,7 @@ OUTAGES = [
 ]
 
 
+@pytest.mark.cover("name graph", "name loss", "graph loss")
 @pytest.mark.each(124)
 @pytest.mark.parametrize(("loss", "outages"), [(0.0, []), (0.2, OUTAGES), (0.5, [])])
 @pytest.mark.parametrize("graph", GRAPHS)

@@ -9,6 +9,7 @@ ONE_FAST = [1.001] + [5 + 0.015 * i for i in range(9)]
 DIRECTED_RING = (np.eye(10) + np.roll(np.eye(10), 1, axis=0)) / 2
 
 
+@pytest.mark.cover("topology speeds")
 @pytest.mark.wide
 @pytest.mark.parametrize(
     "topology", ["ring", "complete", DIRECTED_RING], ids=["ring", "all", "one"]

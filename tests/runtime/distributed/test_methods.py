@@ -42,6 +42,7 @@ def simulate(name, graph):
 EXTRA_STEPS = {"dsgt": 1, "dsgt, AdamW": 1, "noloco": -1, "exact-diffusion": -1}
 
 
+@pytest.mark.cover
 @pytest.mark.each(13)
 @pytest.mark.parametrize(("name", "graph"), TABLE)
 def test_a_method_equals_the_simulator_and_resumes_bitwise(name, graph, pool):

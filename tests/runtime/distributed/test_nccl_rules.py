@@ -196,6 +196,7 @@ def assert_same_results(results):
         assert found[2] == expected[2]
 
 
+@pytest.mark.cover("graph kind")
 @pytest.mark.each(37)
 @pytest.mark.parametrize("kind", ["cuda", "cpu"])
 @pytest.mark.parametrize(("name", "graph"), TABLE)

@@ -124,6 +124,7 @@ def test_the_limit_of_the_address_space_counts():
     assert 0 < int(done.stdout) < 2**31
 
 
+@pytest.mark.cover
 @pytest.mark.each(3)
 @pytest.mark.parametrize("folder", [False, True])
 @pytest.mark.parametrize(

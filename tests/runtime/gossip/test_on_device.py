@@ -76,6 +76,7 @@ def to_host(task):
 TABLE = [(case, fault) for case in CASES for fault in FAULTS if supports(CASES[case][0], fault)]
 
 
+@pytest.mark.cover("fault name")
 @pytest.mark.each(109)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize(("case", "fault"), TABLE)
@@ -117,6 +118,7 @@ def restart_from_checkpoints(live):
         live._do(i, live.nodes[i].restore(deserialize_tree(serialize_tree(old.state()))))
 
 
+@pytest.mark.cover("fault name")
 @pytest.mark.each(73)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize(("case", "fault"), [row for row in TABLE if row[1] != "an outage"])
@@ -169,6 +171,7 @@ COUNTED = {
 }
 
 
+@pytest.mark.cover
 @pytest.mark.each(10)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("case", COUNTED)
@@ -183,6 +186,7 @@ def test_the_simulator_leaves_its_state_on_the_device(case, name):
     assert models / jobs < 0.3
 
 
+@pytest.mark.cover
 @pytest.mark.each(10)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("case", COUNTED)

@@ -113,6 +113,7 @@ def test_a_backend_under_the_virtual_clock_changes_nothing(name):
     assert engine.made.closed
 
 
+@pytest.mark.cover
 @pytest.mark.each(139)
 @EVERY
 @pytest.mark.parametrize("speeds", ["lognormal(1.0)", "real"])
@@ -413,6 +414,7 @@ def test_compressed_updates_under_the_virtual_clock(name, work, both_ends):
     assert len(both_ends) > 50 or "false" in work
 
 
+@pytest.mark.cover("policy work")
 @pytest.mark.each(63)
 @pytest.mark.parametrize("work", COMPRESSED)
 @pytest.mark.parametrize("policy", ["pause", "lose", "reassign"])

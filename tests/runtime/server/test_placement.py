@@ -75,6 +75,7 @@ def test_less_than_half_a_model_crosses_per_job(name, method):
     assert (counts[1] - counts[0]) / 12 < 0.5 * result.x.nbytes
 
 
+@pytest.mark.cover("fleet name")
 @pytest.mark.each(43)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("fleet", FLEETS)
@@ -117,6 +118,7 @@ def test_a_checkpoint_stores_a_model_that_jobs_share_once(tmp_path, name):
 CONVEX_ONLY = {"consensus-admm"}  # it needs a task's exact proximal steps
 
 
+@pytest.mark.cover
 @pytest.mark.each(59)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("method", sorted(METHODS.keys() - CONVEX_ONLY))

@@ -88,6 +88,7 @@ def test_rare_failures_count_as_they_do_in_the_long_run(mtbf_s, repair_s, tmp_pa
     assert found.busy == pytest.approx(share, rel=0.06)
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("algorithm", ["diloco", "async-local-sgd"])
 @pytest.mark.parametrize(

@@ -5,6 +5,8 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import chdir, contextmanager
+from pathlib import Path
 
 import numpy as np
 import psutil
@@ -56,12 +58,11 @@ record.save_every_s = 0.2
 RUN = "run", "ring.toml", "--engine", "torch"
 
 
-@pytest.fixture
-def launch(tmp_path, monkeypatch):
-    """Return a function that starts torchrun with two ranks, in a folder with the files."""
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "task.py").write_text(TASK)
-    (tmp_path / "ring.toml").write_text(EXPERIMENT)
+@contextmanager
+def open_launcher(folder):
+    """Yield a function that starts torchrun with two ranks, in a folder with the files."""
+    (folder / "task.py").write_text(TASK)
+    (folder / "ring.toml").write_text(EXPERIMENT)
     started = []
 
     def start(*words, rendezvous="static", restarts=0, slow=""):
@@ -81,13 +82,30 @@ def launch(tmp_path, monkeypatch):
         started.append(process)
         return process
 
-    yield start
-    for process in started:
-        if process.poll() is None:
-            for child in psutil.Process(process.pid).children(recursive=True):
-                child.kill()
-            process.kill()
-        process.communicate()
+    try:
+        with chdir(folder):
+            yield start
+    finally:
+        for process in started:
+            if process.poll() is None:
+                for child in psutil.Process(process.pid).children(recursive=True):
+                    child.kill()
+                process.kill()
+            process.communicate()
+
+
+@pytest.fixture
+def launch(tmp_path):
+    with open_launcher(tmp_path) as start:
+        yield start
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    """The result of a launch that nothing interrupts."""
+    with open_launcher(tmp_path_factory.mktemp("whole")) as start:
+        assert finish(start(*RUN, "--out", "whole")).count("picture:") == 1
+        return offbeat.resume(Path("whole").absolute())
 
 
 def finish(process):
@@ -116,22 +134,21 @@ def kill_rank(process, rank):
     victim.wait(LIMIT_S)
 
 
-def assert_same_run(folder, other):
-    first, second = offbeat.resume(folder), offbeat.resume(other)
-    assert first.final["step"] == ROUNDS
-    np.testing.assert_array_equal(first.x, second.x)
+def assert_same_run(folder, expected):
+    found = offbeat.resume(folder)
+    assert found.final["step"] == ROUNDS
+    np.testing.assert_array_equal(found.x, expected.x)
     for key in ("step", "gradients", "loss", "consensus", "bytes"):
-        np.testing.assert_array_equal(first.column(key), second.column(key))
-    assert len(first.trace) == len(second.trace)
+        np.testing.assert_array_equal(found.column(key), expected.column(key))
+    assert len(found.trace) == len(expected.trace)
 
 
 @pytest.mark.parametrize(
     ("rendezvous", "words"), [("static", []), ("c10d", ["--out", "runs/ring-001", "--overwrite"])]
 )
 def test_killed_ranks_are_restarted_and_end_with_the_same_model(
-    launch, tmp_path, rendezvous, words
+    launch, whole, tmp_path, rendezvous, words
 ):
-    assert finish(launch(*RUN, "--out", "whole")).count("picture:") == 1
     process = launch(*RUN, *words, rendezvous=rendezvous, restarts=2, slow="01")
     folder = tmp_path / "runs" / "ring-001"
     step = 0
@@ -144,17 +161,16 @@ def test_killed_ranks_are_restarted_and_end_with_the_same_model(
     finish(process)
     assert [path.name for path in folder.parent.iterdir()] == ["ring-001"]
     assert (folder / "metrics.jsonl").read_text().splitlines()[:1] == first_rows  # it has the time
-    assert_same_run(folder, tmp_path / "whole")
+    assert_same_run(folder, whole)
 
 
-def test_a_terminated_job_saves_and_resumes(launch, tmp_path):
-    finish(launch(*RUN, "--out", "whole"))
+def test_a_terminated_job_saves_and_resumes(launch, whole, tmp_path):
     process = launch(*RUN, "--out", "stopped", slow="0")
     wait_for_checkpoint(process, tmp_path / "stopped", 0)
     process.terminate()
     assert "interrupted; continue with" in process.communicate(timeout=LIMIT_S)[0]
     finish(launch("resume", "stopped"))
-    assert_same_run(tmp_path / "stopped", tmp_path / "whole")
+    assert_same_run(tmp_path / "stopped", whole)
     subprocess.run([sys.executable, "-m", "offbeat", "report", "stopped"], check=True)
     assert (tmp_path / "stopped" / "report.html").exists()
 

@@ -38,6 +38,7 @@ CASES = [
 ]
 
 
+@pytest.mark.cover("name loss", "graph loss")
 @pytest.mark.each(337)
 @pytest.mark.parametrize(("name", "graph", "loss"), CASES)
 def test_without_faults_nodes_match_the_stacked_run(name, graph, loss):

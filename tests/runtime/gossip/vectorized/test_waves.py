@@ -47,6 +47,7 @@ def assert_same(one, other):
     assert (one.metrics, one.final, one.facts) == (other.metrics, other.final, other.facts)
 
 
+@pytest.mark.cover("name fleet", "graph fleet")
 @pytest.mark.each(109)
 @pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("graph", ["ring", "star", "random-regular", "base"])

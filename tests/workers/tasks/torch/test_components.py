@@ -117,6 +117,7 @@ def test_noisy_gradients_are_those_of_plain_pytorch(wrap, loss):
     np.testing.assert_allclose(found[0], torch.cat([g.ravel() for g in expected]), atol=1e-10)
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("wrap", WRAPPERS)
 @pytest.mark.parametrize(

@@ -334,6 +334,7 @@ GOSSIP = [
 ]
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("method", GOSSIP)
 @pytest.mark.parametrize("name", DEVICES)
@@ -387,6 +388,7 @@ METHODS_WITH_OWN_WORK = [
 ]
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("method", METHODS_WITH_OWN_WORK)
 @pytest.mark.parametrize("name", DEVICES)

@@ -140,6 +140,7 @@ def test_each_part_of_a_task_moves_to_the_device(name, task):
     assert_same_on_device(name, TASKS[task])
 
 
+@pytest.mark.cover("work wrapper", "work name")
 @pytest.mark.each(37)
 @EACH_DEVICE
 @pytest.mark.parametrize("wrapper", [*WRAPPERS, "gossip"])

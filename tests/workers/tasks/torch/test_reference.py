@@ -144,6 +144,7 @@ RESUMED = {name: options for name, (options, _) in FAMILIES.items()} | {
 }
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("case", RESUMED)
 @pytest.mark.parametrize(
