@@ -12,7 +12,7 @@ import logging
 from collections.abc import Collection, Mapping, Sequence
 from itertools import zip_longest
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import safetensors.numpy as safetensors
@@ -21,11 +21,15 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 
+if TYPE_CHECKING:
+    import torch
+
 log = logging.getLogger("offbeat")
 
 LEAVES = (bool, int, float, str, type(None), np.ndarray)
 ARRAY_KEY = "\0array"  # key of an array's placeholder in JSON; no attribute can have this name
 Tree = Any  # nested lists and dictionaries of LEAVES, whose structure depends on the object
+MovedArrays = dict[int, tuple[NDArray, "torch.Tensor"]]  # each array with its copy, by its id
 
 
 class Stateful:
@@ -223,7 +227,7 @@ def load_state(target: Any, tree: Tree, where: str = "the algorithm", strict: bo
     return target
 
 
-def move_arrays(value: Any, device: Any, moved: dict[int, Any] | None = None) -> Any:
+def move_arrays(value: Any, device: "torch.device", moved: MovedArrays | None = None) -> Any:
     """Return ``value`` with its floating-point arrays as tensors on the torch ``device``.
 
     It looks into dictionaries, lists and tuples, and leaves everything else as it is.

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 from functools import partial, reduce
 from importlib import import_module
+from types import ModuleType
 from typing import Any, NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -18,11 +19,11 @@ class Setting(NamedTuple):
     """A setting's default, and the functions that get and set it, given the torch module."""
 
     default: object
-    get: Callable[[Any], Any]
-    set: Callable[[Any, Any], object]
+    get: Callable[[ModuleType], object]
+    set: Callable[[ModuleType, Any], object]
 
 
-def _look_up(torch: Any, path: str) -> Any:
+def _look_up(torch: ModuleType, path: str) -> Any:
     return reduce(getattr, path.split("."), torch)
 
 
@@ -30,7 +31,7 @@ def _make_attribute(path: str, default: object) -> tuple[str, Setting]:
     """Return the setting that is the attribute ``torch.<path>``."""
     owner, _, name = path.rpartition(".")
 
-    def set_value(torch: Any, value: object) -> None:
+    def set_value(torch: ModuleType, value: object) -> None:
         setattr(_look_up(torch, owner), name, value)
 
     return path, Setting(default, partial(_look_up, path=path), set_value)
@@ -95,7 +96,7 @@ SETTINGS = dict(
 )
 
 
-def _get_value(torch: Any, name: str) -> Any:
+def _get_value(torch: ModuleType, name: str) -> Any:
     """Return a setting; None if this torch lacks it, or a newer setting has replaced it."""
     try:
         return SETTINGS[name].get(torch)

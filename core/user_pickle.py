@@ -64,7 +64,9 @@ def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
     return file.getvalue()
 
 
-def _find_reference(part: Any) -> tuple[CodeFolder, list[str], list[str]] | None:
+def _find_reference(
+    part: ModuleType | FunctionType | type,
+) -> tuple[CodeFolder, list[str], list[str]] | None:
     """Return the arguments of ``_load_reference`` for ``part``, if a helper module defines it."""
     if isinstance(part, ModuleType):
         name = part.__name__

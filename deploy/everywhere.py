@@ -14,7 +14,7 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.deploy.doctor import (
@@ -41,6 +41,15 @@ LISTEN_S = 600.0  # how long a host listens for the others, at most
 SSH_S = 90.0  # timeout of one host's checks
 SKEW_S = 1.0  # a larger clock difference gets a note; it only makes logs hard to read
 SENT = "doctor.hosts.toml"  # the copy of the host file on each host
+
+
+class HostReport(TypedDict):
+    """What the doctor of one host prints as JSON."""
+
+    findings: list[dict[str, Any]]
+    versions: dict[str, str]
+    keys: dict[str, dict[str, str]]
+    settings: dict[str, object]
 
 
 def listen(hosts: Hosts, here: Host) -> None:
@@ -115,7 +124,7 @@ def everywhere(
     options = {"keys": keys, "experiment": experiment}
     flags = "".join(f" --{name} {path}" for name, path in options.items() if path is not None)
     notes: list[Finding] = []
-    replies: dict[str, dict[str, Any]] = {}
+    replies: dict[str, HostReport] = {}
     with ExitStack() as stack:
         listeners = {
             host.name: _start_listener(
@@ -188,10 +197,10 @@ def _stop_listener(process: subprocess.Popen[bytes]) -> None:
     process.communicate()
 
 
-def _fetch_report(notes: list[Finding], host: Host, command: str) -> dict[str, Any] | None:
+def _fetch_report(notes: list[Finding], host: Host, command: str) -> HostReport | None:
     try:
         done = _run(host, command)
-        reply: dict[str, Any] = json.loads(done.stdout)
+        reply: HostReport = json.loads(done.stdout)
     except subprocess.TimeoutExpired:
         _add_ssh_failure(notes, host, f"no reply in {SSH_S:g} s")
     except ValueError:
@@ -226,7 +235,7 @@ def _check_clock(notes: list[Finding], host: Host) -> None:
 
 
 @accepts_old_arguments
-def compare(notes: list[Finding], heard: Mapping[str, Mapping[str, Any]]) -> None:
+def compare(notes: list[Finding], heard: Mapping[str, HostReport]) -> None:
     """Add a finding for each host whose versions, keys or settings differ from the majority's.
 
     Args:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -29,6 +30,7 @@ except ImportError:  # the class reports it when it is used
 RANKS_KEY = "offbeat_ranks"
 SAMPLED_ENTRIES = 512  # of each parameter, to notice that a hook has changed it
 ROUNDING = 1e-5  # of its largest entry; merging an adapter and taking it out again is no change
+State = TypeVar("State")
 
 
 class GossipStrategy(DDPStrategy):
@@ -198,7 +200,7 @@ class GossipStrategy(DDPStrategy):
         return {}
 
     def save_checkpoint(
-        self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
+        self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None
     ) -> None:
         """Gather the states of all ranks on the first, which writes the file."""
         if checkpoint.get("optimizer_states"):  # else only the weights are saved
@@ -256,7 +258,7 @@ def _list_tensors(module: torch.nn.Module) -> list[torch.Tensor]:
     return [tensor.data for tensor in (*module.parameters(), *module.buffers())]
 
 
-def _copy_to_host(state: Any) -> Any:
+def _copy_to_host(state: State) -> State:
     """Return nested containers with copies of their tensors in host memory."""
     from lightning_utilities import apply_to_collection
 

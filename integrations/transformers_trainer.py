@@ -86,7 +86,9 @@ class GossipTrainer(Trainer):
         accelerator = self.accelerator
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)
 
-    def _wrap_model(self, model: torch.nn.Module, training: bool = True, **options: Any) -> Any:
+    def _wrap_model(
+        self, model: torch.nn.Module, training: bool = True, **options: object
+    ) -> torch.nn.Module:
         """Wrap the optimiser, which exists by now, however a subclass creates it."""
         if training:
             from accelerate.optimizer import AcceleratedOptimizer

@@ -8,7 +8,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from functools import partial
 from numbers import Real
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, Registry, Spec
@@ -19,6 +19,9 @@ from offbeat.workers.work.optimizers.factories import (
     find_class,
     read_factory,
 )
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 __all__ = ["LRSchedule", "cosine_schedule", "step_schedule", "warmup_schedule"]
 
@@ -140,7 +143,7 @@ class LRSchedule:
     ) -> None:
         spec, function = read_factory(schedule, "scheduler", "torch.optim.lr_scheduler")
         self._decay: Decay | None = None
-        self._factory: Callable[[Any], Any] | None = None
+        self._factory: Callable[[Optimizer], Any] | None = None
         self._function: Callable[[float], float] | None = None
         self.unit = unit or "steps"
         if spec is not None:
@@ -189,7 +192,7 @@ class LRSchedule:
         self,
         steps_per_epoch: float | None,
         lr: float = 1.0,
-        make_optimizer: Callable[[], Any] | None = None,
+        make_optimizer: Callable[[], "Optimizer"] | None = None,
     ) -> "ScheduledRates":
         """Return the schedule as a function of the step.
 
@@ -290,7 +293,7 @@ class TorchSchedulerRates(ScheduledRates):
 
     def __init__(
         self,
-        factory: Callable[[Any], Any],
+        factory: Callable[["Optimizer"], Any],
         make_optimizer: Callable[[], Any],
         per_unit: float,
         in_epochs: bool = False,
@@ -369,7 +372,7 @@ def _find_scheduler(name: str) -> type:
     return find_class(lr_scheduler, lr_scheduler.LRScheduler, name, "scheduler", SCHEDULES)
 
 
-def _make_stand_in(lr: float) -> Any:
+def _make_stand_in(lr: float) -> "Optimizer":
     import torch
 
     return torch.optim.SGD([torch.zeros(1)], lr=lr)

@@ -120,7 +120,7 @@ def run(
     mode: str | None = None,
     replicas: str = "links",
     work: Work | str | Mapping[str, Any] | None = None,
-    optimizer: Callable[..., Any] | str | Mapping[str, Any] | None = None,
+    optimizer: Callable[..., object] | str | Mapping[str, Any] | None = None,
     scheduler: LRSchedule | Callable[..., Any] | str | Mapping[str, Any] | None = None,
     weight_decay: float = 0.0,
     buffers: str | None = None,
@@ -310,7 +310,7 @@ class Objects(TypedDict, total=False):
     topology: TopologyLike | None
     work: Work | None
     fleet: Fleet | None
-    optimizer: Callable[..., Any] | None
+    optimizer: Callable[..., object] | None
     scheduler: LRSchedule | Callable[..., Any] | None
 
 

@@ -6,7 +6,7 @@ was timed directly is charged first, and the time that is still missing is found
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -150,7 +150,7 @@ class _Replay:
         return time_jobs(trace, self._experiment.fleet.workers, self._compared)
 
 
-def _count_job_bytes(experiment: Experiment, final: Any, jobs: int) -> NDArray:
+def _count_job_bytes(experiment: Experiment, final: Mapping[str, float], jobs: int) -> NDArray:
     """Return the bytes that a worker sends and receives per job, ``[2]``."""
     if "bytes" not in final:
         return np.full(2, float(experiment.task.initial(experiment.seed).nbytes))

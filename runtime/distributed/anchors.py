@@ -2,20 +2,88 @@
 
 A rank makes their current values its anchor, without communicating. Where all ranks must have the
 same anchor, it also flags them in its next all-reduce, after which the ranks average those anchors.
+
+The method would take loaded weights for progress, and overshoot them several times. But a clamp
+or a normalisation is part of a step. So a change is a replacement, unless it only takes back part
+of the last step, or is small and also followed the step before. A sample of each parameter decides,
+because a copy of the model per step would cost as much as the optimiser.
 """
 
-from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Collection
+from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
+from offbeat.core.array_types import Array
 from offbeat.core.tensors import is_tensor, to_numpy
-from offbeat.runtime.distributed.edits import EditDetector
-from offbeat.runtime.distributed.parameters import LoopParameters
+from offbeat.runtime.distributed.parameters import LoopParameters, sample_entries
+from offbeat.runtime.distributed.state_dicts import AnchorState, DetectorState
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_sgd
+from offbeat.runtime.gossip.node.method_node import MethodNode
+
+SAMPLED_ENTRIES = 512  # of each parameter
+MAX_HABITUAL_STEPS = 4  # the size of an edit after every step, relative to that step
+ROUNDING = 1e-5  # of a parameter's largest entry: what swapping by arithmetic and back may leave
+
+
+class EditDetector:
+    """Compares the parameters after a step and before the next, on their device."""
+
+    def __init__(self, parameters: LoopParameters) -> None:
+        self._trainable = list(parameters.trainable.values())
+        self._device = parameters.device
+        self._before = self._after = self._sample()  # the last step
+        self._was_edited = torch.zeros(len(self._trainable), dtype=torch.bool, device=self._device)
+        self._is_replaced = torch.zeros_like(self._was_edited)
+        self._is_first = True
+        shares = [max(ROUNDING, torch.finfo(dtype).eps) for dtype in parameters.dtypes]
+        self._rounding = torch.tensor(shares, device=self._device)
+
+    def _sample(self) -> Tensor:
+        return sample_entries(self._trainable, SAMPLED_ENTRIES)
+
+    def begin_step(self) -> None:
+        """Judge what has changed since ``end_step``."""
+        before, after = self._before, self._after
+        now = self._sample()
+        edit = now - after
+        size = edit.abs().amax(1)
+        is_beyond_step = (edit * (now - before)).amax(1) > 0
+        is_beyond_step &= size > self._rounding * after.abs().amax(1)
+        is_small = size <= MAX_HABITUAL_STEPS * (after - before).abs().amax(1)
+        self._is_replaced = self._is_replaced | (is_beyond_step & ~(is_small & self._was_edited))
+        self._was_edited = (size > 0) | self._is_first
+        self._is_first = False
+        self._before = self._after = now
+
+    def end_step(self) -> None:
+        """Note the parameters as the optimiser and the method have left them."""
+        self._after = self._sample()
+
+    def has_changed(self) -> bool:
+        """Return whether the parameters have changed since ``end_step``."""
+        return not torch.equal(self._sample(), self._after)
+
+    def take_replaced(self) -> set[int]:
+        """Return the indices of the parameters that were replaced since the last call."""
+        flags = self._is_replaced.tolist()
+        self._is_replaced = torch.zeros_like(self._is_replaced)
+        return {index for index, is_replaced in enumerate(flags) if is_replaced}
+
+    def state(self) -> DetectorState:
+        """Return the state, whose tensors are never modified."""
+        tensors = [self._before, self._after, self._was_edited, self._is_replaced]
+        return {"tensors": tensors, "is_first": self._is_first}
+
+    def restore(self, state: DetectorState) -> None:
+        """Load what ``state`` returned."""
+        tensors = (tensor.to(self._device) for tensor in state["tensors"])
+        self._before, self._after, self._was_edited, self._is_replaced = tensors
+        self._is_first = state["is_first"]
 
 
 class Fields(NamedTuple):
@@ -60,7 +128,7 @@ class Anchors:
         self.unequal: set[int] = set()
         self._frozen: set[int] = set()
 
-    def reset_replaced(self, node: Any, foreign: Collection[int]) -> bool:
+    def reset_replaced(self, node: MethodNode, foreign: Collection[int]) -> bool:
         """Restart the replaced parameters, and return whether there are any.
 
         An unwrapped optimiser trains the ``foreign`` ones, so changes to those alone do not count.
@@ -70,24 +138,26 @@ class Anchors:
         self._reset(node, replaced)
         return True
 
-    def set_frozen(self, node: Any, frozen: Collection[int]) -> None:
+    def set_frozen(self, node: MethodNode, frozen: Collection[int]) -> None:
         """Restart the parameters that were frozen or unfrozen since the last call."""
         if changed := self._frozen.symmetric_difference(frozen):
             self._frozen = set(frozen)
             self._reset(node, changed)
 
-    def stop_frozen(self, node: Any) -> None:
+    def stop_frozen(self, node: MethodNode) -> None:
         """Remove the momentum that updates from before their freezing have given parameters."""
         if self._frozen:
             self._replace(node, self.fields.momenta, self._frozen, None)
 
-    def _reset(self, node: Any, indices: set[int]) -> None:
+    def _reset(self, node: MethodNode, indices: set[int]) -> None:
         self._parameters.reshard()
         self._replace(node, self.fields.models, indices, self._parameters.read_parameters())
         self._replace(node, self.fields.momenta, indices, None)
         self.flagged |= indices
 
-    def _replace(self, node: Any, names: Collection[str], indices: set[int], source: Any) -> None:
+    def _replace(
+        self, node: MethodNode, names: Collection[str], indices: set[int], source: Array | None
+    ) -> None:
         for name in names:
             if (vector := getattr(node, name)) is not None:
                 setattr(node, name, self._parameters.replace_pieces(vector, indices, source))
@@ -101,7 +171,7 @@ class Anchors:
         """Take the sums of the ranks' flags."""
         self.unequal.update(index for index, total in enumerate(sums) if total)
 
-    def average_unequal(self, node: Any, transport: Transport) -> None:
+    def average_unequal(self, node: MethodNode, transport: Transport) -> None:
         """Give all ranks the same anchors and momenta again. Every rank must call it."""
         parameters = self._parameters
         indices = sorted(self.unequal)
@@ -119,12 +189,12 @@ class Anchors:
             if name == "anchor":  # the local progress since then stays
                 node.x = node.anchor + (node.x - own)
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> AnchorState:
         """Return the state as plain values and tensors."""
         sets = [sorted(indices) for indices in (self.flagged, self.unequal, self._frozen)]
         return {"sets": sets, "detector": self.detector.state()}
 
-    def restore(self, state: Mapping[str, Any]) -> None:
+    def restore(self, state: AnchorState) -> None:
         """Load what ``state`` returned."""
         self.flagged, self.unequal, self._frozen = map(set, state["sets"])
         self.detector.restore(state["detector"])

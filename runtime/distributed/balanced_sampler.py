@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from itertools import islice
 from statistics import fmean
-from typing import Any, Literal, cast
+from typing import Literal, cast
 
 from torch.utils.data import Sampler
 
@@ -104,7 +104,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
         return fmean(sizes) / unit if sizes else 1.0
 
     @property
-    def sampler(self) -> Any:
+    def sampler(self) -> Iterable[int]:
         """The sampler of single indices, such as a ``DistributedSampler`` with ``set_epoch``."""
         return self.batch_sampler.sampler  # type: ignore[attr-defined]
 

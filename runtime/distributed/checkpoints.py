@@ -113,8 +113,8 @@ def load_state(
         entry = entry if entry["steps"] else first[0]
         steps = steps[: sizes[0]]
     ranks.run_on_all(lambda: _check_same_checkpoint(replica, steps, sizes[0], indices))
-    if entry.get("optimizer") is not None and "param_groups" in plain:
-        plain["state"] = _rename_state(entry["optimizer"], plain["param_groups"])
+    if (state := entry.get("optimizer")) is not None and "param_groups" in plain:
+        plain["state"] = _rename_state(state, plain["param_groups"])
     ranks.run_on_all(lambda: optimizer.load_state_dict(plain))
     with replica.lock:
         if "parameters" in entry:
@@ -180,7 +180,9 @@ def _check_same_checkpoint(replica: Replica, steps: list[int], size: int, indice
         )
 
 
-def _rename_state(state: Mapping[Any, Any], groups: list[dict[str, Any]]) -> dict[Any, Any]:
+def _rename_state(
+    state: Mapping[int, object], groups: list[dict[str, Any]]
+) -> dict[int | str, object]:
     """Return a state by position under the keys of ``groups``, which a loader may have changed."""
     keys = dict(enumerate(key for group in groups for key in group["params"]))
     return {keys.get(position, position): value for position, value in state.items()}

@@ -3,7 +3,7 @@
 import logging
 import os
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypedDict
 from weakref import WeakKeyDictionary
 
 import torch
@@ -12,7 +12,14 @@ import torch.distributed as dist
 log = logging.getLogger("offbeat")
 
 # Each group has threads and connections, so this one is made once per default group.
-_host_groups: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+_host_groups: WeakKeyDictionary[dist.ProcessGroup | None, dist.ProcessGroup] = WeakKeyDictionary()
+
+
+class GroupSettings(TypedDict, total=False):
+    """The arguments with which a similar process group is made."""
+
+    backend: str
+    timeout: timedelta
 
 
 def find_timeout(group: Any) -> timedelta:
@@ -24,7 +31,7 @@ def find_timeout(group: Any) -> timedelta:
     return group.get_group_store().timeout
 
 
-def get_group_settings(group: Any) -> dict[str, Any]:
+def get_group_settings(group: dist.ProcessGroup | None) -> GroupSettings:
     """Return the arguments with which ``new_group`` makes a group like ``group``."""
     return {"backend": dist.get_backend(group), "timeout": find_timeout(group)}
 

@@ -4,11 +4,11 @@ Between two rounds, the parameters hold the point at which the method wants its 
 Messages that the method does not need yet travel during the next forward and backward pass.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import nullcontext
 from copy import copy
 from statistics import fmean
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -26,7 +26,7 @@ from offbeat.runtime.distributed.parameters import compute_checksums
 from offbeat.runtime.distributed.progress import Progress
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state_dicts import convert_to_arrays, convert_to_tensors
+from offbeat.runtime.distributed.state_dicts import Entry, convert_to_arrays, convert_to_tensors
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.experiment.momentum import replaces_momentum
 from offbeat.runtime.experiment.training import STEPPED_BY_METHOD, find_optimizer_use
@@ -51,6 +51,8 @@ EDITABLE_METHODS = frozenset(
     ]
 )
 EDIT_CHECK_ROUNDS = 50  # between two reads from a GPU of whether the parameters were modified
+Rate = float | Tensor | None  # an optimiser need not have a learning rate
+State = TypeVar("State")
 
 
 class LoopNode:
@@ -96,7 +98,9 @@ class LoopNode:
         self._foreign: Collection[int] = ()
         self._unwritten: Collection[int] = ()  # frozen parameters, which differ from the point
         self._weights: list[float] = []  # of this round's steps, if they are weighted by samples
-        self._was_modified: Any = False  # on a GPU, a tensor that is read from time to time
+        self._was_modified: Tensor | bool = (
+            False  # on a GPU, a tensor that is read from time to time
+        )
         self._held_point: Array | None = None  # of the parameters, if the node has moved on
 
     def _make_node(self) -> DistributedNode:
@@ -172,7 +176,7 @@ class LoopNode:
         if "x" in anchors.fields.models and self.node.job is not None:
             self.node.job = self.node.job._replace(points=(self.node.node.x,))
 
-    def end_step(self, steps: int, lr: Any, weight: float | None) -> None:
+    def end_step(self, steps: int, lr: Rate, weight: float | None) -> None:
         """Communicate if the optimiser's step, the last of ``steps``, ends a round."""
         if weight is not None:
             self._weights.append(weight)
@@ -206,7 +210,7 @@ class LoopNode:
     # -- Rounds ----------------------------------------------------------------------------------
 
     def finish_round(
-        self, lr: Any, gradients: Sequence[Tensor] | None = None, weight: float | None = None
+        self, lr: Rate, gradients: Sequence[Tensor] | None = None, weight: float | None = None
     ) -> None:
         """Give the method its gradients or the optimiser's steps, and load the next point.
 
@@ -230,7 +234,7 @@ class LoopNode:
         self._run_round(lr, gradients)
         self._load_point()
 
-    def _run_round(self, lr: Any, gradients: Sequence[Tensor] | None = None) -> None:
+    def _run_round(self, lr: Rate, gradients: Sequence[Tensor] | None = None) -> None:
         """Take the node through a round, without touching the parameters."""
         node = self.node
         anchors = self.anchors
@@ -280,13 +284,13 @@ class LoopNode:
         what = f"the model or the gradient of rank {dist.get_rank()}"
         return make_divergence_error(what, f"in round {self.node.round}")
 
-    def finish_idle_round(self, lr: Any) -> None:
+    def finish_idle_round(self, lr: Rate) -> None:
         """Take part in a round of the other ranks, with the steps that this one has taken."""
         self.begin_step()
         self.finish_round(lr)
         self._note_parameters()
 
-    def relay_round(self, lr: Any) -> None:
+    def relay_round(self, lr: Rate) -> None:
         """Take part in a round on another thread. ``catch_up`` moves the parameters later."""
         if self._held_point is None:
             self._held_point = self.points[0]
@@ -380,16 +384,16 @@ class LoopNode:
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> Entry:
         """Return the state as plain values and tensors."""
         self._check_not_failed()
         return {
             "node": convert_to_tensors(self.node.state()),
-            "anchors": self.anchors and self.anchors.state(),
+            "anchors": None if self.anchors is None else self.anchors.state(),
             "unwritten": sorted(self._unwritten),
         }
 
-    def restore(self, state: Mapping[str, Any]) -> None:
+    def restore(self, state: Entry) -> None:
         """Replace the node by a saved one, after the parameters. All ranks must."""
         self._replace_node()
         self.node.restore(convert_to_arrays(state["node"]))
@@ -408,7 +412,7 @@ class _WrappedStep:
     def init_state(self, x: Array) -> dict[str, Array]:
         return {}
 
-    def step(self, x: Array, gradient: Array, state: Any, index: int) -> tuple[Array, Any]:
+    def step(self, x: Array, gradient: Array, state: State, index: int) -> tuple[Array, State]:
         return self._step(x, gradient), state
 
     def step_in_place(

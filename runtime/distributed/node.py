@@ -8,11 +8,13 @@ make the same calls in the same order.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from torch import Tensor
+
 from offbeat.algorithms.compression.contract import decode
 from offbeat.core.array_types import Array
 from offbeat.core.state import dump_state, load_state
 from offbeat.core.tensors import to_numpy
-from offbeat.runtime.distributed.transport import Exchange, Transport
+from offbeat.runtime.distributed.transport import Exchange, Transport, WireItem
 from offbeat.runtime.gossip.node.effects import Effect, Send
 from offbeat.runtime.gossip.node.items import EMPTY_ITEM, DecodedItem, PackedVector
 from offbeat.runtime.gossip.node.network import LocalView, Network
@@ -42,7 +44,7 @@ class DistributedNode(SynchronousNode):
         return any(part.kind != REGULAR for part in self.network.parts)
 
     def _transmit(
-        self, k: int, view: LocalView, part: MessagePart, messages: Mapping[int, Sequence[Any]]
+        self, k: int, view: LocalView, part: MessagePart, messages: Mapping[int, Sequence[WireItem]]
     ) -> list[Effect]:
         places = self._places[part.kind]
         outgoing = {j: [items[p] for p in places] for j, items in messages.items()}
@@ -55,7 +57,7 @@ class DistributedNode(SynchronousNode):
             self._in_flight[k, part.kind] = self._transport.post_dense(outgoing, senders, lengths)
         return []
 
-    def _post(self, k: int, kind: str, outgoing: Mapping[int, Sequence[Any]]) -> None:
+    def _post(self, k: int, kind: str, outgoing: Mapping[int, Sequence[WireItem]]) -> None:
         senders = list(self.view(k).takes)
         width = len(self._places[kind])
         self._in_flight[k, kind] = self._transport.post(kind, outgoing, senders, width)
@@ -72,7 +74,7 @@ class DistributedNode(SynchronousNode):
                     )
         return super()._mix_parts(view, parts)
 
-    def _decode(self, item: Any, is_buffers: bool) -> DecodedItem:
+    def _decode(self, item: Tensor | bytes | None, is_buffers: bool) -> DecodedItem:
         """Return a received item as the channels take it. All ranks of a job trust each other."""
         if item is None:
             return EMPTY_ITEM

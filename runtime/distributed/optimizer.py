@@ -2,9 +2,9 @@
 
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 import torch
 import torch.distributed as dist
@@ -15,7 +15,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.distributed import checkpoints, state_dicts
-from offbeat.runtime.distributed.epochs import Batch, Epoch
+from offbeat.runtime.distributed.epochs import Batch, Epoch, Scheduler
 from offbeat.runtime.distributed.gradients import GradientAverager
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.scaling import unscale_and_average, unscale_gradients
@@ -217,7 +217,11 @@ class DistributedOptimizer(Optimizer):
         return loss
 
     def epoch(
-        self, loader: Iterable[Batch], *, scheduler: Any = None, steps: int | None = None
+        self,
+        loader: Iterable[Batch],
+        *,
+        scheduler: Scheduler | Sequence[Scheduler] | None = None,
+        steps: int | None = None,
     ) -> Iterator[Batch]:
         """Yield this rank's batches of one epoch, and step the scheduler. Every rank must call it.
 
@@ -366,7 +370,7 @@ class DistributedOptimizer(Optimizer):
         replica = self._get_open_replica("load_state_dict()")
         checkpoints.load_state(replica, self._inner, self._settings, state_dict)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> NoReturn:
         raise TypeError("DistributedOptimizer cannot be pickled or copied. Save its state_dict().")
 
 

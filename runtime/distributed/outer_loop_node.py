@@ -9,8 +9,8 @@ steps too, and none can end its loop while another still waits for its update.
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from collections.abc import Sequence
+from typing import cast
 
 import numpy as np
 import torch
@@ -21,8 +21,9 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.anchors import Anchors
-from offbeat.runtime.distributed.loop_node import LoopNode
+from offbeat.runtime.distributed.loop_node import LoopNode, Rate
 from offbeat.runtime.distributed.outer_node import DistributedOuterNode
+from offbeat.runtime.distributed.state_dicts import Entry
 
 log = logging.getLogger("offbeat")
 
@@ -78,7 +79,7 @@ class OuterLoopNode(LoopNode):
             self._watch_edits()
             self.restart_clock()
 
-    def end_step(self, steps: int, lr: Any, weight: float | None) -> None:
+    def end_step(self, steps: int, lr: Rate, weight: float | None) -> None:
         method = self.node.method
         pacer = self.node.pacer
         seconds, is_missing = 0.0, 1.0
@@ -153,11 +154,11 @@ class OuterLoopNode(LoopNode):
             self.anchors.stop_frozen(self.node.node)
 
     def finish_round(
-        self, lr: Any, gradients: Sequence[Tensor] | None = None, weight: float | None = None
+        self, lr: Rate, gradients: Sequence[Tensor] | None = None, weight: float | None = None
     ) -> None:
         self._update_parameters(sends=True, waits=True)
 
-    def _run_round(self, lr: Any, gradients: Sequence[Tensor] | None = None) -> None:
+    def _run_round(self, lr: Rate, gradients: Sequence[Tensor] | None = None) -> None:
         self._communicate(sends=True, waits=True)
 
     def settle(self) -> None:
@@ -170,10 +171,10 @@ class OuterLoopNode(LoopNode):
             self._update_parameters(sends=False, waits=True)
             self._note_parameters()
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> Entry:
         self._has_mean(must_wait=True)
         return super().state()
 
-    def restore(self, state: Mapping[str, Any]) -> None:
+    def restore(self, state: Entry) -> None:
         super().restore(state)
         self.restart_clock()

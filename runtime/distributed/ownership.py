@@ -83,7 +83,7 @@ def _guard_wrapper(wrapper: nn.Module, module: nn.Module | None = None) -> None:
 
 
 @torch.compiler.disable
-def _refuse_second_layer(wrapper: Any, inputs: object) -> None:
+def _refuse_second_layer(wrapper: nn.parallel.DistributedDataParallel, inputs: object) -> None:
     communicates = torch.is_grad_enabled() and wrapper.process_group.size() > 1
     if communicates and _is_second_layer(wrapper, wrapper):
         raise ConfigError(

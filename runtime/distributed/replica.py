@@ -18,7 +18,7 @@ from offbeat.core.errors import ComputeError, ConfigError, Diverged
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.consistency import ConsistencyCheck
 from offbeat.runtime.distributed.gradients import GradientAverager
-from offbeat.runtime.distributed.loop_node import LoopNode
+from offbeat.runtime.distributed.loop_node import LoopNode, Rate
 from offbeat.runtime.distributed.members import Members
 from offbeat.runtime.distributed.outer_loop_node import OuterLoopNode
 from offbeat.runtime.distributed.ownership import Ownership
@@ -145,7 +145,7 @@ class Replica:
         return self._averager if averages and not self.is_closed else None
 
     @property
-    def lr(self) -> Any:
+    def lr(self) -> Rate:
         """The scheduled learning rate, if there is one."""
         return next(reversed(self.members.in_use.values())).param_groups[0].get("lr")
 

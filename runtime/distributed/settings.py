@@ -2,6 +2,7 @@
 
 import hashlib
 import logging
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -26,7 +27,7 @@ from offbeat.runtime.experiment.training import (
 )
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.topologies import Topology
-from offbeat.topologies.convert import as_topology
+from offbeat.topologies.convert import TopologyLike, as_topology
 
 log = logging.getLogger("offbeat")
 
@@ -62,8 +63,8 @@ class Setup(NamedTuple):
 def make_setup(
     model: nn.Module,
     optimizer: Optimizer | None,
-    algorithm: Any,
-    topology: Any,
+    algorithm: Gossip | str | Mapping[str, object],
+    topology: TopologyLike | str | Mapping[str, object] | None,
     *,
     local_steps: int,
     nodes: int,
@@ -86,7 +87,7 @@ def make_setup(
 
 
 def make_method(
-    algorithm: Any, optimizer: Optimizer | None, local_steps: int
+    algorithm: Gossip | str | Mapping[str, object], optimizer: Optimizer | None, local_steps: int
 ) -> tuple[Gossip, str]:
     """Return the method as it runs with ``optimizer``, and a note if an option is ignored.
 
@@ -172,7 +173,7 @@ def check_optimized_parameters(optimizer: Optimizer, parameters: LoopParameters)
 
 def make_experiment(
     method: Gossip,
-    topology: Any,
+    topology: TopologyLike | str | Mapping[str, object] | None,
     parameters: LoopParameters,
     nodes: int,
     seed: int,

@@ -1,12 +1,13 @@
 """Begins a stage of training: checks the arguments on all ranks, and takes over the model."""
 
-from typing import Any
+from collections.abc import Mapping
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.runtime.distributed import state_dicts
 from offbeat.runtime.distributed.groups import (
     get_group_settings,
@@ -25,6 +26,7 @@ from offbeat.runtime.distributed.ranks import (
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.settings import Setup, make_setup
 from offbeat.runtime.distributed.transport import choose_wire_device
+from offbeat.topologies.convert import TopologyLike
 
 SHARED_SETTINGS = ("the world size", "algorithm", "topology", "local_steps", "seed")
 
@@ -32,8 +34,8 @@ SHARED_SETTINGS = ("the world size", "algorithm", "topology", "local_steps", "se
 def open_replica(
     model: nn.Module,
     optimizer: Optimizer | None,
-    algorithm: Any,
-    topology: Any,
+    algorithm: Gossip | str | Mapping[str, object],
+    topology: TopologyLike | str | Mapping[str, object] | None,
     local_steps: int,
     group: dist.ProcessGroup | None,
     seed: int,

@@ -10,10 +10,12 @@ So it stores every rank's entry whole. If all ranks have the same one, its key i
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
+from torch import Tensor
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Tree, extract_arrays, insert_arrays
@@ -24,7 +26,43 @@ FORMAT = 2
 ALL_RANKS = "all ranks"
 SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
 
-Entry = dict[str, Any]
+
+class StoredTree(TypedDict):
+    """A state tree whose arrays are held separately, as tensors."""
+
+    structure: Tree
+    tensors: dict[str, Tensor]
+
+
+class DetectorState(TypedDict):
+    """The samples by which replaced parameters are noticed."""
+
+    tensors: list[Tensor]
+    is_first: bool
+
+
+class AnchorState(TypedDict):
+    """The indices of the flagged, unequal and frozen parameters, and the detector."""
+
+    sets: list[list[int]]
+    detector: DetectorState
+
+
+class Entry(TypedDict, total=False):
+    """One rank's state. Without a gossip node, it may have only the first four keys."""
+
+    format: int
+    settings: Mapping[str, Any]
+    steps: int
+    bytes: int
+    index: int
+    optimizer: Mapping[int, object] | None
+    node: StoredTree
+    anchors: AnchorState | None
+    unwritten: list[int]
+    parameters: Tensor
+    buffers: dict[str, Tensor]
+    frozen: dict[int, Tensor]
 
 
 def name_rank(rank: int) -> str:
@@ -35,7 +73,7 @@ def name_rank(rank: int) -> str:
 def add_entries(plain: Mapping[str, Any], entries: Mapping[str, Entry]) -> dict[str, Any]:
     """Return the state dict of a plain optimiser with the ``entries`` of some ranks."""
     stored = {name: (entry,) for name, entry in entries.items()}
-    first = next(iter(entries.values()))
+    first: Mapping[str, object] = next(iter(entries.values()))
     summary = {key: first[key] for key in SUMMARY_KEYS if key in first}
     if "param_groups" not in plain:  # an optimiser with a layout of its own
         return {**plain, KEY: {**summary, KEY: stored}}
@@ -76,15 +114,15 @@ def split_entries(state_dict: Any) -> tuple[dict[str, Any], dict[str, Entry]]:
     return plain, entries
 
 
-def convert_to_tensors(tree: Tree) -> dict[str, Any]:
+def convert_to_tensors(tree: Tree) -> StoredTree:
     """Return a state tree as plain Python values and copies of its arrays as tensors."""
-    arrays: dict[str, Any] = {}
+    arrays: dict[str, NDArray] = {}
     structure = extract_arrays(tree, arrays)
     tensors = {key: torch.from_numpy(np.array(array)) for key, array in arrays.items()}
     return {"structure": structure, "tensors": tensors}
 
 
-def convert_to_arrays(stored: Mapping[str, Any]) -> Tree:
+def convert_to_arrays(stored: StoredTree) -> Tree:
     """Invert ``convert_to_tensors``. The tensors may be on any device."""
     arrays = {key: np.array(to_numpy(tensor)) for key, tensor in stored["tensors"].items()}
     return insert_arrays(stored["structure"], arrays)

@@ -21,14 +21,14 @@ import time
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from offbeat.core.array_types import ArrayT
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ComputeError
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
 
@@ -37,6 +37,7 @@ log = logging.getLogger("offbeat")
 SLACK = 1 / 64  # of the capacity for compressed bytes, beyond the previous message
 MIN_SLACK_BYTES = 32
 LENGTH_BYTES = 8
+WireItem: TypeAlias = Array | bytes | None  # a vector, a compressed frame, or nothing
 
 
 class Size(NamedTuple):
@@ -58,7 +59,7 @@ class Size(NamedTuple):
         return Size(True, int(self.length * (1 + SLACK)) + MIN_SLACK_BYTES)
 
 
-def measure_item(item: Any) -> Size:
+def measure_item(item: WireItem) -> Size:
     """Return the size of compressed bytes, a vector or None."""
     return Size() if item is None else Size(isinstance(item, bytes), len(item))
 
@@ -66,12 +67,12 @@ def measure_item(item: Any) -> Size:
 class Exchange:
     """A batch of transfers that has been posted, with the memory that they use."""
 
-    def __init__(self, key: Hashable, outgoing: Mapping[int, Sequence[Any]]) -> None:
+    def __init__(self, key: Hashable, outgoing: Mapping[int, Sequence[WireItem]]) -> None:
         self.key = key
         self.outgoing = outgoing
-        self.requests: list[Any] = []
+        self.requests: list[dist.Work] = []
         self.operations: list[dist.P2POp] = []
-        self.oversized: list[tuple[int, Any]] = []  # receivers and items for the second batch
+        self.oversized: list[tuple[int, WireItem]] = []  # receivers and items for the second batch
         self.incoming: dict[int, list[Tensor]] = {}  # by sender
         self.headers: dict[int, Tensor] = {}  # by sender, unless the sizes are known
 
@@ -155,7 +156,7 @@ class Transport:
     def post(
         self,
         key: Hashable,
-        outgoing: Mapping[int, Sequence[Any]],
+        outgoing: Mapping[int, Sequence[WireItem]],
         senders: Sequence[int],
         width: int,
     ) -> Exchange:
@@ -195,7 +196,10 @@ class Transport:
         return exchange
 
     def post_dense(
-        self, outgoing: Mapping[int, Sequence[Any]], senders: Sequence[int], lengths: Sequence[int]
+        self,
+        outgoing: Mapping[int, Sequence[WireItem]],
+        senders: Sequence[int],
+        lengths: Sequence[int],
     ) -> Exchange:
         """Like ``post``, for vectors that have the same ``lengths`` on all nodes; 0 for None."""
         exchange = Exchange(None, outgoing)
@@ -215,7 +219,7 @@ class Transport:
         self._posted.append(exchange)
         return exchange
 
-    def finish(self, exchange: Exchange) -> dict[int, list[Any]]:
+    def finish(self, exchange: Exchange) -> dict[int, list[Tensor | bytes | None]]:
         """Wait for an exchange, and return each sender's items: bytes, a tensor or None."""
         self._posted.remove(exchange)
         on_host = self._receive(exchange)
@@ -248,7 +252,7 @@ class Transport:
         """Start ``add_over_nodes``. Call the result to finish it."""
         return PendingSum(self, tensor)
 
-    def start_collective(self, collective: Callable[..., Any], *tensors: Any) -> Exchange:
+    def start_collective(self, collective: Callable[..., dist.Work], *tensors: Any) -> Exchange:
         """Start a collective of ``torch.distributed``, whose memory lives until it is finished."""
         exchange = Exchange(collective, {self.index: tensors})
         with self.waiting_for(None, stops_host=False):
@@ -318,7 +322,7 @@ class Transport:
         dtype = torch.uint8 if size.is_compressed else self._dtype
         return torch.empty(size.length, dtype=dtype, device=self.device)
 
-    def _pack(self, item: Any, capacity: Size) -> Tensor:
+    def _pack(self, item: WireItem, capacity: Size) -> Tensor:
         """Return the tensor of the size ``capacity`` that carries ``item``."""
         if item is None:
             return self._allocate(capacity).zero_()
@@ -327,7 +331,9 @@ class Transport:
         tensor: Tensor = item.to(self.device) if is_tensor(item) else to_device(item, self.device)
         return (tensor if capacity.is_compressed else tensor.to(self._dtype)).contiguous()
 
-    def _add(self, exchange: Exchange, operation: Any, tensor: Tensor, j: int) -> None:
+    def _add(
+        self, exchange: Exchange, operation: Callable[..., dist.Work | None], tensor: Tensor, j: int
+    ) -> None:
         if tensor.numel():
             exchange.operations.append(dist.P2POp(operation, tensor, self.ranks[j], self.group))
 
@@ -426,7 +432,7 @@ def _read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
     return [piece.tobytes() for piece in np.split(joined, ends[:-1])]
 
 
-def _unpack(size: Size, tensor: Tensor, on_host: Mapping[Tensor, bytes]) -> Any:
+def _unpack(size: Size, tensor: Tensor, on_host: Mapping[Tensor, bytes]) -> Tensor | bytes | None:
     if not size.length:
         return None
     return on_host[tensor][: size.length] if size.is_compressed else tensor

@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack
 from weakref import WeakSet
 
 import numpy as np
@@ -56,6 +56,16 @@ PATIENCE_S = 600.0
 _joined: WeakSet[nn.Module] = WeakSet()  # the models that are in a run now
 
 
+class IslandOptions(TypedDict):
+    """The arguments that ``join`` passes on to ``make_island``."""
+
+    bf16: bool
+    owns: bool
+    save_frozen: bool
+    group: ProcessGroup | None
+    timeout_s: float
+
+
 class Run:
     """A training loop's participation in a run. ``offbeat.join`` returns it, for use in ``with``.
 
@@ -75,7 +85,7 @@ class Run:
         source: Callable[[JobExchange], Source],
         model: nn.Module,
         patience_s: float | None,
-        **options: Any,
+        **options: Unpack[IslandOptions],
     ) -> None:
         self._make_source = source
         self._model = model

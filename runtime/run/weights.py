@@ -6,7 +6,7 @@ import math
 import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,10 +42,12 @@ class StateArray(np.ndarray):
     ) -> Any:
         return function(*_to_tensors(args), **_to_tensors(dict(kwargs or {})))
 
-    def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False) -> Any:
+    def __array_wrap__(
+        self, array: NDArray, context: Any = None, return_scalar: bool = False
+    ) -> Any:
         return array[()] if array.ndim == 0 else array.view(StateArray)  # as for a plain array
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         """Pickle as a plain array, or for ``torch.save`` as a tensor; both load without offbeat.
 
         ``torch.load`` refuses arrays. ``torch.save`` is recognised by its old pickle protocol.

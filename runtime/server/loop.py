@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server import Algorithm, Server
 from offbeat.core.errors import Diverged
-from offbeat.core.state import dump_state, load_state, move_arrays
+from offbeat.core.state import MovedArrays, dump_state, load_state, move_arrays
 from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.compute.fast_paths import use_fast_path
@@ -111,7 +111,7 @@ class ServerLoop(Loop):
         """Move the initial or the restored state to the device that the run has chosen, if any."""
         if self._device is None:
             return
-        moved: dict[int, Any] = {}
+        moved: MovedArrays = {}
         self._host_x = None
         self.server.x = move_arrays(self.server.x, self._device, moved)
         self.server.on_device = True

@@ -7,7 +7,7 @@ tensors. Evaluations, results and checkpoints get NumPy arrays, as they do from 
 import logging
 import math
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from numpy.typing import NDArray
 
@@ -15,7 +15,7 @@ from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import (
     Method,
 )
-from offbeat.core.state import Tree, move_arrays
+from offbeat.core.state import MovedArrays, Tree, move_arrays
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.in_process import InProcessBackend
 from offbeat.runtime.experiment.engines import Virtual
@@ -84,7 +84,7 @@ def runs_on_tensors(method: object) -> bool:
     )
 
 
-def move_rules(method: Algorithm, device: "torch.device", moved: dict[int, Any]) -> None:
+def move_rules(method: Algorithm, device: "torch.device", moved: MovedArrays) -> None:
     """Move the state of a method's rules to ``device``. ``moved`` is as in ``move_arrays``."""
     assert isinstance(method, Method)
     for rule in method.rules:

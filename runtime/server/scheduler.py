@@ -16,7 +16,14 @@ from typing import TYPE_CHECKING, Any
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError
-from offbeat.core.state import Stateful, check_keys, dump_state, load_state, move_arrays
+from offbeat.core.state import (
+    MovedArrays,
+    Stateful,
+    check_keys,
+    dump_state,
+    load_state,
+    move_arrays,
+)
 from offbeat.runtime.compute.backend import (
     MAX_FAILURES,
     ComputeBackend,
@@ -599,7 +606,7 @@ class JobScheduler(ABC, Stateful):
         for fields in state["jobs"]:
             self._insert_job(_restore_job(fields))
 
-    def move_to_device(self, device: "torch.device", moved: dict[int, Any]) -> None:
+    def move_to_device(self, device: "torch.device", moved: MovedArrays) -> None:
         """Move the jobs and the workers' moments to ``device``. ``move_arrays`` uses ``moved``."""
         self.store.rows.update(move_worker_state(self.work, self.store.rows, device))
         for job in self.jobs():

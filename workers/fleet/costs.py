@@ -2,14 +2,16 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
+from numpy.typing import NDArray
 from pydantic import BeforeValidator, Field
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, settings
 
 __all__ = ["Costs"]
+Amount = TypeVar("Amount", float, NDArray)  # for one node, or for each
 
 
 @settings
@@ -66,11 +68,11 @@ class Costs:
         """Return the costs of a method that sends its vectors as they are."""
         return replace(self, encode_s=0.0, decode_s=0.0)
 
-    def count_sending_s(self, messages: Any, nbytes: Any) -> Any:
+    def count_sending_s(self, messages: Amount, nbytes: Amount) -> Amount:
         """Return the seconds to send so many messages of ``nbytes`` in all; also for arrays."""
         return messages * self.message_s + nbytes * self.byte_s
 
-    def count_receiving_s(self, messages: Any, nbytes: Any) -> Any:
+    def count_receiving_s(self, messages: Amount, nbytes: Amount) -> Amount:
         """Return the seconds to receive and decode them."""
         return messages * self.decode_s + self.count_sending_s(messages, nbytes)
 

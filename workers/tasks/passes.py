@@ -1,13 +1,12 @@
 """Finds out how a task draws its minibatches."""
 
-from typing import Any
-
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.shards import Draws
 
 __all__: list[str] = []
 
 
-def find_draws(task: Any) -> Draws | None:
+def find_draws(task: Task) -> Draws | None:
     """Return what selects the task's minibatches; None if it has no data set that we divide."""
     for owner in (getattr(task, "data_division", None), getattr(task, "shards", None)):
         if isinstance(draws := getattr(owner, "draws", None), Draws):
@@ -15,7 +14,7 @@ def find_draws(task: Any) -> Draws | None:
     return None
 
 
-def samples_in_passes(task: Any) -> bool:
+def samples_in_passes(task: Task) -> bool:
     """Return whether the task's minibatches are consecutive pieces of its shuffled shards."""
     draws = find_draws(task)
     return draws is not None and draws.sampling == "passes" and draws.batch != "full"

@@ -32,7 +32,7 @@ class TaskView:
 class WithWeightDecay(TaskView):
     """Adds ``weight_decay * x`` to every gradient, as ``torch.optim.SGD`` does; not to the loss."""
 
-    def __init__(self, task: Any, weight_decay: float) -> None:
+    def __init__(self, task: Task, weight_decay: float) -> None:
         super().__init__(task)
         self._weight_decay = weight_decay
 

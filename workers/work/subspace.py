@@ -6,7 +6,6 @@ state can train it. ``sketched.py`` and ``subnetworks.py`` choose the subspaces.
 """
 
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -82,7 +81,7 @@ def train_in_subspace(
     return work.update(subspace, origin, worker, draw, steps, {})
 
 
-def parse_stateless_work(name: str, work: Any, seed: int) -> Work:
+def parse_stateless_work(name: str, work: Work | str, seed: int) -> Work:
     """Parse ``work``, and check that it can run in a different subspace in every job.
 
     Args:

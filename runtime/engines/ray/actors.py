@@ -1,10 +1,13 @@
 """The supervisor of Ray actors: it places, starts, watches and kills those of every kind of run."""
 
+from __future__ import annotations
+
 import math
 import sys
 import time
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from threadpoolctl import threadpool_limits
@@ -15,6 +18,9 @@ from offbeat.runtime.engines.ray.start import last_line, load, start
 from offbeat.runtime.run import signals
 
 if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
+
     from offbeat.runtime.experiment.engines import Ray
 
 START_S = 60.0  # timeout for actors to start
@@ -47,9 +53,9 @@ class ActorSlot:
 
     def __init__(self) -> None:
         self.actor: Any = None  # None while there is none
-        self.ready: Any = None  # the pending startup call
+        self.ready: ObjectRef | None = None  # the pending startup call
         self.limit_s = math.inf  # the startup deadline, excluding START_EACH_S
-        self.heartbeat: Any = None  # the pending call
+        self.heartbeat: ObjectRef | None = None  # the pending call
         self.heartbeat_due_s = 0.0
         self.activity: Hashable = None  # what the last heartbeat returned
         self.replaced = 0
@@ -82,7 +88,7 @@ class ActorSupervisor:
         ConfigError: Ray is unavailable, or the actors do not fit on the cluster.
     """
 
-    def __init__(self, actor_class: type[SupervisedActor], count: int, options: "Ray") -> None:
+    def __init__(self, actor_class: type[SupervisedActor], count: int, options: Ray) -> None:
         self.ray = load()
         self.slots = [ActorSlot() for _ in range(count)]
         self._heartbeat_s = max(HEARTBEAT_S, count / HEARTBEATS_PER_S)
@@ -102,7 +108,9 @@ class ActorSupervisor:
         slot.actor, slot.ready = self._create_actor(index, *arguments, **options)
         slot.limit_s = time.monotonic() + START_S
 
-    def _create_actor(self, index: int, *arguments: Any, **options: Any) -> tuple[Any, Any]:
+    def _create_actor(
+        self, index: int, *arguments: Any, **options: Any
+    ) -> tuple[ActorHandle, ObjectRef]:
         """Return a new actor, and a call that ends once it has started."""
         actor = self._actor_class.options(**self._placements[index]).remote(*arguments, **options)
         return actor, actor.heartbeat.remote()
@@ -128,14 +136,16 @@ class ActorSupervisor:
                     raise ComputeError(f"Ray actors cannot start: {why}")
                 on_lost(index, why)
 
-    def wait(self, calls: Sequence[Any], timeout_s: float) -> tuple[list[Any], list[ActorEvent]]:
+    def wait(
+        self, calls: Sequence[ObjectRef], timeout_s: float
+    ) -> tuple[list[ObjectRef], list[ActorEvent]]:
         """Wait for one of ``calls``; return those that have ended, and what happened to actors.
 
         Raises:
             ComputeError: Ray has died, or an actor's constructor raised.
         """
         self._session.check()
-        own: dict[Any, int] = {}
+        own: dict[ObjectRef, int] = {}
         if time.monotonic() >= self._next_check_s:
             own = self._list_own_calls()
             is_starting = any(slot.ready is not None for slot in self.slots)
@@ -156,7 +166,7 @@ class ActorSupervisor:
         events = [event for call in ended if call in own and (event := self._read(own[call]))]
         return [call for call in ended if call not in own], events + self._find_late_starts()
 
-    def _list_own_calls(self) -> dict[Any, int]:
+    def _list_own_calls(self) -> dict[ObjectRef, int]:
         """Request the heartbeats that are due; return the pending ones and the startup calls."""
         now_s = time.monotonic()
         calls = {}
@@ -235,7 +245,7 @@ class ActorSupervisor:
         self._session.stop()
 
 
-def place_actors(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
+def place_actors(ray: ModuleType, count: int, options: Ray) -> list[dict[str, Any]]:
     """Return the Ray options (resources and placement) for each of ``count`` actors.
 
     Raises:

@@ -1,10 +1,13 @@
 """The gossip backend for Ray. Each actor hosts some nodes and calls the other actors directly."""
 
+from __future__ import annotations
+
 import copy
 import math
 import pickle
 from collections.abc import Sequence
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import ConfigError
@@ -27,13 +30,16 @@ from offbeat.runtime.engines.ray.start import copy_if_mutable, load
 from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.messages import Command, Envelope, NodeReport, Notify, Query
 from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.items import count_item_bytes
+from offbeat.runtime.gossip.node.items import Item, count_item_bytes
 from offbeat.runtime.gossip.node.make import make_loop_job
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop
 
 if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle, ActorMethod
+
     from offbeat.runtime.experiment.engines import Ray
     from offbeat.runtime.experiment.experiment import Experiment
 
@@ -42,7 +48,7 @@ REPORTS_PER_S = 20  # target reports per second from all actors; each costs as m
 Event = NodeReport | ProcessLost | ProcessReady
 
 
-def store_experiment(ray: Any, experiment: "Experiment", device: str) -> Any:
+def store_experiment(ray: ModuleType, experiment: Experiment, device: str) -> Any:
     """Put an experiment in Ray's object store, for actors that compute on ``device``.
 
     Raises:
@@ -71,7 +77,7 @@ class GossipActor(SupervisedActor):
     """
 
     def __init__(
-        self, experiment: "Experiment", nodes: Sequence[int], device: str, **options: Any
+        self, experiment: Experiment, nodes: Sequence[int], device: str, **options: Any
     ) -> None:
         retain_memory_of_threads()
         super().__init__()
@@ -79,7 +85,7 @@ class GossipActor(SupervisedActor):
         if experiment.mean_optimizer is not None:  # or each node's imports would delay the next
             experiment.mean_optimizer.warm_up(experiment.task.initial(experiment.seed))
         self._ray = load()
-        self._posts: dict[int, Any] = {}  # node -> its actor's deliver method
+        self._posts: dict[int, ActorMethod] = {}  # node -> its actor's deliver method
         self._loops: ActorLoops | None = None
         self._buffers: dict[int, Arrays] = {}  # node -> training loop buffers not yet reported
         if isinstance(experiment.work, OwnLoop):
@@ -90,10 +96,10 @@ class GossipActor(SupervisedActor):
         self._steps = experiment.work.steps
         self._node_loop = NodeLoop(experiment, nodes, self._send_envelopes, **options)
 
-    def set_actors(self, actors: Sequence[tuple[Any, Sequence[int]]]) -> None:
+    def set_actors(self, actors: Sequence[tuple[ActorHandle, Sequence[int]]]) -> None:
         """Record which actor hosts which nodes."""
         for actor, nodes in actors:
-            post = actor.deliver.options(num_returns=0)
+            post: ActorMethod = actor.deliver.options(num_returns=0)
             self._posts |= dict.fromkeys(nodes, post)
 
     def execute(self, commands: Sequence[Command]) -> None:
@@ -101,7 +107,7 @@ class GossipActor(SupervisedActor):
         for command in commands:
             self._node_loop.execute(command)
 
-    def deliver(self, pickled: bytes, large: Sequence[Any] = ()) -> None:
+    def deliver(self, pickled: bytes, large: Sequence[Item] = ()) -> None:
         """Deliver pickled envelopes, in which an integer item is an index into ``large``."""
         envelopes = [
             Envelope._make((*head, tuple(large[x] if type(x) is int else x for x in items), again))
@@ -140,11 +146,11 @@ class GossipActor(SupervisedActor):
         Each object costs milliseconds, and an all-reduce sends many segments at once. Actors that
         get the same items share the object.
         """
-        calls: dict[int, tuple[Any, list[Any], list[Any]]] = {}
+        calls: dict[int, tuple[ActorMethod, list[tuple[object, ...]], list[Item]]] = {}
         for envelope in envelopes:
             post = self._posts[envelope.to]
             _, sent, large = calls.setdefault(id(post), (post, [], []))
-            items: list[Any] = []
+            items: list[Item | int] = []
             for item in envelope.items:
                 if item is not None and count_item_bytes(item) > INLINE_BYTES:
                     places = [place for place, other in enumerate(large) if other is item]
@@ -153,7 +159,7 @@ class GossipActor(SupervisedActor):
                     item = places[0] if places else len(large) - 1  # type: ignore[assignment]
                 items.append(item)
             sent.append((*envelope[:-2], items, envelope.again))
-        stored: dict[tuple[int, ...], Any] = {}
+        stored: dict[tuple[int, ...], ObjectRef] = {}
         for post, sent, large in calls.values():
             key = tuple(map(id, large))
             if large and key not in stored:
@@ -179,16 +185,14 @@ class RayGossip(GossipBackend):
     restarts_processes = True
     silence_limit_s = SILENCE_LIMIT_S
 
-    def __init__(
-        self, experiment: "Experiment", options: "Ray", folder: Path | None = None
-    ) -> None:
+    def __init__(self, experiment: Experiment, options: Ray, folder: Path | None = None) -> None:
         self._ray = load()
         self._device = choose_actor_device(self._ray, experiment.task, options)
         n = experiment.task.workers
         count = math.ceil(n / options.workers_per_actor)
         self.nodes = [list(range(first, n, count)) for first in range(count)]
         self.job_timeout_s = options.job_timeout_s
-        self._reports: dict[int, Any] = {}  # the pending call of each process
+        self._reports: dict[int, ObjectRef] = {}  # the pending call of each process
         self._is_halted = False
         min_s, max_s = REPORT_INTERVAL_S
         self._report_interval_s = min(max_s, max(min_s, count / REPORTS_PER_S))

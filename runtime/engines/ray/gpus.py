@@ -6,7 +6,8 @@ Ray shows an actor only the GPUs that it has reserved, and numbers them from 0.
 import copy
 import logging
 import math
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Unset
@@ -20,7 +21,7 @@ log = logging.getLogger("offbeat")
 RESOLUTION = 10_000  # Ray counts resources in units of 1 / RESOLUTION
 
 
-def choose_actor_device(ray: Any, task: Task, options: "Ray") -> str:
+def choose_actor_device(ray: ModuleType, task: Task, options: "Ray") -> str:
     """Return the name of the device that each actor computes on.
 
     Raises:
@@ -66,7 +67,7 @@ def _check_reservation(device: str, num_gpus: float) -> None:
         )
 
 
-def reserve_gpus(ray: Any, count: int, options: "Ray") -> "Ray":
+def reserve_gpus(ray: ModuleType, count: int, options: "Ray") -> "Ray":
     """Return ``options``; for ``device="cuda"`` alone, with a share of the GPUs for each actor.
 
     The share is the largest with which all ``count`` actors fit, and at most one GPU.

@@ -1,8 +1,10 @@
 """Measures the links between Ray actors that are placed as a run's would be."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,12 +15,14 @@ from offbeat.runtime.engines.ray.actors import ActorSupervisor, SupervisedActor
 from offbeat.runtime.engines.ray.start import last_line, load
 
 if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
     from offbeat.runtime.experiment.engines import Ray
 
 TIMEOUT_S = 120.0  # for one link
 
 
-def _measure_link_to(actor: Any, max_bytes: int) -> LinkTimes:
+def _measure_link_to(actor: ActorHandle, max_bytes: int) -> LinkTimes:
     ray = load()
     payload = np.ones(max_bytes, np.uint8)
 
@@ -34,13 +38,13 @@ class ProbeActor(SupervisedActor):
     def receive(self, payload: NDArray) -> None:
         """Do nothing. Ray has fetched ``payload`` before it calls this."""
 
-    def measure(self, other: Any, max_bytes: int) -> LinkTimes:
+    def measure(self, other: ActorHandle, max_bytes: int) -> LinkTimes:
         """Time messages to the actor ``other``."""
         return _measure_link_to(other, max_bytes)
 
 
 def measure_actors(
-    options: "Ray", count: int, pairs: Sequence[tuple[int | None, int]], max_bytes: int
+    options: Ray, count: int, pairs: Sequence[tuple[int | None, int]], max_bytes: int
 ) -> list[LinkTimes]:
     """Time the links between ``pairs`` of ``count`` actors. The sender None is this process.
 

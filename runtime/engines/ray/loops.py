@@ -13,7 +13,8 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -171,7 +172,7 @@ def finish_loops(actors: ActorSupervisor) -> None:
 
 
 def adopt_initial_model(
-    ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None = None
+    ray: ModuleType, experiment: "Experiment", options: "Ray", folder: Path | None = None
 ) -> LoopModel | None:
     """Run one training loop on the cluster until it joins, and adopt its model as the initial one.
 

@@ -1,5 +1,7 @@
 """Ray actors as the ranks of a process group: Ray places them, and torch.distributed connects."""
 
+from __future__ import annotations
+
 import math
 import os
 import socket
@@ -36,6 +38,8 @@ from offbeat.runtime.gossip.recovery import MAX_ROLLBACKS, NodeLost
 from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
+    from ray import ObjectRef
+
     from offbeat.runtime.experiment.engines import Ray
     from offbeat.runtime.experiment.experiment import Experiment
 
@@ -51,7 +55,7 @@ class RankActor(SupervisedActor):
         device: The device to move the task to.
     """
 
-    def __init__(self, experiment: "Experiment", rank: int, device: str) -> None:
+    def __init__(self, experiment: Experiment, rank: int, device: str) -> None:
         super().__init__()
         devices.adopt_task(experiment.task, device)
         self._experiment = experiment
@@ -116,7 +120,7 @@ class RayRanks(RankGroup):
         ComputeError: The actors do not start.
     """
 
-    def __init__(self, experiment: "Experiment", options: "Ray", notes: list[str]) -> None:
+    def __init__(self, experiment: Experiment, options: Ray, notes: list[str]) -> None:
         self._ray = ray = load()
         self._device = choose_actor_device(ray, experiment.task, options)
         self._watchdog = Watchdog("node {}".format, notes, options.job_timeout_s)
@@ -147,7 +151,7 @@ class RayRanks(RankGroup):
         pairs = zip(self._actors.slots, arguments, strict=True)
         return self._await([slot.actor.call.remote(method, *own) for slot, own in pairs])
 
-    def _await(self, calls: list[Any], end_s: float = math.inf) -> list[Any]:
+    def _await(self, calls: list[ObjectRef], end_s: float = math.inf) -> list[Any]:
         """Return the results of one call per rank; raise NodeLost if a rank fails or hangs."""
         pending = {call: rank for rank, call in enumerate(calls)}
         results: list[Any] = [None] * len(calls)
@@ -179,7 +183,7 @@ class RayRanks(RankGroup):
         for rank, why in self._watchdog.check(busy, self._actors.list_unanswered()).items():
             raise _make_error(rank, why, MAX_REPLACEMENTS)
 
-    def _read_reply(self, reply: Any, rank: int) -> Any:
+    def _read_reply(self, reply: ObjectRef, rank: int) -> Any:
         """Return a call's result, which is a ``Failure`` if the rank has lost another one."""
         try:
             result = self._ray.get(reply)

@@ -4,6 +4,8 @@ Each actor serves one or more workers and has at most two calls outstanding. A R
 a millisecond however small it is, so jobs that queue up meanwhile are batched into the next call.
 """
 
+from __future__ import annotations
+
 import math
 import traceback
 from collections import deque
@@ -41,6 +43,8 @@ from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop, Work, WorkerState
 
 if TYPE_CHECKING:
+    from ray import ObjectRef
+
     from offbeat.runtime.experiment.engines import Ray
     from offbeat.runtime.experiment.experiment import Experiment
 
@@ -162,15 +166,15 @@ class RayBackend(ComputeBackend):
 
     supervisor_class = ActorSupervisor
 
-    def __init__(
-        self, experiment: "Experiment", options: "Ray", folder: Path | None = None
-    ) -> None:
+    def __init__(self, experiment: Experiment, options: Ray, folder: Path | None = None) -> None:
         n = experiment.fleet.workers
         count = math.ceil(n / options.workers_per_actor)
         self._ray = load()
-        self._calls: dict[Any, tuple[JobQueue, list[Job]]] = {}  # by the reply's ObjectRef
+        self._calls: dict[ObjectRef, tuple[JobQueue, list[Job]]] = {}  # by the reply's ObjectRef
         self._events: list[ComputeEvent] = []
-        self._stored: dict[int, tuple[Any, Any]] = {}  # id(model) -> (weak reference, ObjectRef)
+        self._stored: dict[
+            int, tuple[weak[NDArray], ObjectRef]
+        ] = {}  # id(model) -> (weak reference, ObjectRef)
         self._job_s: float | None = None  # moving average of the compute time per job
         self._queues = [JobQueue(first, list(range(first, n, count))) for first in range(count)]
         self._queue_of = {worker: queue for queue in self._queues for worker in queue.workers}
@@ -241,7 +245,7 @@ class RayBackend(ComputeBackend):
         self._calls[actor.compute.remote(asked, *large)] = queue, jobs
         queue.calls += 1
 
-    def _store(self, x: NDArray) -> Any:
+    def _store(self, x: NDArray) -> ObjectRef:
         """Put ``x`` in Ray's object store, where it stays while this process references it."""
         key = id(x)
         if key not in self._stored:
@@ -277,7 +281,7 @@ class RayBackend(ComputeBackend):
             for index, why in self._watchdog.check(busy, self._actors.list_unanswered()).items():
                 self._replace(self._queues[index], why)
 
-    def _on_reply(self, ref: Any) -> None:
+    def _on_reply(self, ref: ObjectRef) -> None:
         queue, jobs = self._calls.pop(ref)
         queue.calls -= 1
         queue.replies += 1

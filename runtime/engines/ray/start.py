@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 import psutil
 
@@ -38,6 +38,7 @@ CHECK_INTERVAL_S = 1.0  # interval between checks of Ray's processes
 FOLDER = "offbeat-ray-"  # prefix of the temporary folders
 OWNER = "owner"  # the file in each folder that its process keeps locked
 log = logging.getLogger("offbeat")
+Held = TypeVar("Held")
 
 
 def load() -> ModuleType:
@@ -162,7 +163,7 @@ class PrivateCopy:
         return call_with_torch_settings, arguments
 
 
-def copy_if_mutable(held: Any, *parts: Any, device: str | None = None) -> Any:
+def copy_if_mutable(held: Held, *parts: Any, device: str | None = None) -> Held | PrivateCopy:
     """Wrap ``held`` in ``PrivateCopy`` if any of ``parts`` uses torch or user code.
 
     The first part is the task, which the receiver moves to ``device``.

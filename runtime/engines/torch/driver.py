@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
+from offbeat.runtime.engines.torch.rank import RankReport
 from offbeat.runtime.experiment.engines import LoopHooks, Ray
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import stack_buffers
@@ -172,7 +173,7 @@ class RankDriver(RecoveringLoop):
         assert self._ranks is not None
         return self._ranks.call(method, [arguments] * self.n)
 
-    def _record(self, reports: list[Any]) -> None:
+    def _record(self, reports: list[RankReport]) -> None:
         """Record each rank's ``RankReport``."""
         self._now_s = time.monotonic() - self._zero_s
         self._counts = sum((Counter(report.counts) for report in reports), Counter())

@@ -67,7 +67,7 @@ class TorchrunJob(RankGroup):
         self._size = dist.get_world_size()
         # The others wait in this group while rank 0 evaluates, so its timeout is never shortened.
         timeout = max(find_timeout(dist.group.WORLD), dist.default_pg_timeout)
-        self._calls: Any = dist.new_group(backend="gloo", timeout=timeout)
+        self._calls: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=timeout)
         self._messages: Any = None
         self._store = self._calls.get_group_store()
         key = [f"offbeat/failure/{secrets.token_hex(8)}"]

@@ -94,7 +94,7 @@ def _remote(text: str) -> str:
     return matching(rf"([a-z_][a-z0-9_-]*@)?{ADDRESS}", text, problem)
 
 
-def _through(text: str) -> str:
+def _check_route(text: str) -> str:
     problem = (
         "is not a valid route. Use a folder (/shared/run), a bucket (s3://bucket/run) or "
         "relay://host:5556."
@@ -291,7 +291,7 @@ def from_table(table: Mapping[str, Any]) -> Hosts:
     through = ""
     if "through" in table:
         try:
-            through = _through(str(table["through"]))
+            through = _check_route(str(table["through"]))
         except ConfigError as error:
             mistakes.append(f"through: {error}")
         mistakes += [

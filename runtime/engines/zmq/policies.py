@@ -193,9 +193,9 @@ class StandalonePolicy(DrivenPolicy):
         )
         self._saving: Future[None] | None = None
         self._save_s = time.monotonic()
-        self._evaluating: Future[dict[str, Any]] | None = None
+        self._evaluating: Future[dict[str, float]] | None = None
         self._newest: tuple[int, int, float, NDArray, NDArray | None] | None = None  # to evaluate
-        self._last_metrics: dict[str, Any] = {}
+        self._last_metrics: dict[str, float] = {}
         self._scheduled_round = -1  # the last one whose model came for evaluation
         self._initial_loss: Future[float | None] | None = None  # measured once the run is over
         self._is_final = False  # whether the node is being halted for good
@@ -268,7 +268,7 @@ class StandalonePolicy(DrivenPolicy):
         experiment = self.experiment
         done = self.peer.protocol.round
         if experiment.has_outer_rounds and done > experiment.warmup_rounds:
-            gradients = self._counts().get(RUN_STEPS, 0)
+            gradients = self._get_counts().get(RUN_STEPS, 0)
         elif experiment.stop.seconds is None or all_reduces(experiment.algorithm):
             return  # nodes that all-reduce would disagree on the learning rate
         else:
@@ -329,12 +329,12 @@ class StandalonePolicy(DrivenPolicy):
 
     def _evaluate_with(
         self, buffers: NDArray | None, k: int, time_s: float, x: NDArray
-    ) -> dict[str, Any]:
+    ) -> dict[str, float]:
         with use_scope(self._evaluations.scope(x, buffers, final=k >= self.limit)):
             return self._evaluate(k, time_s, x)
 
-    def _evaluate(self, k: int, time_s: float, x: NDArray) -> dict[str, Any]:
-        counts = self._counts()
+    def _evaluate(self, k: int, time_s: float, x: NDArray) -> dict[str, float]:
+        counts = self._get_counts()
         row = {"time_s": time_s, "step": k, "gradients": self._count_gradients(k)}
         return row | guarded(self.experiment.task).evaluate(x) | {"bytes": counts.get("bytes", 0)}
 
@@ -433,7 +433,7 @@ class StandalonePolicy(DrivenPolicy):
         peer = self.peer
         self.save_final_state(node_loop)
         summary = {"reason": reason, "round": peer.protocol.round, **self._last_metrics}
-        summary |= {"counts": {**self._counts(), **peer.protocol.counts}}
+        summary |= {"counts": {**self._get_counts(), **peer.protocol.counts}}
         losses = [row.get("loss") for row in self.records.metrics]
         if losses and not peer.leaving:
             measuring = self._initial_loss or self._background.submit(self._measure_initial_loss)
@@ -467,14 +467,14 @@ class StandalonePolicy(DrivenPolicy):
     def _write_final(self, states: dict[int, dict[str, Any]]) -> None:
         self._write(self._build_state(states), time.monotonic(), is_final=True)
 
-    def _counts(self) -> dict[str, int]:
+    def _get_counts(self) -> dict[str, int]:
         return self._last_report.counts.get(self.peer.me, {})
 
     def facts(self) -> dict[str, Any]:
         loss = self._last_metrics.get("loss", math.nan)
         return {
             "loss": loss if math.isfinite(loss) else None,  # JSON has no NaN
-            "bytes": self._counts().get("bytes", 0),
+            "bytes": self._get_counts().get("bytes", 0),
             "jobs": self._jobs_done,
             "spent_s": [self._spent_s, self._jobs_done],
         }

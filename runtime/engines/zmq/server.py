@@ -226,7 +226,7 @@ class ZmqBackend(ComputeBackend):
             self._objects = b""  # the supervisor keeps them for restarts
             self._wait_for_workers(min(count, slots))
         if loops:
-            self._meet(experiment, folder)
+            self._await_loop_model(experiment, folder)
 
     def _wait_for_workers(self, count: int) -> None:
         """Wait until ``count`` workers have joined, or for START_S."""
@@ -248,7 +248,7 @@ class ZmqBackend(ComputeBackend):
         yield joined
         self._protocol.events[:0] = [event for event in absent if event.worker not in joined]
 
-    def _meet(self, experiment: "Experiment", folder: Path | None) -> None:
+    def _await_loop_model(self, experiment: "Experiment", folder: Path | None) -> None:
         """Wait until the training loops' model is known: its shapes, constants and start."""
         protocol = self._protocol
         task = experiment.task

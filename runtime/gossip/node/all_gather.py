@@ -66,7 +66,7 @@ class AllGatherProtocol(Stateful):
         """Whether it has the current round's messages of all nodes."""
         return all(number in self.received for number in self._list_numbers())
 
-    def start(self, round_: int, items: Sequence[Any]) -> list[Send]:
+    def start(self, round_: int, items: Sequence[Item]) -> list[Send]:
         """Contribute ``items`` to round ``round_``, and return the messages to send."""
         self.round = round_
         self.is_active = True

@@ -43,7 +43,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
-from offbeat.core.state import check_keys, dump_state, load_state, move_arrays
+from offbeat.core.state import MovedArrays, check_keys, dump_state, load_state, move_arrays
 from offbeat.core.tensors import dtype_of, get_namespace, to_numpy
 from offbeat.runtime.gossip.node.effects import Effect, Send
 from offbeat.runtime.gossip.node.items import (
@@ -209,7 +209,7 @@ class PairChannels(MethodNode):
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
-    def _move_to(self, device: "torch.device", moved: dict[int, Any]) -> None:
+    def _move_to(self, device: "torch.device", moved: MovedArrays) -> None:
         super()._move_to(device, moved)
         for name in self._HELD:
             setattr(self, name, move_arrays(getattr(self, name), device, moved))

@@ -479,7 +479,7 @@ class NodeChannels(MethodNode):
 
     def outbox(
         self, view: LocalView, reopened: Sequence[int] = (), names: Collection[str] | None = None
-    ) -> dict[int, list[Any]]:
+    ) -> dict[int, list[Item]]:
         """Return this round's items for each neighbour, one per channel.
 
         Args:
@@ -521,7 +521,7 @@ class NodeChannels(MethodNode):
     def inbox(
         self,
         view: LocalView,
-        by_sender: Mapping[int, Sequence[Any]],
+        by_sender: Mapping[int, Sequence[DecodedItem]],
         names: Collection[str] | None = None,
     ) -> None:
         """Mix in the ``DecodedItem`` of each neighbour in ``view.takes``, on all or some channels.

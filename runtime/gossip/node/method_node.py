@@ -9,7 +9,7 @@ import numpy as np
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.core.state import Stateful, check_keys, move_arrays
+from offbeat.core.state import MovedArrays, Stateful, check_keys, move_arrays
 from offbeat.core.tensors import get_device, is_tensor
 from offbeat.runtime.gossip.node.formulas import Targets
 
@@ -49,7 +49,7 @@ class ChannelState(ABC, Stateful):
         """Return the weighted average of the published values, sum_j w_ij h_j."""
         return self.value + self.mix()
 
-    def move_to(self, device: "torch.device", moved: dict[int, Any]) -> None:
+    def move_to(self, device: "torch.device", moved: MovedArrays) -> None:
         """Make its vectors tensors on ``device``; see ``move_arrays``."""
         self._device = device
         for name in self._map_keys().values():
@@ -157,7 +157,7 @@ class MethodNode(Stateful):
         """Return the method's state."""
         return {key: value for key, value in vars(self).items() if not key.startswith("_")}
 
-    def _move_to(self, device: "torch.device", moved: dict[int, Any]) -> None:
+    def _move_to(self, device: "torch.device", moved: MovedArrays) -> None:
         """Make the model, the method's vectors and the channels' vectors tensors on ``device``."""
         for name, value in self.fields().items():
             if not isinstance(value, dict):  # an optimiser moves its own state

@@ -183,7 +183,7 @@ class SynchronousNode(GossipNode):
         return effects, nbytes
 
     def _transmit(
-        self, k: int, view: LocalView, part: MessagePart, messages: Mapping[int, Sequence[Any]]
+        self, k: int, view: LocalView, part: MessagePart, messages: Mapping[int, Sequence[Item]]
     ) -> list[Effect]:
         """Return the effects that send one part of round ``k``, given its items by receiver."""
         # Neighbours mostly get the same vector, which then leaves the device once.

@@ -4,7 +4,7 @@ A token loss divides by the number of labelled tokens, and a class-weighted loss
 weights. Gradient accumulation and evaluation weight each batch by that denominator.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -53,7 +53,11 @@ class Denominators(TorchFunctionMode):
         return self._of_scalars[id(loss)][1] if id(loss) in self._of_scalars else None
 
     def __torch_function__(
-        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: Sequence[Any] = (),
+        kwargs: dict[str, object] | None = None,
     ) -> Any:
         kwargs = kwargs or {}
         result = func(*args, **kwargs)
@@ -69,7 +73,7 @@ class Denominators(TorchFunctionMode):
                 self._of_scalars[id(result)] = result, denominator
         return result
 
-    def _derive(self, func: Any, args: Sequence[Any], is_mean: bool) -> float | None:
+    def _derive(self, func: Callable[..., Any], args: Sequence[Any], is_mean: bool) -> float | None:
         """Return the denominator of an operation's scalar result; None if it has none."""
         name = getattr(func, "__name__", "")
         known = {self._of_scalars[id(arg)][1] for arg in args if id(arg) in self._of_scalars}

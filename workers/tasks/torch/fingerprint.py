@@ -41,7 +41,9 @@ def fingerprint_samples(samples: Samples) -> dict[str, dict[str, Fingerprint]]:
     found: dict[str, dict[str, Fingerprint]] = {"samples": {}, "labels": {}}
 
     def add(way: str, limit: int, chunk: int) -> None:
-        for part, fingerprint in _fingerprint_rows(samples, _spread(count, limit), chunk).items():
+        for part, fingerprint in _fingerprint_rows(
+            samples, _choose_rows(count, limit), chunk
+        ).items():
             found[part][way] = fingerprint
 
     add("loaded", loaded, CHUNK)
@@ -57,7 +59,7 @@ def fingerprint_samples(samples: Samples) -> dict[str, dict[str, Fingerprint]]:
     return found
 
 
-def _spread(count: int, limit: int) -> NDArray:
+def _choose_rows(count: int, limit: int) -> NDArray:
     """Return up to ``limit`` rows from the first to the last."""
     return np.linspace(0, count - 1, min(count, limit)).round().astype(np.int64)
 

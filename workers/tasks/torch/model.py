@@ -64,7 +64,7 @@ class TorchModel(ParameterVector):
     def __init__(
         self,
         module: nn.Module,
-        loss: Callable[[Any, Any], Any] | None,
+        loss: Callable[[Any, Any], Tensor] | None,
         arguments: Arguments,
         autocast: str | None = None,
     ) -> None:
@@ -117,17 +117,17 @@ class TorchModel(ParameterVector):
 
     def named_parameters(self) -> dict[str, Tensor]:
         """Return all parameters; one that is tied appears under its first name."""
-        return self._named(lambda root: root.named_parameters())
+        return self._name_tensors(lambda root: root.named_parameters())
 
     def named_buffers(self) -> dict[str, Tensor]:
         """Return all buffers; one that is shared appears under its first name."""
-        return self._named(lambda root: root.named_buffers())
+        return self._name_tensors(lambda root: root.named_buffers())
 
     def trainable_parameters(self) -> dict[str, Tensor]:
         """Return the parameters that require gradients."""
         return {name: p for name, p in self.named_parameters().items() if p.requires_grad}
 
-    def _named(
+    def _name_tensors(
         self, tensors_of: Callable[[nn.Module], Iterator[tuple[str, Tensor]]]
     ) -> dict[str, Tensor]:
         found: dict[int, tuple[str, Tensor]] = {}

@@ -487,7 +487,7 @@ def check_repeatability(trial: Trial) -> None:
     few = len(rows[0])
     points = [trial.x, trial.perturb()]  # two models expose state that depends on the parameters
     frozen = {name: p for name, p in model.named_parameters().items() if not p.requires_grad}
-    checksums = _checksums(frozen)
+    checksums = _compute_checksums(frozen)
     with trial.seeding() as seed:
 
         def job(index: int) -> Calls:
@@ -521,7 +521,7 @@ def check_repeatability(trial: Trial) -> None:
         raise ConfigError(
             f"TorchTask: repeating an evaluation gives another loss. {DETERMINISM_ADVICE}"
         )
-    for name, now, was in zip(frozen, _checksums(frozen), checksums, strict=True):
+    for name, now, was in zip(frozen, _compute_checksums(frozen), checksums, strict=True):
         if not _equal(now, was):
             raise ConfigError(
                 f'TorchTask: the module changes its frozen parameter "{name}" as it computes, so '
@@ -530,7 +530,7 @@ def check_repeatability(trial: Trial) -> None:
             )
 
 
-def _checksums(tensors: Mapping[str, Tensor]) -> Sequence[Tensor]:
+def _compute_checksums(tensors: Mapping[str, Tensor]) -> Sequence[Tensor]:
     """Return two sums of each tensor: a copy of a large frozen model would double its memory."""
     import torch
 

@@ -18,7 +18,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
@@ -72,13 +72,13 @@ class Connection:
     Args:
         number: The file descriptor. It may be reused once libzmq closes the connection.
         place: The listening side's port, or its path for ``ipc``.
-        ours: Whether this process opened the connection.
+        is_outgoing: Whether this process opened the connection.
 
     Raises:
         OSError: The descriptor does not belong to such a connection.
     """
 
-    def __init__(self, number: int, place: int | str | bytes, *, ours: bool) -> None:
+    def __init__(self, number: int, place: int | str | bytes, *, is_outgoing: bool) -> None:
         # A duplicate stays valid for queries and shutdown after the descriptor is reused.
         copy = os.dup(number)
         try:
@@ -87,7 +87,7 @@ class Connection:
             os.close(copy)
             raise
         try:
-            name = self.socket.getpeername() if ours else self.socket.getsockname()
+            name = self.socket.getpeername() if is_outgoing else self.socket.getsockname()
             if place != (name[1] if isinstance(name, tuple) else name):
                 raise OSError("the descriptor belongs to another connection")
             self.identity = system.identify_socket(copy)
@@ -99,7 +99,7 @@ class Connection:
         self.node = ""
         self.cut = False
         self.closed = False
-        self.heard = ours
+        self.heard = is_outgoing
         self.invalid = 0  # consecutive invalid messages
         self.received = 0  # bytes, as counted by the kernel
         self.read = 0  # bytes delivered as complete messages
@@ -238,7 +238,7 @@ class ConnectionLimiter:
         connection.read += self._count_wire_bytes(frames, nbytes)
         return connection if connection.address else None
 
-    def _count_wire_bytes(self, frames: Sequence[Any], nbytes: int) -> int:
+    def _count_wire_bytes(self, frames: Sequence[Sized], nbytes: int) -> int:
         """Return the size of a message on the wire, given its payload size ``nbytes``."""
         sealed = self._encryption_bytes
         size = nbytes + (2 + sealed) * len(frames)
@@ -246,7 +246,7 @@ class ConnectionLimiter:
             size += 7 * sum(len(frame) + sealed > 255 for frame in frames)
         return size
 
-    def count_sent(self, address: bytes, frames: Sequence[Any], nbytes: int) -> None:
+    def count_sent(self, address: bytes, frames: Sequence[Sized], nbytes: int) -> None:
         """Count a message sent to ``address``, if ``unsent`` has been called for that address."""
         connection = self._by_address.get(address)
         if connection is not None and connection.queued:
@@ -375,12 +375,12 @@ class ConnectionLimiter:
             # Disconnects are found by polling, because the descriptor may already be reused.
             if event & _OPENED:
                 with self._lock:
-                    self._register(socket, value, ours=event == zmq.EVENT_CONNECTED)
+                    self._register(socket, value, is_outgoing=event == zmq.EVENT_CONNECTED)
             if event & wanted:
                 self._events.append((key, event, value))
 
     def _register(
-        self, socket: zmq.Socket, number: int, *, ours: bool = False
+        self, socket: zmq.Socket, number: int, *, is_outgoing: bool = False
     ) -> Connection | None:
         """Return the socket's connection with descriptor ``number``, registering it if new."""
         place = socket, number
@@ -389,7 +389,7 @@ class ConnectionLimiter:
                 return old
             self._unregister(place, old)
         try:
-            connection = Connection(number, self._places[socket], ours=ours)
+            connection = Connection(number, self._places[socket], is_outgoing=is_outgoing)
         except OSError:  # it is closed already
             return None
         if connection.identity in self._identities:  # the descriptor is now one of our duplicates
@@ -397,7 +397,7 @@ class ConnectionLimiter:
             return None
         self._table[place] = connection
         self._identities.add(connection.identity)
-        if ours:
+        if is_outgoing:
             return connection
         self._silent[connection] = None
         self._alert_until_s = time.monotonic() + sockets.HANDSHAKE_MS / 1000

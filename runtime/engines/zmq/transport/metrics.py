@@ -3,13 +3,15 @@
 The process publishes its status periodically, and each scrape returns the latest one.
 """
 
+from __future__ import annotations
+
 import sys
 import time
 from collections.abc import Iterator, Mapping
 from importlib.metadata import version
 from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from prometheus_client import CollectorRegistry, start_http_server
@@ -24,6 +26,9 @@ from prometheus_client.registry import Collector
 
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.logs import log, log_event
+
+if TYPE_CHECKING:
+    from offbeat.runtime.experiment.experiment import Experiment
 
 LOOPBACK = "127.0.0.1"
 SILENT_S = 5.0  # a client that is silent for this long is disconnected
@@ -104,7 +109,7 @@ class Exporter(Collector):
         self._role = role
         self._status = dict[str, Any]()
         self._shown_s = 0.0
-        self._run: dict[str, Any] = {}
+        self._run: dict[str, str] = {}
         host, port = address(where)
         registry = CollectorRegistry()
         registry.register(self)
@@ -123,7 +128,7 @@ class Exporter(Collector):
         self._status = dict(status)
         self._shown_s = time.time()
 
-    def on_start(self, experiment: Any, folder: Path | None) -> None:
+    def on_start(self, experiment: Experiment, folder: Path | None) -> None:
         """Label the metrics with the run's folder, which distinguishes consecutive runs."""
         self._run = {} if folder is None else {"run": folder.name}
 
@@ -154,10 +159,12 @@ class Exporter(Collector):
         measured = status.get("measured", {})
         numbers = {key: float(value) for key, value in measured.items() if isinstance(value, Real)}
         help_ = "The last evaluation, by the names in metrics.jsonl."
-        yield _labelled(GaugeMetricFamily, "evaluation", help_, "metric", numbers)
+        yield _make_labelled_metric(GaugeMetricFamily, "evaluation", help_, "metric", numbers)
         if "bytes_in" in status:
             values = {"in": status["bytes_in"], "out": status["bytes_out"]}
-            yield _labelled(CounterMetricFamily, "bytes", "Bytes of messages.", "direction", values)
+            yield _make_labelled_metric(
+                CounterMetricFamily, "bytes", "Bytes of messages.", "direction", values
+            )
         for key, name, help_ in (
             ("spent_s", "job_seconds", "Time spent computing jobs."),
             ("staleness", "staleness", "Steps between a job's model and its result."),
@@ -170,7 +177,9 @@ class Exporter(Collector):
                 continue
             for column, (name, help_) in columns.items():
                 values = {row["node"]: row[column] for row in rows if row[column] is not None}
-                yield _labelled(GaugeMetricFamily, f"{label}_{name}", help_, label, values)
+                yield _make_labelled_metric(
+                    GaugeMetricFamily, f"{label}_{name}", help_, label, values
+                )
 
 
 def _log_failed_request(*client: object) -> None:
@@ -182,15 +191,17 @@ def _counts(counts: Mapping[str, int]) -> Iterator[Metric]:
     rejected = {key: count for key, count in counts.items() if key in REJECTED}
     others = {key: count for key, count in counts.items() if key not in REJECTED}
     help_ = "Rejected messages."
-    yield _labelled(CounterMetricFamily, "rejected", help_, "reason", rejected)
-    yield _labelled(CounterMetricFamily, "events", "Other counted events.", "event", others)
+    yield _make_labelled_metric(CounterMetricFamily, "rejected", help_, "reason", rejected)
+    yield _make_labelled_metric(
+        CounterMetricFamily, "events", "Other counted events.", "event", others
+    )
 
 
 def _gauge(name: str, help_: str, value: float) -> Metric:
     return GaugeMetricFamily(f"offbeat_{name}", help_, value)
 
 
-def _labelled(
+def _make_labelled_metric(
     kind: type[GaugeMetricFamily] | type[CounterMetricFamily],
     name: str,
     help_: str,

@@ -5,7 +5,7 @@ import os
 import re
 import select
 import socket as os_socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence, Sized
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 from urllib.parse import urlsplit
@@ -169,7 +169,7 @@ def is_writable(socket: zmq.Socket) -> bool:
     return bool(int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT)
 
 
-def size(frames: list[Any]) -> int:
+def size(frames: Sequence[Sized]) -> int:
     """Return the size of a message in bytes. Its frames must have one-byte items."""
     return sum(map(len, frames))
 

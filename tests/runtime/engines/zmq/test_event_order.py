@@ -100,5 +100,5 @@ def test_a_worker_that_leaves_right_after_the_first_model_is_reported(answered):
         hub.shapes, hub.events = '[["x",[2]]]', [*results, gone]
 
     with patch.object(backend._listener, "drain", drain):
-        backend._meet(from_table(TABLE)[0], None)
+        backend._await_loop_model(from_table(TABLE)[0], None)
     assert backend.collect(0.0) == [gone]

@@ -28,7 +28,7 @@ def meeting(events, shapes_told=TEXT):
 
 def start_backend(backend, folder=None):
     task = External((), 2, "float64", 2)
-    backend._meet(SimpleNamespace(task=task, seed=0), folder)
+    backend._await_loop_model(SimpleNamespace(task=task, seed=0), folder)
     return task.start
 
 

@@ -239,13 +239,13 @@ def test_a_reused_descriptor_is_left_alone(stack):
     with socket.create_server(("127.0.0.1", 0)) as other, socket.socket() as mine:
         mine.connect(other.getsockname())
         with pytest.raises(OSError, match="another connection"):
-            limits.Connection(mine.fileno(), other.getsockname()[1], ours=False)
-        limits.Connection(mine.fileno(), other.getsockname()[1], ours=True).socket.close()
+            limits.Connection(mine.fileno(), other.getsockname()[1], is_outgoing=False)
+        limits.Connection(mine.fileno(), other.getsockname()[1], is_outgoing=True).socket.close()
     left, right = socket.socketpair()
     with left, right, pytest.raises(OSError, match="another connection"):
-        limits.Connection(left.fileno(), "/run/offbeat", ours=False)
+        limits.Connection(left.fileno(), "/run/offbeat", is_outgoing=False)
     with open(__file__) as file, pytest.raises(OSError, match="Socket operation on non-socket"):
-        limits.Connection(file.fileno(), 1, ours=False)
+        limits.Connection(file.fileno(), 1, is_outgoing=False)
 
 
 def test_a_duplicate_descriptor_is_not_a_connection(stack):
