@@ -28,7 +28,7 @@ FAST := $(SUITE) -m "not soak and not wide"
 test: $(VENV)/.installed  ## the fast suite: a sample of every kind of test
 	$(FAST)
 
-all: $(VENV)/.installed  ## the fast and the wide suite: every method on every graph, every claim
+all: $(VENV)/.installed  ## the fast and the wide suite: every method, engine, kind of fault and claim
 	$(SUITE) -m "not soak"
 
 # The tests' packages go into an environment of their own, which also sees those of $(PYTHON). So

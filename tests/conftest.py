@@ -8,6 +8,7 @@ import sys
 from collections import defaultdict
 from importlib.util import find_spec
 from itertools import groupby
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -27,6 +28,10 @@ os.environ.setdefault("RAY_worker_niceness", "0")
 # The tests start hundreds of processes, and each would otherwise compile the whole package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# Its sitecustomize shortens the start and the exit of those processes.
+paths = [str(Path(__file__).parent / "support" / "child_site"), os.environ.get("PYTHONPATH")]
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 
 for name in ("offbeat.testing", "offbeat.core"):
     if find_spec(name) is None:  # an editable installation from before these existed

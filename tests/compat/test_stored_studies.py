@@ -94,6 +94,7 @@ def test_stored_peers_replay_together(stored, release):
     np.testing.assert_allclose(offbeat.replay(folder).x, api.read_recorded_model(folder), rtol=1e-9)
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize("mode", ["asynchronous", "synchronous"])
 @pytest.mark.parametrize("release", RELEASES)

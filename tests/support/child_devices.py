@@ -68,7 +68,7 @@ class Children:
 def count_in_children(name):
     """Simulate the device ``name`` in child processes unless it is real, and yield their counts."""
     support = Path(__file__).parent
-    paths = [support / "device_site", support, *filter(None, [os.environ.get("PYTHONPATH")])]
+    paths = [support / "child_site", support, *filter(None, [os.environ.get("PYTHONPATH")])]
     with TemporaryDirectory() as folder:
         variables = {"PYTHONPATH": os.pathsep.join(map(str, paths)), FOLDER: folder, NAME: name}
         children = Children(Path(folder))
@@ -101,7 +101,7 @@ class CountsFile:
 
 
 def enter_child():
-    """Start simulating or counting in this process; ``device_site/sitecustomize.py`` calls it."""
+    """Start simulating or counting in this process; ``child_site/sitecustomize.py`` calls it."""
     name = os.environ[NAME]
     if name in SIMULATED:
         counter = ENTERED.enter_context(simulate(torch.device(name).type))

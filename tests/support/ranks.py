@@ -16,7 +16,12 @@ import torch.distributed as dist
 import torch.multiprocessing as mp
 
 LIMIT_S = 120.0
-PRELOADED = ["torch._dynamo", "offbeat.runtime.distributed.optimizer"]
+PRELOADED = [
+    "torch._dynamo",
+    "scipy.sparse.csgraph",
+    "offbeat.runtime.distributed.optimizer",
+    "gossip_ranks",
+]
 
 
 def serve(rank, size, store, connection):
@@ -54,11 +59,9 @@ def fork_rank(rank, store, connections):
 def launch_ranks(control):
     """Import once what takes seconds. Each request replaces the ranks, until ``control`` closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the pool ends them
-    gc.disable()
     for name in PRELOADED:
         import_module(name)
     gc.freeze()  # or each rank would scan, and so copy, all that was imported
-    gc.enable()
     while True:
         try:
             connections = control.recv()

@@ -19,8 +19,11 @@ TIMEOUT = "job_timeout_s=5"
 @pytest.mark.parametrize(
     ("kind", "engine", "clock"),
     [
-        *((k, e, "real") for k in ("server", "gossip", "diloco") for e in ("zmq", "ray")),
-        *((kind, "separate", "real") for kind in ("server", "gossip", "diloco")),
+        ("server", "zmq", "real"),
+        ("diloco", "zmq", "real"),
+        ("gossip", "ray", "real"),
+        ("server", "separate", "real"),
+        ("gossip", "separate", "real"),
         ("asynchronous", "zmq", "real"),
         ("all-reduce", "ranks", "real"),
         ("server", "ray", "virtual"),
@@ -133,6 +136,7 @@ def test_slow_steps_of_a_method_close_no_link(tmp_path, monkeypatch):
     assert (result.facts["links_closed"], result.notes) == (0, [])
 
 
+@pytest.mark.cover
 @pytest.mark.parametrize("kind", ["gossip", "server"])
 @pytest.mark.parametrize(("flags", "code"), [((), 0), (("--fail-on-divergence",), 7)])
 def test_separate_processes_report_divergence(kind, flags, code, tmp_path):

@@ -190,6 +190,7 @@ def forgets(address):
     assert address == "ray"
 
 
+@pytest.mark.cover
 @pytest.mark.wide
 @pytest.mark.parametrize(
     ("work", "task", "said"),

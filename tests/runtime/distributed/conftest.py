@@ -15,8 +15,15 @@ def shared_pool():
     ranks.close()
 
 
-@pytest.fixture
-def pool(shared_pool):
-    """Every process group leaves a polling thread. Hundreds of them would occupy all cores."""
+@pytest.fixture(scope="module")
+def module_pool(shared_pool):
+    """Idle ranks keep polling, which would slow down the files that follow."""
     yield shared_pool
-    shared_pool.restart_after(MAX_CALLS)
+    shared_pool.restart()
+
+
+@pytest.fixture
+def pool(module_pool):
+    """Every process group leaves a polling thread. Hundreds of them would occupy all cores."""
+    yield module_pool
+    module_pool.restart_after(MAX_CALLS)

@@ -12,10 +12,11 @@ pytestmark = pytest.mark.wide
 RANKS = 4
 LIMIT_S = 200
 SCRIPT = """
-import sys, time
+import atexit, gc, sys, time
 import torch, torch.distributed as dist
 import offbeat
 
+atexit.register(gc.unfreeze)  # undo child_site, so that it exits as a user's script does
 method, topology, ending = sys.argv[1:]
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -75,6 +76,7 @@ def launch(folder, launcher, *arguments):
     return [process.returncode for process in processes], outputs
 
 
+@pytest.mark.cover
 @pytest.mark.parametrize(
     ("launcher", "method", "topology", "ending"),
     [

@@ -38,6 +38,7 @@ def run(name, mode, fleet, steps, **more):
     return offbeat.run("quadratic(5, noise=0.2)", SPECS[name], FLEETS[fleet], "ring", **more)
 
 
+@pytest.mark.cover("name mode", "mode fleet")
 @pytest.mark.each(85)
 @pytest.mark.parametrize(("name", "mode", "fleet"), CASES)
 def test_resume_and_replay_are_bit_identical(name, mode, fleet, tmp_path):
