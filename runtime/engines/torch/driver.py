@@ -10,14 +10,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
-from offbeat.runtime.engines.torch.rank import RankReport
 from offbeat.runtime.experiment.engines import LoopHooks, Ray
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import stack_buffers
@@ -26,6 +25,9 @@ from offbeat.runtime.gossip.outer_rounds import SCHEDULE_EVENT
 from offbeat.runtime.gossip.recovery import NodeLost, RecoveringLoop
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.records import Records
+
+if TYPE_CHECKING:  # it imports torch, which most runs do not need
+    from offbeat.runtime.engines.torch.rank import RankReport
 
 # At the end of a chunk all ranks wait for the slowest, and one message is not sent early.
 CHUNK_S = 1.0
@@ -173,7 +175,7 @@ class RankDriver(RecoveringLoop):
         assert self._ranks is not None
         return self._ranks.call(method, [arguments] * self.n)
 
-    def _record(self, reports: list[RankReport]) -> None:
+    def _record(self, reports: list["RankReport"]) -> None:
         """Record each rank's ``RankReport``."""
         self._now_s = time.monotonic() - self._zero_s
         self._counts = sum((Counter(report.counts) for report in reports), Counter())
