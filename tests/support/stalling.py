@@ -228,6 +228,16 @@ class StallingRun:
 
         return max(self.wait_for(find))
 
+    def wait_for_progress(self, worker, pid):
+        """Wait until a process is two jobs further than any of its worker's has been so far."""
+
+        def read_draw(path):
+            return int(path.read_text() or 0)  # it is empty while it is written
+
+        furthest = max(map(read_draw, self.folder.glob(f"at-{worker}-*")))
+        own = self.folder / f"at-{worker}-{pid}"
+        self.wait_for(lambda: read_draw(own) >= furthest + 4)  # a job has up to two draws
+
     def release(self):
         for name in ("hold", "long", "stuck"):
             (self.folder / name).unlink(missing_ok=True)

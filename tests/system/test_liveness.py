@@ -40,7 +40,8 @@ def test_hung_broken_and_frozen_processes_are_replaced(kind, engine, clock, tmp_
         run.start()
         victims = [run.find_process(1)]
         for fault in faults:
-            time.sleep(1.5)  # so that it has finished a job
+            # A run gives up after three failures in a row with no progress between them.
+            run.wait_for_progress(1, victims[-1])
             run.list_processes()
             if fault == "frozen":
                 os.kill(victims[-1], signal.SIGSTOP)
@@ -89,7 +90,7 @@ def test_a_run_gives_up_if_new_processes_fail_too(kind, fault, tmp_path):
 def test_a_hung_job_is_reported_without_a_timeout(kind, engine, name, tmp_path):
     with StallingRun(tmp_path, kind, engine) as run:
         victim = run.start().find_process(1)
-        time.sleep(1.5)
+        run.wait_for_progress(1, victim)
         (tmp_path / f"hung-{victim}").touch()
         run.wait_for(lambda: f"{name} has been at one job for" in run.log)
         assert is_alive(victim)
