@@ -52,15 +52,21 @@ PARTS = (
     Part(
         "balance",
         "All-reduce that does not wait for stragglers",
-        "Eight nodes with two classes each take about 1 s per gradient, and two of them 4 s.",
+        "Eight nodes with two classes each take about 1 s per gradient, and two of them 4 s. "
+        "A fifth of that time does not shrink with the batch.",
         "Plain all-reduce waits for the slowest node in every round. With balance, slow nodes take "
-        "smaller batches and late ones send what they have. It makes over three times the steps.",
+        "smaller batches and late ones send what they have. It makes over 2.5 times the steps.",
         {
             "seed": 1,
             "task": DIGITS | {"partition": "classes(2)", "batch": 32},
             "algorithm": "allreduce(lr=0.3)",
             "balance": ["", "batch + deadline"],
-            "fleet": {"workers": 8, "speeds": "lognormal(0.5)", "stragglers": "2x4"},
+            "fleet": {
+                "workers": 8,
+                "speeds": "lognormal(0.5)",
+                "stragglers": "2x4",
+                "fixed_cost": 0.2,
+            },
             "stop": {"seconds": 300},
         },
     ),

@@ -34,10 +34,10 @@ def test_shuffling_reaches_a_lower_loss_with_fewer_steps(tmp_path):
 
 
 @pytest.mark.wide
-def test_balance_makes_over_three_times_the_steps_of_plain_all_reduce(tmp_path):
+def test_balance_makes_well_over_twice_the_steps_of_plain_all_reduce(tmp_path):
     ends = run_part("balance", tmp_path)
     plain, balanced = ends["allreduce"], ends["allreduce batch + deadline"]
-    assert balanced["step"] > 3 * plain["step"]
+    assert balanced["step"] > 2.5 * plain["step"]
     assert balanced["loss"] < 0.7 * plain["loss"]
 
 
