@@ -9,7 +9,13 @@ from typing import Any
 project, author = "offbeat", "the offbeat authors"
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/**.md", "docs/api/*.rst", "tests/system/README.md"]
+include_patterns = [
+    "*.md",
+    "docs/**.md",
+    "docs/api/*.rst",
+    "benchmarks/README.md",
+    "tests/system/README.md",
+]
 exclude_patterns = [".*", "build", "runs", "docs/_make"]
 myst_heading_anchors = 3
 nitpicky = True

@@ -2,6 +2,7 @@
 
 import ast
 import importlib.util
+import json
 import re
 import runpy
 import shlex
@@ -220,18 +221,105 @@ def test_python_blocks_are_valid_syntax():
 # -- Running them ----------------------------------------------------------------------------------
 
 
+def split_numbers(line):
+    """Return a line's words and numbers, in order."""
+    parts = re.findall(r"\d+(?:\.\d+)?|[^\d\s]+", line)
+    return [float(part) if part[0].isdigit() else part for part in parts]
+
+
+def find_unprinted_lines(text, output):
+    """Return the lines of a page's output blocks with which no printed line starts.
+
+    Numbers may differ by 3%, since another processor can change their last digit.
+    """
+    printed = [split_numbers(line) for line in output.splitlines()]
+    shown = [match[3] for match in blocks.BLOCK.findall(text) if match[0] == "output"]
+    missing = []
+    for line in "".join(shown).splitlines():
+        parts = [
+            part if isinstance(part, str) else pytest.approx(part, rel=0.03)
+            for part in split_numbers(line)
+        ]
+        if not any(row[: len(parts)] == parts for row in printed):
+            missing.append(line)
+    return missing
+
+
+def test_wrong_output_is_detected():
+    text = "<!-- output: checked -->\n```text\nring 50 s\nstar 50 s\npath 56 s\n```\n"
+    assert find_unprinted_lines(text, "ring   50 s\nstar 56 s") == ["star 50 s", "path 56 s"]
+
+
+def read_summary(run):
+    return json.loads((run / "summary.json").read_text())
+
+
+def check_readme(text, output, folder):
+    stated = re.search(r"# (0\.\d+) and (0\.\d+)", text).groups()
+    assert split_numbers(output) == pytest.approx(list(map(float, stated)), abs=0.01)
+
+
+def check_topologies(text, output, folder):
+    ring, hypercube, cycle = map(float, re.findall(r"^gap +([\d.]+)", output, re.MULTILINE))
+    assert re.findall(r"the gap is (0\.\d+)", text) == [f"{ring:.3f}", f"{hypercube:.3f}"]
+    assert cycle == 1
+    assert re.search(r"exact after +4\b", output)
+
+
+def check_prediction(text, output, folder):
+    ends = {
+        name: read_summary(folder / "runs/simulated" / name)
+        for name in ("allreduce", "dsgd", "choco")
+    }
+    assert min(ends, key=lambda name: ends[name]["time_s"]) == "choco"
+    assert [end["test_accuracy"] for end in ends.values()] == pytest.approx([0.95] * 3, abs=0.015)
+    real = read_summary(folder / "runs/real")
+    assert real["loss"] == pytest.approx(ends["choco"]["loss"], rel=0.01)
+    error = ends["choco"]["time_s"] / real["time_s"] - 1
+    assert f"Prediction error: {error:+.0%}" in (folder / "report.html").read_text()
+
+
+def check_deployment(text, output, folder):
+    ends = {name: read_summary(folder / "runs" / name) for name in ("ray", "ring-ray", "ring-zmq")}
+    torchrun, served = map(float, re.findall(r"^test accuracy (.*)$", output, re.MULTILINE))
+    assert min(torchrun, served, *(end["test_accuracy"] for end in ends.values())) > 0.9
+    assert ends["ring-ray"]["loss"] == ends["ring-zmq"]["loss"]
+    assert "the replay is bitwise identical (4810 parameters)" in output
+    assert output.count("its tracked momentum") == 2
+
+
+# What a page claims outside its output blocks.
+CLAIMS = {
+    "README.md": check_readme,
+    "docs/tutorials/study-topologies.md": check_topologies,
+    "docs/tutorials/predict-a-real-run.md": check_prediction,
+    "docs/tutorials/deploy-gpu-nodes.md": check_deployment,
+}
+
+
+def read_code(page):
+    return "".join(block.text for block in blocks.find_blocks(page))
+
+
+def choose_suite(page):
+    """Return a page's marks. Those that start clusters of processes take up to minutes each."""
+    if page == ROOT / "README.md":
+        return ()
+    starts_cluster = re.search(r"torchrun|--engine|offbeat (calibrate|demo)", read_code(page))
+    return pytest.mark.soak if starts_cluster else pytest.mark.wide
+
+
 @pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(page, marks=() if page == ROOT / "README.md" else pytest.mark.wide)
-        for page in RUNNABLE_PAGES
-    ],
-    ids=relative,
+    "page", [pytest.param(page, marks=choose_suite(page)) for page in RUNNABLE_PAGES], ids=relative
 )
-def test_the_code_of_a_page_runs_in_an_empty_folder(page, tmp_path):
-    if "examples/" in "".join(block.text for block in blocks.find_blocks(page)):
+def test_a_page_runs_in_an_empty_folder_and_agrees_with_its_output(page, tmp_path):
+    if "examples/" in read_code(page):
         (tmp_path / "examples").symlink_to(ROOT / "examples")
-    assert blocks.run_page(page, tmp_path).strip()
+    output = blocks.run_page(page, tmp_path)
+    assert output.strip()
+    assert find_unprinted_lines(page.read_text(), output) == [], output
+    if check_claims := CLAIMS.get(relative(page)):
+        check_claims(page.read_text(), output, tmp_path)
 
 
 @pytest.mark.quick
@@ -247,6 +335,8 @@ def test_a_failing_block_fails_its_page(tmp_path):
 def test_the_command_of_a_method_page_runs(page, tmp_path, monkeypatch):
     words = next(words for words in find_commands(page) if "--seconds" in words)
     words[words.index("--seconds") + 1] = "200"
+    # Drawing would take most of the time, and the other pages cover it.
+    monkeypatch.setattr("offbeat.runtime.api.plots.write_overview", lambda *arguments: "")
     monkeypatch.setattr(sys, "argv", [*words, "--out", str(tmp_path / "run")])
     with pytest.raises(SystemExit) as exit_request:
         commands.main()

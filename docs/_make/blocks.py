@@ -4,6 +4,7 @@ Python blocks share one namespace. A comment on the line before a block changes 
 
     <!-- file: NAME -->     the block is saved under that name
     <!-- not run: WHY -->   it needs what a test cannot provide
+    <!-- output: checked -->  a test compares its lines with what the page prints
 """
 
 import os

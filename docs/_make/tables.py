@@ -13,6 +13,7 @@ import numpy as np
 import typer
 
 from offbeat.core.errors import OffbeatError
+from offbeat.runtime.cli import demo
 from offbeat.runtime.cli.commands import LISTS, app
 from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.workers.tasks import quadratic
@@ -175,3 +176,9 @@ def exports(module_name: str) -> str:
             summary = (inspect.getdoc(value) or "").partition("\n")[0]
             rows.append(f"| `{name}` | {escape(summary)} |")
     return "\n".join(["| Name | Summary |", "|---|---|", *rows])
+
+
+def list_demo_parts() -> str:
+    """Return the headings that ``offbeat demo`` prints."""
+    parts = enumerate([*demo.PARTS, demo.ON_RAY], start=1)
+    return "\n".join(f"{number}. {part.title}" for number, part in parts)
