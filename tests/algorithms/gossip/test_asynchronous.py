@@ -238,6 +238,7 @@ FLEETS = ["8 1..3", "8 lognormal(0.5) latency_s=0.3 jitter_s=0.2 bandwidth=2000.
 PAUSE = [Outage(worker=2, from_s=2.5, to_s=6.0)]
 
 
+@pytest.mark.cover
 @pytest.mark.each(39)
 @pytest.mark.parametrize("graph", ["ring", "exponential", "random-regular"])
 @pytest.mark.parametrize("name", [n for n, m in METHODS.items() if m.asynchronous] + ["ad-psgd"])

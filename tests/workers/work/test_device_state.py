@@ -133,6 +133,7 @@ WORKS = [
 ]
 
 
+@pytest.mark.cover
 @pytest.mark.each(7)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("options", WORKS, ids=lambda options: options["work"])

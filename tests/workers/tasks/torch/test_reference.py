@@ -93,6 +93,7 @@ def assert_same_model(result, workers, expected):
         torch.testing.assert_close(buffers[name], mean, rtol=0, atol=tolerance)
 
 
+@pytest.mark.cover
 @pytest.mark.each(40)
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("kind", KINDS)
