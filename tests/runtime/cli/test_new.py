@@ -101,6 +101,7 @@ def test_resume_notices_a_changed_python_file(mine):
 
 def test_entry_points_of_other_packages_are_found(mine, monkeypatch, capsys):
     assert "theirs" not in list(ALGORITHMS)  # what is found now is put back afterwards
+    monkeypatch.setattr(ALGORITHMS, "_factories", {name: ALGORITHMS[name] for name in ALGORITHMS})
     there = mine / "theirs-1.0.dist-info"
     there.mkdir()
     (there / "METADATA").write_text("Name: theirs\nVersion: 1.0\n")
@@ -108,7 +109,6 @@ def test_entry_points_of_other_packages_are_found(mine, monkeypatch, capsys):
     (there / "entry_points.txt").write_text(points)
     monkeypatch.syspath_prepend(mine)
     monkeypatch.delitem(vars(ALGORITHMS), "_installed")
-    monkeypatch.setattr(ALGORITHMS, "_factories", {name: ALGORITHMS[name] for name in ALGORITHMS})
     result = offbeat.run(algorithm="theirs(lr=0.05)", **RUN)
     assert np.array_equal(result.x, offbeat.run(algorithm="pure(lr=0.05)", **RUN).x)
     with pytest.raises(offbeat.ConfigError, match=r'"broken" .* fails: ModuleNotFoundError'):
