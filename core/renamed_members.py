@@ -10,8 +10,8 @@ the first of these rules that applies decides:
 1. A member with the old name is the hook.
 2. A member with the new name is the hook if it is marked with ``@typing.override``, unless what
    it overrides is unrelated.
-3. So is one that declares the hook's documented parameters first, and requires no others. Programs
-   for 0.2 and 0.3 rely on this in both directions, so the number of parameters alone cannot decide.
+3. So is one with exactly the hook's documented parameters. Programs for 0.2 and 0.3 rely on this in
+   both directions, so the number of parameters alone cannot decide.
 4. Any other member is unrelated and left alone, with a warning if it is a method.
 
 offbeat looks up the hooks of a user's object with ``RenamedMethod.find``.
@@ -89,7 +89,7 @@ class RenamedMethod:
         setattr(cls, self.new, method)
 
     def matches(self, value: object) -> bool:
-        """Return whether ``value`` declares the hook's parameters, and can be called as it is."""
+        """Return whether ``value`` is a callable with exactly the hook's parameters."""
         function = getattr(value, "__func__", value)
         if not callable(function) or isinstance(function, type):
             return False
@@ -97,13 +97,8 @@ class RenamedMethod:
             declared = inspect.signature(function).parameters.values()
         except (TypeError, ValueError):  # built-in functions may have no signature
             return False
-        own = [one for one in declared if one.name.lstrip("_") not in ("self", "cls")]
-        count = len(self.parameters)
-        passed = [one for one in own[:count] if one.kind <= one.POSITIONAL_OR_KEYWORD]
-        return tuple(one.name.lstrip("_") for one in passed) == self.parameters and all(
-            one.default is not one.empty or one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
-            for one in own[count:]
-        )
+        names = (one.name.lstrip("_") for one in declared)
+        return tuple(name for name in names if name not in ("self", "cls")) == self.parameters
 
     def _is_override(self, target: object, member: object) -> bool:
         """Apply rules 2 and 3 to the member that an object or a class has under the new name."""

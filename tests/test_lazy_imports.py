@@ -74,7 +74,9 @@ def test_a_core_method_imports_no_other_paper(method, kind, tmp_path):
         assert offbeat.run(**{options}, folder="run").reason == "steps"
     """
     log = run_python(code, tmp_path, PYTHONVERBOSE="1").stderr
-    assert {*re.findall(r"import '([\w.]+)'", log)} & PAPERS == OWN_MODULES[method]
+    imported = {*re.findall(r"import '([\w.]+)'", log)}
+    assert imported & PAPERS == OWN_MODULES[method]
+    assert ("torch" in imported) == (kind == "real")
 
 
 def test_only_papers_import_papers_when_they_are_loaded():

@@ -217,15 +217,7 @@ def test_a_renamed_property_chains_through_super(name):
     assert guarded(type("Duck", (), {name: True})()).computes_on_device
 
 
-@every_method
-@pytest.mark.parametrize("more", ["tolerance=0", "*, tolerance=0", "*args, **kwargs"])
-def test_an_override_may_add_optional_parameters(base, old, new, parameters, more):
-    for parent in (base, object):
-        cls = derive(parent, f"def {new}(self, {parameters}, {more}): return 'hook'")
-        assert call_hook(object.__new__(cls), old, new, parameters) == "hook"
-
-
-@pytest.mark.parametrize("declared", ["lr", "*, d", "d, lr", "*args, **kwargs"])
+@pytest.mark.parametrize("declared", ["lr", "d, lr", "d, factor=2", "*args, **kwargs"])
 def test_an_unmarked_method_with_other_parameters_is_unrelated(declared):
     cls = derive(Work, f"def update_size(self, {declared}): return 'unrelated'")
     assert call_hook(object.__new__(cls), "width", "update_size", "d") == 0

@@ -186,6 +186,11 @@ class Balancer(Stateful):
         self.errors = np.zeros(workers)  # and its relative standard error
         self._choice: tuple[NDArray, float] | None = None  # sizes and deadline, until news come
 
+    @property
+    def batches(self) -> int:
+        """The samples of all workers, in whole batches."""
+        return int(self.samples.sum()) // self.batch
+
     def observe(self, worker: int, seconds: float, samples: int, steps: int = 1) -> None:
         """Record that a job of ``steps`` minibatches of ``samples`` each took ``seconds``."""
         self.samples[worker] += samples * steps
