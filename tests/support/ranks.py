@@ -123,6 +123,8 @@ class RankPool:
 
     def restart(self):
         """End the ranks. The next call starts new ones."""
+        if self._connections and self._launcher.is_alive():
+            self._control.send([])  # or they would stay as zombies until the next call
         self._connections = []
         self._call_count = 0
 

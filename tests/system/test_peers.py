@@ -3,6 +3,7 @@
 import json
 import resource
 import signal
+from contextlib import suppress
 from unittest.mock import Mock
 
 import deploying
@@ -279,6 +280,16 @@ def test_a_peer_takes_its_timeouts_from_the_experiment(
     assert seen.call_args.kwargs["suspect_after_s"] == taken
 
 
+def list_local_processes():
+    """Return the peers that ``offbeat.run`` has started, and their supervisor."""
+    found = []
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):  # one of another test, which has just ended
+            if "offbeat.runtime.engines.zmq.local" in process.cmdline():
+                found.append(process)
+    return found
+
+
 @pytest.mark.wide
 def test_offbeat_run_starts_its_own_peers_and_resumes_them(tmp_path):
     of, longer = table(40), table(60)
@@ -289,11 +300,7 @@ def test_offbeat_run_starts_its_own_peers_and_resumes_them(tmp_path):
         for key in ("loss", "consensus"):
             assert row[key] == pytest.approx(other[key], abs=1e-12)
     assert there.facts["bytes"] == here.facts["bytes"]
-    assert not [
-        p
-        for p in psutil.Process().children(recursive=True)
-        if "offbeat.runtime.engines.zmq.local" in p.cmdline()
-    ]
+    assert list_local_processes() == []
     more = api.resume(tmp_path / "run", overrides=["stop.steps=60"])
     np.testing.assert_allclose(more.x, virtual(longer).x, rtol=0, atol=1e-12)
 
@@ -397,8 +404,7 @@ def test_a_killed_peer_is_restarted_by_its_driver(algorithm):
 
     def progress(fraction):
         if fraction > 0.2 and not killed:
-            leaves = [p for p in psutil.Process().children(recursive=True) if not p.children()]
-            peers = [p for p in leaves if "offbeat.runtime.engines.zmq.local" in p.cmdline()]
+            peers = [process for process in list_local_processes() if not process.children()]
             killed.append(peers[1].pid)
             peers[1].kill()
 

@@ -175,7 +175,7 @@ def test_a_broken_metric_is_reported_before_training(monkeypatch):
     with pytest.raises(offbeat.ConfigError, match="cannot be called with outputs and targets"):
         make_task_with_logits(lambda logits: 0.0)
     task = make_task_with_logits(lambda logits, labels: logits.argmux(1))
-    monkeypatch.setattr(type(task), "gradient", lambda *_: pytest.fail("training has begun"))
+    monkeypatch.setattr(type(task), "gradient", lambda *_: pytest.fail("training has started"))
     with pytest.raises(offbeat.ConfigError, match=r"'Tensor'.*argmux.*'dict'.*argmux") as raised:
         offbeat.run(task, "pure", 2, stop={"steps": 1})
     assert "joined" not in str(raised.value)
