@@ -205,15 +205,19 @@ class VirtualGossipLoop(GossipLoop):
         return self._advance()
 
     def _loop(self) -> str:
+        has_rounds = not self.experiment.asynchronous
         now = self.time_s, self.gradients
         while True:
             if reason := self._find_stop_reason():
                 return reason
             before = now
-            while now == before:  # only time and gradients can make an evaluation due
+            step = self.step
+            while now == before:  # until an evaluation or the end may be due
                 if not self._proceed():
                     return "idle"
                 now = self.time_s, self.gradients
+                if has_rounds and self.step > step:  # a round may have no job, and take no time
+                    break
             if reason := self._run_periodic_tasks():
                 return reason
 

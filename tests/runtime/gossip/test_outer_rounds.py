@@ -20,6 +20,8 @@ from offbeat.algorithms.gossip import async_diloco
 from offbeat.core.errors import PeerError
 from offbeat.runtime.gossip.node.effects import Compute, Send
 from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
+from offbeat.runtime.run.records import Records, get_column
 from offbeat.workers.tasks import LeastSquares
 from offbeat.workers.work import local_steps
 
@@ -192,3 +194,14 @@ def test_an_invalid_compressed_update_is_rejected(sender, number):
     node.start()
     with pytest.raises(PeerError):
         node.receive(sender, "frames", number, [np.zeros(20), np.zeros(12)])
+
+
+def test_a_replay_stops_after_a_round_without_jobs_or_time():
+    """Real ranks that are behind their deadline send only the steps that they have carried."""
+    result = train("async-diloco(step_counts=[[2, 1], [2, 1]])", 2, rounds=4)
+    trace = result.trace[get_column(result.trace, "read_step") != 2]
+    loop = OuterRoundsLoop(result.experiment, Records(result.experiment.fleet, None))
+    loop.replay(trace, [])
+    loop.stop = offbeat.Stop(steps=3)
+    loop.run()
+    assert (loop.step, loop.gradients) == (3, 12)
