@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-REVISION = 5  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
+REVISION = 6  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
 LAST_UNRECORDED_REVISION = 3
 TASKS_WITHOUT_LAYERS = ("quadratic", "least-squares")
@@ -157,6 +157,12 @@ def _uses_device(settings: Settings) -> bool:
     return re.search(r"\b(cuda|mps|xpu|cpu:0)\b", str(parts)) is not None
 
 
+def _divides_normalized_layers(settings: Settings) -> bool:
+    """A run folder names its work, so this concerns only the cells of a study."""
+    is_plain = _get_option(settings, "task", "name") in (*TASKS_WITHOUT_LAYERS, "logistic", "mlp")
+    return _is_method("ist")(settings) and not is_plain and not settings.get("work")
+
+
 CORRECTIONS = (
     Correction(
         2,
@@ -248,6 +254,11 @@ CORRECTIONS = (
         "metrics per class are now computed on the whole set, and a model that normalises by batch "
         "is evaluated on shuffled samples",
         lambda settings: bool(_get_option(settings, "task", "depends_on_chunks")),
+    ),
+    Correction(
+        6,
+        "ist now divides a network differently if it has normalisation layers, such as BatchNorm",
+        _divides_normalized_layers,
     ),
 )
 

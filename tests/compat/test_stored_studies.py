@@ -18,6 +18,7 @@ from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.versions import STUDY_FORMAT
 from offbeat.runtime.report import report
+from offbeat.runtime.studies.stored import describe_corrected_cells
 from offbeat.runtime.studies.study import open_study
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
@@ -65,6 +66,21 @@ def test_a_grown_study_keeps_its_defaults_and_says_what_was_corrected(stored, ca
     assert (folder / "before-upgrade" / "study.toml").read_bytes() == original
     study, done = open_study(folder)
     assert (len(done), study.plan(done)[0]) == (6, [])
+
+
+@pytest.mark.parametrize(
+    ("changes", "revision", "is_noted"),
+    [
+        ({}, 5, True),
+        ({}, REVISION, False),
+        ({"work": {"name": "subnetwork-steps"}}, 5, False),
+        ({"task": {"name": "mlp"}}, 5, False),
+    ],
+)
+def test_a_study_says_which_cells_predate_dividing_batch_norm(changes, revision, is_noted):
+    settings = {"task": {"name": "torch"}, "algorithm": {"name": "ist"}} | changes
+    notes = describe_corrected_cells({"cell": {"settings": settings, "revision": revision}})
+    assert any("BatchNorm" in note for note in notes) == is_noted
 
 
 def test_a_line_that_lost_its_digest_is_still_damaged(stored):
