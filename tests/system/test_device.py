@@ -4,12 +4,11 @@
 torch's square roots differ from NumPy's in the last bit.
 """
 
-import socket
-
 import numpy as np
 import pytest
 from peering import Ring
 from processes import start
+from support.processes import free_port
 
 import offbeat
 from offbeat.core.errors import ConfigError
@@ -36,9 +35,7 @@ gradients = 12
 
 
 def free():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"tcp://127.0.0.1:{probe.getsockname()[1]}"
+    return f"tcp://127.0.0.1:{free_port()}"
 
 
 def on_the_device(x):

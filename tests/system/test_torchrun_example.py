@@ -16,6 +16,7 @@ import pytest
 import torch
 from image_files import make_images, write_idx
 from processes import wait_for
+from support.processes import free_port
 
 from offbeat.runtime.engines.ray.start import start
 
@@ -160,8 +161,7 @@ def test_ray_train_gives_the_same_models(options, uninterrupted, tmp_path, monke
 
 
 def test_a_job_loses_a_rank_for_good_and_continues_with_the_rest(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     log = tmp_path / "log"
 
     def start_machine(ranks, is_host):

@@ -9,6 +9,7 @@ import contextlib
 import inspect
 import json
 import os
+import random
 import runpy
 import shutil
 import signal
@@ -451,9 +452,13 @@ def wait_for(*processes):
 
 
 def find_free_ports(count):
-    with contextlib.ExitStack() as stack:
-        servers = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-        return [stack.enter_context(server).getsockname()[1] for server in servers]
+    """Return ports below those that the kernel may give away before a process binds them."""
+    ports = set()
+    while len(ports) < count:
+        port = random.SystemRandom().randrange(20_000, 32_768)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):  # if in use
+            ports.add(port)
+    return list(ports)
 
 
 def store_loop():

@@ -1,11 +1,11 @@
 """Processes end cleanly with messages in flight, and promptly if one has too few batches."""
 
 import os
-import socket
 import subprocess
 import sys
 
 import pytest
+from support.processes import free_port
 
 pytestmark = pytest.mark.wide
 
@@ -46,8 +46,7 @@ def launch(folder, launcher, *arguments):
     """Return the exit code and the output of each process."""
     script = folder / "train.py"
     script.write_text(SCRIPT)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = str(listener.getsockname()[1])
+    port = str(free_port())
     if launcher == "torchrun":
         command = ["-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
         command += ["--master-addr=127.0.0.1", f"--master-port={port}"]

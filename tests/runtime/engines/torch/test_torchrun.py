@@ -1,7 +1,6 @@
 """``torchrun -m offbeat``: real launches, in which ranks are killed and restarted."""
 
 import os
-import socket
 import subprocess
 import sys
 import time
@@ -11,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from support.processes import free_port
 
 import offbeat
 from offbeat.runtime.api import api
@@ -66,8 +66,7 @@ def open_launcher(folder):
     started = []
 
     def start(*words, rendezvous="static", restarts=0, slow=""):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_port()
         options = ["--master-addr=127.0.0.1", f"--master-port={port}"]
         if rendezvous == "c10d":
             options = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"]
