@@ -90,6 +90,7 @@ def test_sigterm_leaves_a_run_that_continues(kind, engine, fault, tmp_path):
     """As under Slurm, every process gets the signal, except Ray's own."""
     with StallingRun(tmp_path, kind, engine, record={"save_every_s": 1e6}) as run:
         victim = psutil.Process(run.start().find_process(1))
+        run.wait_for_progress(1, victim.pid)  # a job of two steps shows up before any round ends
         if fault == "frozen":
             victim.suspend()
         else:
