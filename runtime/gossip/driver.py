@@ -111,6 +111,7 @@ class GossipDriver(RecoveringLoop):
 
     # These attribute names are checkpoint keys.
     _STATE = (*GossipLoop._STATE, "restarts", "_jobs")
+    balancer = None  # a released name: the nodes' processes plan their own batches
 
     def __init__(
         self,

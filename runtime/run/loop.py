@@ -50,8 +50,7 @@ class Loop(ABC, Stateful):
         experiment: The run's settings.
         records: Where metrics and arrivals are recorded.
         save: Writes a checkpoint of the given state; None if the run has no folder. A failure of
-            the
-            first or the last save ends the run.
+            the first or the last save ends the run.
         progress: Called regularly with the fraction of the run that is done.
     """
 

@@ -12,6 +12,7 @@ import os
 import sys
 import warnings
 from importlib import import_module
+from itertools import pairwise
 from pathlib import Path
 
 import typer
@@ -84,8 +85,10 @@ def list_members(cls):
         names |= {*vars(base), *inspect.get_annotations(base)}
         initializer = inspect.unwrap(vars(base).get("__init__", len))
         if code := getattr(initializer, "__code__", None):
-            stores = dis.get_instructions(code)
-            names |= {one.argval for one in stores if one.opname == "STORE_ATTR"}
+            for owner, store in pairwise(dis.get_instructions(code)):
+                # ``self.other.name = ...`` sets an attribute of another object.
+                if store.opname == "STORE_ATTR" and owner.opname != "LOAD_ATTR":
+                    names.add(store.argval)
     return sorted(name for name in names if not name.startswith("_"))
 
 
