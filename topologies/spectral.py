@@ -94,8 +94,7 @@ def facts(topology: Topology) -> dict[str, Any]:
         For one symmetric matrix, ``gap`` is the rate of convergence. For a cycle of graphs or a
         directed graph it is a lower bound: ``long_run_gap`` is the rate, and
         ``gap_is_only_a_lower_bound`` is true if they differ. Without a period it is an estimate
-        from
-        ``gap_is_estimated_from_rounds`` rounds.
+        from ``gap_is_estimated_from_rounds`` rounds.
     """
     window = topology.period or WINDOW
     matrices = [topology.matrix(k) for k in range(window)]
