@@ -521,6 +521,11 @@ class GossipDriver(RecoveringLoop):
         message = f"{problem}. Resume the run from its last checkpoint."
         raise NodeLost(message, first, why, max_rollbacks)
 
+    def _find_failed_step(self, lost: NodeLost) -> int:
+        if self.experiment.asynchronous:
+            return self.step
+        return self._rounds.get(lost.node, self.step)  # the others' reports may be older
+
     def _stop_processes(self, lost: NodeLost) -> None:
         self._evaluating = None
         (slot,) = (slot for slot in self._slots if lost.node in slot.nodes)

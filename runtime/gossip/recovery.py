@@ -135,8 +135,12 @@ class RecoveringLoop(GossipLoop):
                     raise
                 self._roll_back(error)
 
+    def _find_failed_step(self, lost: NodeLost) -> int:
+        """Return how far the run is known to have come before a failure."""
+        return self.step
+
     def _roll_back(self, lost: NodeLost) -> None:
-        failed_step = self.step
+        failed_step = self._find_failed_step(lost)
         self._rollbacks = 1 if failed_step > self._furthest_step else self._rollbacks + 1
         self._furthest_step = max(self._furthest_step, failed_step)
         if self._rollbacks > lost.max_rollbacks:

@@ -42,6 +42,9 @@ class Stalling(Task):
         if draw[0] >= 3:
             (HERE / f"at-{{worker[0]}}-{{os.getpid()}}").write_text(str(draw[0]))
             self.stall()
+        if worker[0] == 1 and (marker := HERE / f"fail-once-{{draw[0]}}").exists():
+            marker.unlink()
+            raise RuntimeError("CUDA error: unspecified launch failure")
         gradient = (x - worker[:, None]) * (1 + draw[:, None] % 3)
         return (gradient * gradient).sum(1), gradient
 

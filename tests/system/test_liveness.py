@@ -149,3 +149,22 @@ def test_separate_processes_report_divergence(kind, flags, code, tmp_path):
     assert codes[: len(run.folders)] == [code] * len(run.folders), run.log
     assert "diverging: the loss rose from 45 to" in run.log
     assert all(json.loads((f / "summary.json").read_text())["diverging"] for f in run.folders)
+
+
+@pytest.mark.parametrize("engine", ["ray(transport='torch')", "ray", "zmq"])
+def test_a_run_that_gets_further_after_each_failure_does_not_give_up(engine, tmp_path):
+    """The failures are so close together that they fall into one chunk of the ranks' rounds."""
+    with StallingRun(tmp_path, "all-reduce", engine, record={"save_every_s": 1e6}) as run:
+        for draw in (8, 10, 12):
+            (tmp_path / f"fail-once-{draw}").touch()
+        run.release()
+        assert run.start().join() == [0], run.log
+        assert "failed at step 9 " in run.log and "failed at step 11 " in run.log
+        run.check_equals_simulation()
+
+
+def test_ranks_give_up_if_the_same_round_keeps_failing(tmp_path):
+    with StallingRun(tmp_path, "all-reduce", "ray(transport='torch')") as run:
+        (tmp_path / "bug").touch()
+        assert run.start().join() == [5], run.log
+        assert "failed 3 times without getting beyond step 2" in run.log

@@ -67,6 +67,7 @@ class RankDriver(RecoveringLoop):
         self._zero_s = 0.0  # the monotonic clock at the start of the run
         self._round_s = math.inf  # in the last chunk
         self._longest_chunk = 0
+        self._furthest_chunk_end = 0  # beyond the current round only after a failure
         self._counts: Counter[str] = Counter()
         self._snapshot: tuple[NDArray, NDArray | None] | None = None  # all models and buffers
         self._is_snapshot_current = False
@@ -152,6 +153,10 @@ class RankDriver(RecoveringLoop):
         )
         if self._round <= self.experiment.warmup_rounds:  # later rounds take much longer
             rounds = min(rounds, self.experiment.warmup_rounds - self._round)
+        if self._round < self._furthest_chunk_end:
+            # A chunk that fails does not report how far it got. Repeat it round by round, so that
+            # a failure later in the same chunk counts as progress.
+            rounds = min(rounds, self._furthest_step - self._round)
         return max(1, math.ceil(rounds))
 
     def _run_chunk(self, rounds: int) -> None:
@@ -164,6 +169,7 @@ class RankDriver(RecoveringLoop):
                 total = progress.total if progress.total < math.inf else None
                 self.records.note({"event": SCHEDULE_EVENT, "round": self._round, "total": total})
         self._states = []
+        self._furthest_chunk_end = max(self._furthest_chunk_end, self._round + rounds)
         reports = self._call_all("run_until", self._round + rounds, began_s)
         self._is_snapshot_current = False
         self._round += rounds
