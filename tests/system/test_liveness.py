@@ -159,7 +159,8 @@ def test_a_run_that_gets_further_after_each_failure_does_not_give_up(engine, tmp
             (tmp_path / f"fail-once-{draw}").touch()
         run.release()
         assert run.start().join() == [0], run.log
-        assert "failed at step 9 " in run.log and "failed at step 11 " in run.log
+        assert "failed at step 9 " in run.log
+        assert "failed at step 11 " in run.log
         run.check_equals_simulation()
 
 
