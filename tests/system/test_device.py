@@ -7,8 +7,7 @@ torch's square roots differ from NumPy's in the last bit.
 import numpy as np
 import pytest
 from peering import Ring
-from processes import start
-from support.processes import free_port
+from processes import free_port, start
 
 import offbeat
 from offbeat.core.errors import ConfigError

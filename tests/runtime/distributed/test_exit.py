@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from support.processes import free_port
+from processes import free_port
 
 pytestmark = pytest.mark.wide
 
