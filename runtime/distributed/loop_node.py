@@ -5,10 +5,9 @@ Messages that the method does not need yet travel during the next forward and ba
 """
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import nullcontext
 from copy import copy
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -27,11 +26,10 @@ from offbeat.runtime.distributed.progress import Progress
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state_dicts import Entry, convert_to_arrays, convert_to_tensors
+from offbeat.runtime.distributed.tracked_step import TrackedStep
 from offbeat.runtime.distributed.transport import Transport
-from offbeat.runtime.experiment.momentum import replaces_momentum
 from offbeat.runtime.experiment.training import STEPPED_BY_METHOD, find_optimizer_use
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.workers.work.optimizers.momentum import without_momentum
 
 # These methods step from ``node.x``, which is also their gradient's point, unless their order is
 # combine-then-adapt. Others step from further vectors, and would lose or repeat a change to it.
@@ -52,7 +50,6 @@ EDITABLE_METHODS = frozenset(
 )
 EDIT_CHECK_ROUNDS = 50  # between two reads from a GPU of whether the parameters were modified
 Rate = float | Tensor | None  # an optimiser need not have a learning rate
-State = TypeVar("State")
 
 
 class LoopNode:
@@ -106,8 +103,10 @@ class LoopNode:
     def _make_node(self) -> DistributedNode:
         experiment = copy(self._experiment)
         experiment._set("algorithm", copy(self._method))
+        self._tracked_step = None
         if self._optimizer is not None and self.takes_gradients:
-            experiment._set("mean_optimizer", _WrappedStep(self._step_optimizer))
+            self._tracked_step = TrackedStep(self._optimizer, self._parameters, self._method)
+            experiment._set("mean_optimizer", self._tracked_step)
         node = self.node_class(Network(experiment), self._transport)
         node.is_contribution_mean = self._is_given_means
         return node
@@ -243,6 +242,9 @@ class LoopNode:
             node.network.override_rate("lr" if self._optimizer is None else "work_lr", float(lr))
         if not self._is_given_means:
             self._progress.count_exchange()
+        if self._tracked_step is not None:
+            self._tracked_step.frozen = self._frozen
+            self._tracked_step.is_enabled = self._held_point is None
         flags = None
         if anchors is not None and anchors.fields.shared:
             flags = self._transport.start_sum(torch.tensor(anchors.take_flags()).float())
@@ -257,28 +259,6 @@ class LoopNode:
             anchors.note_flags(flags().tolist() if flags else ())
             anchors.average_unequal(node.node, self._transport)
             self._follow_model(anchors)
-
-    def _step_optimizer(self, x: Array, gradient: Array) -> Array:
-        """Return ``x`` after the wrapped optimiser's step on a gradient that the method chose."""
-        if self._held_point is not None:  # the loop is using the parameters
-            return x
-        optimizer = self._optimizer
-        assert optimizer is not None
-        parameters = self._parameters
-        parameters.write(x, self._frozen)
-        own_gradients = [(p, p.grad) for p in parameters.trainable.values()]
-        try:
-            for p, piece in parameters.pair_with(gradient):
-                p.grad = torch.empty_like(p) if p.requires_grad else None
-                if p.grad is not None:
-                    get_local(p.grad).copy_(piece)
-            with without_momentum(optimizer) if replaces_momentum(self._method) else nullcontext():
-                optimizer.step()
-        finally:
-            for p, own in own_gradients:
-                p.grad = own
-        stepped = parameters.read_since(x)
-        return stepped if is_tensor(x) else to_numpy(stepped)
 
     def _describe_divergence(self) -> Exception:
         what = f"the model or the gradient of rank {dist.get_rank()}"
@@ -378,7 +358,7 @@ class LoopNode:
     def release(self) -> None:
         """Free the node's vectors and the optimiser. Only the counters stay."""
         counts = self.node.counts
-        self._optimizer = None
+        self._optimizer = self._tracked_step = None
         vars(self.node).clear()
         self.node.counts = counts
 
@@ -401,21 +381,3 @@ class LoopNode:
         self._watch_edits()
         if self.anchors is not None and state["anchors"] is not None:
             self.anchors.restore(state["anchors"])
-
-
-class _WrappedStep:
-    """The wrapped optimiser as a method's ``mean_optimizer``. It has its own state and schedule."""
-
-    def __init__(self, step: Callable[[Array, Array], Array]) -> None:
-        self._step = step
-
-    def init_state(self, x: Array) -> dict[str, Array]:
-        return {}
-
-    def step(self, x: Array, gradient: Array, state: State, index: int) -> tuple[Array, State]:
-        return self._step(x, gradient), state
-
-    def step_in_place(
-        self, x: Array, gradient: Array, state: Any, index: int | None = None
-    ) -> Array:
-        return self._step(x, gradient)
