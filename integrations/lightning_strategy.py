@@ -6,12 +6,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
+from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, keep_edits
 from offbeat.runtime.distributed.groups import open_host_group
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.parameters import sample_entries
@@ -28,8 +30,7 @@ except ImportError:  # the class reports it when it is used
     Callback = DDPStrategy = object
 
 RANKS_KEY = "offbeat_ranks"
-SAMPLED_ENTRIES = 512  # of each parameter, to notice that a hook has changed it
-ROUNDING = 1e-5  # of its largest entry; merging an adapter and taking it out again is no change
+MEAN_HOOKS = ("on_train_epoch_end", "on_train_end", "on_save_checkpoint")  # they see the mean model
 State = TypeVar("State")
 
 
@@ -57,6 +58,10 @@ class GossipStrategy(DDPStrategy):
             )
         self._is_training = False
         self._validation = ExitStack()
+        self._mean_hooks: set[str] = set()  # those of MEAN_HOOKS that the user has implemented
+        self._current_hook: str | None = None  # the one for which the module holds the mean
+        self._hook_scope = ExitStack()
+        self._patches = ExitStack()  # of the trainer, while it trains
         self._sample: torch.Tensor | None = None  # of the weights before the validation's hooks
         self._is_swapped = False  # whether on_validation_start has put in other weights
         # This rank's values, while the module holds the mean.
@@ -68,6 +73,7 @@ class GossipStrategy(DDPStrategy):
 
     def setup_optimizers(self, trainer: Trainer) -> None:
         """Create the optimisers, and raise ConfigError if one of them would not communicate."""
+        self._hide_mean()
         super().setup_optimizers(trainer)
         for optimizer in self.optimizers:
             if not isinstance(optimizer, DistributedOptimizer):
@@ -90,7 +96,7 @@ class GossipStrategy(DDPStrategy):
             yield
 
     @contextmanager
-    def _averaged(self) -> Iterator[None]:
+    def _averaged(self, merges_averages: bool = True) -> Iterator[None]:
         """Within the block, the module holds the mean. Outside of ``fit`` it does already."""
         with ExitStack() as stack:
             if self._is_training and self._own_buffers is None:
@@ -98,10 +104,33 @@ class GossipStrategy(DDPStrategy):
                 stack.callback(setattr, self, "_own_buffers", None)
                 for optimizer in self.optimizers:
                     stack.enter_context(optimizer.averaged())
-                self._merge_moving_averages()
+                if merges_averages:
+                    self._merge_moving_averages()
             yield
 
+    def _find_mean_hooks(self) -> set[str]:
+        module = self.lightning_module
+        if not any(optimizer._replica.uses_node for optimizer in self.optimizers):
+            return set()
+        callbacks = [one for one in module.trainer.callbacks if not isinstance(one, _FirstHooks)]
+        hooks = find_custom_hooks([module, *callbacks], MEAN_HOOKS, "lightning")
+        # With manual optimisation, that hook may take a step.
+        return hooks if module.automatic_optimization else hooks - {"on_train_epoch_end"}
+
+    def _show_mean(self, hook: str, merges_averages: bool = False) -> None:
+        """Give the module the mean until ``_hide_mean``, if the user has implemented ``hook``."""
+        self._hide_mean()  # an earlier hook's edits become part of this rank's state
+        if self._is_training and hook in self._mean_hooks:
+            averaged = self._averaged(merges_averages)
+            self._hook_scope.enter_context(keep_edits(self.lightning_module, averaged))
+            self._current_hook = hook
+
+    def _hide_mean(self) -> None:
+        self._current_hook = None
+        self._hook_scope.close()
+
     def _wait_for_ranks(self) -> None:
+        self._hide_mean()
         for optimizer in self.optimizers:  # a hook may have loaded weights only on rank 0
             optimizer._replica.synchronize(checks_model=False)
 
@@ -162,6 +191,7 @@ class GossipStrategy(DDPStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         """Stop communicating, because the other ranks may not have failed."""
+        self._hide_mean()
         self._validation.close()
         self._sample = None
         self._is_training = False
@@ -172,6 +202,12 @@ class GossipStrategy(DDPStrategy):
             optimizer._reopen()
         self._is_training = True
         self._final_state = None
+        self._mean_hooks = self._find_mean_hooks()
+        self._patches.close()
+        trainer = self.lightning_module.trainer
+        if self._mean_hooks:
+            save = self._saving()(trainer.save_checkpoint)
+            self._patches.enter_context(patch.object(trainer, "save_checkpoint", save))
 
     def on_train_end(self) -> None:
         """Leave the mean model in the module, and keep this rank's state for later checkpoints."""
@@ -187,7 +223,19 @@ class GossipStrategy(DDPStrategy):
         """Release the devices."""
         if self._is_training:  # ``fit`` loaded a checkpoint, and had nothing left to do
             self.on_train_end()
+        self._patches.close()
         super().teardown()
+
+    @contextmanager
+    def _saving(self) -> Iterator[None]:
+        """Within the block, a checkpoint is made. The hook that asked for it continues after it."""
+        outer_hook = self._current_hook
+        self._show_mean(outer_hook or "on_save_checkpoint", merges_averages=True)
+        try:
+            yield
+        finally:
+            if outer_hook is None:
+                self._hide_mean()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return a copy of the mean model. Every rank must call it."""
@@ -252,6 +300,18 @@ class _FirstHooks(Callback):
     def on_validation_end(self, trainer: Trainer, module: LightningModule) -> None:
         if isinstance(trainer.strategy, GossipStrategy):
             trainer.strategy._precede_validation_end()
+
+    def on_train_epoch_start(self, trainer: Trainer, module: LightningModule) -> None:
+        if isinstance(trainer.strategy, GossipStrategy):
+            trainer.strategy._hide_mean()
+
+    def on_train_epoch_end(self, trainer: Trainer, module: LightningModule) -> None:
+        if isinstance(trainer.strategy, GossipStrategy):
+            trainer.strategy._show_mean("on_train_epoch_end")
+
+    def on_train_end(self, trainer: Trainer, module: LightningModule) -> None:
+        if isinstance(trainer.strategy, GossipStrategy):
+            trainer.strategy._show_mean("on_train_end")
 
 
 def _list_tensors(module: torch.nn.Module) -> list[torch.Tensor]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import torch
 
@@ -14,6 +15,7 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
+from offbeat.integrations.mean_model import find_custom_hooks, keep_edits
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import find_optimizer_use
@@ -29,6 +31,8 @@ try:
     from transformers import Trainer, TrainerCallback
 except ImportError:  # the class reports it when it is used
     Trainer = TrainerCallback = object
+
+MEAN_EVENTS = ("on_save", "on_evaluate", "on_predict", "on_epoch_end")  # they see the mean model
 
 
 class GossipTrainer(Trainer):
@@ -99,7 +103,19 @@ class GossipTrainer(Trainer):
             self.optimizer = self._wrapper = self._training.enter_context(wrapper)
             # With this mark, a later plain Trainer would leave out DDP and train each rank alone.
             self._training.callback(self.model.__dict__.pop, "_is_accelerate_prepared", None)
+            if wrapper._replica.uses_node:
+                self._show_mean_to_callbacks()
         return super()._wrap_model(model, training, **options)
+
+    def _show_mean_to_callbacks(self) -> None:
+        def call_with_mean(send: Callable[..., object], *given: object, **named: object) -> object:
+            with keep_edits(self.model, self._averaged()):
+                return send(*given, **named)
+
+        handler = self.callback_handler
+        for event in find_custom_hooks(handler.callbacks, MEAN_EVENTS, "transformers"):
+            send = partial(call_with_mean, getattr(handler, event))
+            self._training.enter_context(patch.object(handler, event, send))
 
     def train(self, *arguments: Any, **options: Any) -> TrainOutput:
         """Train like ``Trainer``, and leave the mean model on all ranks."""
@@ -136,17 +152,27 @@ class GossipTrainer(Trainer):
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         assert self._wrapper is not None
-        super()._save_optimizer_and_scheduler(output_dir)
         path = self._get_rank_file(output_dir)
-        if self._wrapper._replica.uses_node and not self.args.should_save:
+        if self._wrapper._replica.uses_node and self.args.process_index > 0:
             path.parent.mkdir(parents=True, exist_ok=True)
             torch.save(self._wrapper.state_dict(), path)
+            if self.args.should_save:  # with save_on_each_node, the folder may be this machine's
+                torch.save(self.lr_scheduler.state_dict(), path.with_name("scheduler.pt"))
         else:
+            super()._save_optimizer_and_scheduler(output_dir)
             path.unlink(missing_ok=True)  # of an earlier run in this folder
         self.accelerator.wait_for_everyone()  # before rank 0 deletes older checkpoints
 
+    def _find_rank_file(self, folder: str) -> Path | None:
+        """Return this rank's file, or for a new rank another's; None to use that of ``Trainer``."""
+        if (path := self._get_rank_file(folder)).exists():
+            return path
+        if path.with_name("optimizer.pt").exists():
+            return None
+        return min(path.parent.glob("optimizer_[0-9]*.pt"), default=None)
+
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        if checkpoint is None or not (path := self._get_rank_file(checkpoint)).exists():
+        if checkpoint is None or (path := self._find_rank_file(checkpoint)) is None:
             super()._load_optimizer_and_scheduler(checkpoint)
             return
         load = partial(torch.load, map_location="cpu", weights_only=True)

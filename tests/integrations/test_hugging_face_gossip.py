@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from functools import partial
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -220,6 +221,52 @@ def test_the_trainer_resumes_bitwise(method, pool, tmp_path):
     whole = pool.run(train, method, tmp_path)
     resumed = pool.run(train, method, tmp_path / "resumed", tmp_path / "checkpoint-4")
     np.testing.assert_equal(resumed, [models[1:] for models in whole])
+
+
+def train_with_callback(rank, folder, event, edits):
+    from transformers import TrainerCallback
+
+    def look(args, state, control, model, **rest):
+        seen[state.global_step] = flatten(model)
+        if edits:
+            next(model.parameters()).data[0, 0] = 7
+
+    seen, model = {}, Regressor()
+    trainer = make_trainer("dsgd", folder, model)
+    if edits or rank == 0:
+        trainer.add_callback(callback := TrainerCallback())
+        setattr(callback, event, look)
+    trainer.train()
+    return seen, flatten(model)
+
+
+@pytest.mark.parametrize("event", ["on_save", "on_evaluate", "on_epoch_end"])
+def test_a_callback_sees_the_mean_and_its_edits_last(event, pool, tmp_path):
+    means = train_dsgd_by_hand()
+    seen, final = pool.run(train_with_callback, tmp_path, event, False)[0]
+    assert STEPS in seen
+    assert_close(list(seen.values()), [means[step - 1] for step in seen])
+    np.testing.assert_equal(final, pool.run(train, "dsgd", tmp_path)[0][-1])
+    assert pool.run(train_with_callback, tmp_path, event, True)[0][1][0] == 7
+
+
+def resume_on_two_machines(rank, folder, layout):
+    from transformers import TrainingArguments
+
+    folder = folder if layout == "shared" else folder / str(rank)
+    checkpoint = folder / "checkpoint-4"
+    settings = {"save_on_each_node": True}
+    with patch.object(TrainingArguments, "local_process_index", 0):
+        whole = train(rank, "dsgd", folder, None, settings)
+        if layout == "of 0.4.0" and rank:
+            (checkpoint / "optimizer_1.pt").rename(checkpoint / "optimizer.pt")
+        return whole[1:], train(rank, "dsgd", folder / "resumed", checkpoint, settings)
+
+
+@pytest.mark.parametrize("layout", ["shared", "separate", "of 0.4.0"])
+def test_the_trainer_resumes_with_save_on_each_node(layout, pool, tmp_path):
+    for whole, resumed in pool.run(resume_on_two_machines, tmp_path, layout):
+        np.testing.assert_equal(resumed, whole)
 
 
 def train_in_stages(rank, method, folder):

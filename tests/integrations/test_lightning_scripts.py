@@ -100,7 +100,9 @@ def fit(module, shard, epochs=2, resume=None, save=None, **settings):
             limit_val_batches=1,
             use_distributed_sampler=False,
             logger=False,
-            enable_checkpointing=bool(save),
+            enable_checkpointing=any(
+                isinstance(one, ModelCheckpoint) for one in settings.get("callbacks", [])
+            ),
             enable_progress_bar=False,
             enable_model_summary=False,
             **settings,
@@ -199,6 +201,35 @@ def test_diloco_ends_with_the_swa_of_the_mean(pool):
     means = train_diloco_by_hand()
     for final, _ in pool.run(fit_with_callback, DILOCO, "SWA"):
         assert_close(final, (means[0] + means[STEPS]) / 2)
+
+
+def fit_with_hook(rank, hook, folder, edits=False, resume=None):
+    from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+
+    def look(trainer, module, *rest):
+        seen[trainer.global_step] = flatten(module)
+        if edits:
+            module.network[0].weight.data[0, 0] = 7
+
+    seen = {}
+    callbacks = [ModelCheckpoint(folder, "{step}", save_top_k=-1, save_on_train_epoch_end=True)]
+    callbacks += [LambdaCallback(**{hook: look})] if hook and (edits or rank == 0) else []
+    return seen, fit(make_module(DILOCO), rank, callbacks=callbacks, resume=resume)
+
+
+@pytest.mark.parametrize("hook", ["on_train_epoch_end", "on_train_end", "on_save_checkpoint"])
+def test_a_hook_sees_the_mean_and_its_edits_last(hook, pool, tmp_path):
+    means = train_diloco_by_hand()
+    seen, final = pool.run(fit_with_hook, hook, tmp_path)[0]
+    assert 2 * STEPS in seen
+    assert_close(list(seen.values()), [means[step] for step in seen])
+    np.testing.assert_equal(final, pool.run(fit_with_hook, None, tmp_path)[0][1])
+    assert pool.run(fit_with_hook, hook, tmp_path, True)[0][1][0] == 7
+
+
+def test_a_checkpoint_has_the_edits_at_the_end_of_its_epoch(pool, tmp_path):
+    run = partial(pool.run, fit_with_hook, "on_train_epoch_end", tmp_path, True)
+    np.testing.assert_equal(run()[0][1], run(tmp_path / f"step={STEPS}.ckpt")[0][1])
 
 
 def fit_with_muon(rank, method, save=None, resume=None):
