@@ -354,6 +354,9 @@ def list_midway_runs():
     adamw = {"task": NORMALIZED, "optimizer": "AdamW(lr=0.01)"}
     regions = {"west": [0, 1], "east": [2, 3]}
     shared = LINKS | {"name": "direct", "regions": regions, "shared": {"west": 150.0}}
+    unequal = "step_counts=[[3, 1], [2, 1], [1, 0]]"
+    compressed = "compressor='topk(0.4)', warmup_steps=2"
+    slow = local | {"fleet": FLEET | LINKS | {"workers": 3}}
     simulated = {
         "motef-links": motef | {"fleet": FLEET | LINKS},
         "motef-shared-links": motef | {"fleet": FLEET | {"links": shared}},
@@ -361,6 +364,12 @@ def list_midway_runs():
         "dsgd-local-adamw": dsgd | local,
         "allreduce-adamw": {"algorithm": "allreduce", "fleet": FLEET | LINKS} | adamw,
         "delayed-nesterov-adamw": {"algorithm": "delayed-nesterov"} | local,
+        "motef-tracked-adamw": motef | adamw,
+        "shuffled-adamw": {"algorithm": "shuffled"} | adamw,
+        "async-diloco": {"algorithm": f"async-diloco({unequal})"} | slow,
+        "async-diloco-compressed": {"algorithm": f"async-diloco({unequal}, {compressed})"} | slow,
+        "diloco-ring": {"algorithm": "diloco(allreduce=ring)"} | slow,
+        "diloco-ring-compressed": {"algorithm": f"diloco(allreduce=ring, {compressed})"} | slow,
     }
     for name, settings in simulated.items():
         yield f"midway-{name}", settings
@@ -372,6 +381,8 @@ def list_midway_runs():
     yield "midway-zmq-choco-adamw", choco | local | real | star
     yield "midway-zmq-dsgd-adamw", dsgd | adamw | real | star
     yield "midway-zmq-allreduce-adamw", {"algorithm": "allreduce"} | adamw | real
+    for name in ("async-diloco", "async-diloco-compressed", "diloco-ring-compressed"):
+        yield f"midway-zmq-{name}", simulated[name] | real
 
 
 def interrupt_soon():
