@@ -7,6 +7,7 @@ applied to the mean gradient, so Adam gives the iterates of Adam on the whole ba
 local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo without a server.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from numpy.typing import NDArray
@@ -14,6 +15,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.gossip.contract import Gossip, Node
 from offbeat.core.errors import ConfigError
+from offbeat.core.missing_gradients import add_weight_decay
 from offbeat.core.registry import Fraction, Positive
 from offbeat.core.tensors import get_namespace
 from offbeat.topologies.all_reduce import Scheme
@@ -29,12 +31,15 @@ class MeanClip(NamedTuple):
 
     norm: float
     weight_decay: float
+    optional_parts: Sequence[slice] = ()
 
     def apply(self, mean: NDArray, x: NDArray) -> NDArray:
         """Return the gradient to step on, for one node's ``[d]`` or all nodes' ``[n, d]``."""
         length = get_namespace(mean).linalg.vecdot(mean, mean)[..., None] ** 0.5
         clipped: NDArray = mean / (length / self.norm).clip(min=1)
-        return clipped + self.weight_decay * x if self.weight_decay else clipped
+        if not self.weight_decay:
+            return clipped
+        return add_weight_decay(clipped, self.weight_decay * x, self.optional_parts)
 
 
 class AllReduceSGD(Gossip):
@@ -57,9 +62,11 @@ class AllReduceSGD(Gossip):
         """True, except in subclasses, which may take another step."""
         return type(self) is AllReduceSGD
 
-    def make_mean_clip(self, norm: float, weight_decay: float) -> MeanClip:
+    def make_mean_clip(
+        self, norm: float, weight_decay: float, optional_parts: Sequence[slice] = ()
+    ) -> MeanClip:
         """Return the ``mean_clip`` for a run with these settings."""
-        return MeanClip(norm, weight_decay)
+        return MeanClip(norm, weight_decay, optional_parts)
 
     def init(self, node: Node) -> None:
         node.steps = 0

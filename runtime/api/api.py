@@ -453,6 +453,7 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
         if explanation is None:
             raise
         raise ReplayStalled(f"{folder}: {explanation}") from error
+    explanation = explanation or explain_replay(folder, result.experiment.task)  # now it is built
     if explanation is not None and not np.array_equal(result.x, read_recorded_model(folder)):
         log.warning("%s", explanation)
         result.notes.append(explanation)
@@ -467,6 +468,7 @@ def _add_task_options(table: dict[str, Any], task: Task | None) -> dict[str, Any
     if isinstance(task, TorchTask):
         options["accumulate"] = task.task_data.accumulate
         options["depends_on_chunks"] = task.depends_on_chunks
+        options["has_optional_parts"] = bool(task.optional_parts)
     return table | {"task": table["task"] | options}
 
 

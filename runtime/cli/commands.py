@@ -262,7 +262,7 @@ def _compare_replay(folder: Path) -> None:
         return
     max_error = float(np.abs(recorded - replayed).max())
     difference = f"{folder}: the replay differs from the run (by up to {max_error:.3g})"
-    if is_corrected:
+    if is_corrected or api.explain_replay(folder, result.experiment.task):
         print_plain(f"{difference}, as expected after that correction")
     elif uses_process_group(result.experiment.engine):
         print_plain(f"{difference}. The all-reduce of torch.distributed rounds differently.")

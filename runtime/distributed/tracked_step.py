@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.array_types import Array
+from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.distributed.parameters import LoopParameters
@@ -21,6 +22,8 @@ State = TypeVar("State")
 class TrackedStep:
     """The wrapped optimiser as a method's ``mean_optimizer``. It has its own state and schedule.
 
+    The optimiser skips a parameter if it has no gradient on this rank and its tracked one is zero.
+
     Attributes:
         frozen: The indices of the parameters that must keep their values.
         is_enabled: False while the script is using the parameters. A step then changes nothing.
@@ -30,6 +33,7 @@ class TrackedStep:
         self._optimizer = optimizer
         self._parameters = parameters
         self._method = method
+        self._unused = parameters.parameters()  # by this rank's last backward pass
         self.frozen: Collection[int] = ()
         self.is_enabled = True
 
@@ -51,11 +55,14 @@ class TrackedStep:
         parameters = self._parameters
         parameters.write(x, self.frozen)
         own_gradients = [(p, p.grad) for p in parameters.trainable.values()]
+        if any(own is not None for _, own in own_gradients):  # else the rank has had no batch
+            self._unused = [p for p, own in own_gradients if own is None]
         try:
             for p, piece in parameters.pair_with(gradient):
                 p.grad = torch.empty_like(p) if p.requires_grad else None
                 if p.grad is not None:
                     get_local(p.grad).copy_(piece)
+            drop_zero_gradients(self._unused)
             with without_momentum(optimizer) if replaces_momentum(self._method) else nullcontext():
                 optimizer.step()
         finally:

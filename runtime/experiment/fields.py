@@ -1,5 +1,6 @@
 """The fields of an ``Experiment``, and what follows from them. The checks read only these."""
 
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -90,17 +91,21 @@ class ExperimentFields:
 
     @property
     def mean_clip(self) -> "MeanClip | None":
-        """The clipping of the all-reduced gradient, in a run without an optimiser."""
+        """The clipping and weight decay of the mean gradient, in a run without an optimiser."""
         method = self.algorithm
         if not training.is_all_reduce_sgd(method):
             return None
         if self.optimizer is not None or method.optimizer_use != "mean":
             return None
         work: Any = self.given_work
+        optional = guarded(self.task).optional_parts
+        if optional and self.weight_decay and as_work(work).is_plain_gradient:
+            # Only the mean shows whether any node has used a parameter.
+            return method.make_mean_clip(math.inf, self.weight_decay, optional)
         norm = find_gradient_clip(work)
         if norm is None or work.warmup or work.total is not None:
             return None
-        return method.make_mean_clip(norm, self.weight_decay)
+        return method.make_mean_clip(norm, self.weight_decay, optional)
 
     @property
     def balance_rules(self) -> Balance | None:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-REVISION = 6  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
+REVISION = 7  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
 LAST_UNRECORDED_REVISION = 3
 TASKS_WITHOUT_LAYERS = ("quadratic", "least-squares")
@@ -163,6 +163,16 @@ def _divides_normalized_layers(settings: Settings) -> bool:
     return _is_method("ist")(settings) and not is_plain and not settings.get("work")
 
 
+def _steps_unused_parameters(settings: Settings) -> bool:
+    """Local steps of a torch optimiser have always skipped them, and plain gradients are zero."""
+    if not _get_option(settings, "task", "has_optional_parts"):
+        return False
+    if settings.get("optimizer"):
+        has_local_steps = (_get_option(settings, "work", "steps") or 1) > 1
+        return not has_local_steps or bool(_get_option(settings, "algorithm", "warmup_steps"))
+    return bool(settings.get("weight_decay")) or _get_option(settings, "work", "name") != "gradient"
+
+
 CORRECTIONS = (
     Correction(
         2,
@@ -259,6 +269,11 @@ CORRECTIONS = (
         6,
         "ist now divides a network differently if it has normalisation layers, such as BatchNorm",
         _divides_normalized_layers,
+    ),
+    Correction(
+        7,
+        "optimisers and weight decay now skip parameters that have no gradient",
+        _steps_unused_parameters,
     ),
 )
 

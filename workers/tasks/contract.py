@@ -61,6 +61,8 @@ class Task(ABC):
     """(offset in x, rows, columns) of each linear layer's weight."""
     paths: Sequence[Sequence[slice]] = ()
     """For each shard, the slices of x that it trains. If empty, every shard trains all of x."""
+    optional_parts: Sequence[slice] = ()
+    """The ``parts`` that may have no gradient. Optimisers skip one whose gradient is all zeros."""
     buffer_layout: BufferLayout | None = None
     """The buffers that each worker keeps, such as BatchNorm statistics; None if there are none."""
     worker_weights: NDArray | None = None

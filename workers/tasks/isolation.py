@@ -38,6 +38,7 @@ OPTIONAL = (
     "tensors",
     "tensor_names",
     "paths",
+    "optional_parts",
     "report",
     "load",
     "memory",

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
+from offbeat.core.missing_gradients import add_weight_decay
 from offbeat.core.renamed_members import renamed_members
 from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.contract import PROX, Task
@@ -41,24 +42,26 @@ class WithWeightDecay(TaskView):
         """The per-path task of a task with paths, also with weight decay."""
         return WithWeightDecay(self._viewed.task, self._weight_decay)
 
-    def _decay(self, x: Array, worker: NDArray) -> Array:
+    def _add_decay(self, gradients: Array, x: Array, worker: NDArray) -> Array:
         weights = self._viewed.worker_weights
         decay = self._weight_decay * x
-        return decay if weights is None else scale_rows(decay, weights[worker])
+        if weights is not None:
+            decay = scale_rows(decay, weights[worker])
+        return add_weight_decay(gradients, decay, self._viewed.optional_parts)
 
     def gradient(self, x: Array, worker: NDArray, draw: NDArray) -> tuple[Array, Array]:
         losses, gradients = self._viewed.gradient(x, worker, draw)
-        return losses, gradients + self._decay(x, worker)
+        return losses, self._add_decay(gradients, x, worker)
 
     slopes = gradient
 
     def full(self, x: Array, worker: NDArray) -> tuple[Array, Array]:
         """Return the losses and exact gradients over each job's whole shard."""
         losses, gradients = self._viewed.full(x, worker)
-        return losses, gradients + self._decay(x, worker)
+        return losses, self._add_decay(gradients, x, worker)
 
     def hessian(self, x: Array, v: Array, worker: NDArray, draw: NDArray) -> Array:
-        return self._viewed.hessian(x, v, worker, draw) + self._decay(v, worker)
+        return self._add_decay(self._viewed.hessian(x, v, worker, draw), v, worker)
 
     def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
         if self._viewed.worker_weights is not None:

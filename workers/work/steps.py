@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import as_declared
 from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ConfigError
+from offbeat.core.missing_gradients import preserve_unused
 from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt
 from offbeat.core.tensors import concatenate, get_namespace, is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress, find_progress
@@ -252,11 +253,15 @@ class LocalSteps(Work):
             t = state["steps"].tolist()
         rate = as_declared(column(rates, y))
         moments = [state[name] for name in self.inner.moments]
-        if custom_inner.is_builtin(self.inner):
-            self.inner.rows(task, y, g, rate, t, *moments)
-        else:
+        if not custom_inner.is_builtin(self.inner):
             instances = state.get(custom_inner.INSTANCE)
             custom_inner.step_custom(self.inner, task, y, g, rate, t, moments, instances)
+        elif optional := getattr(task, "optional_parts", ()):  # a user's task need not have it
+            dense_moments = [moment for moment in moments if moment.shape == y.shape]
+            with preserve_unused([y, *dense_moments], g, optional):
+                self.inner.rows(task, y, g, rate, t, *moments)
+        else:
+            self.inner.rows(task, y, g, rate, t, *moments)
 
 
 @WORK.register("local-steps")

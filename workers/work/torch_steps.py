@@ -23,6 +23,7 @@ from offbeat.core.deadline import check_deadline, get_deadline_s
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
+from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.schedules import LRSchedule, ScheduledRates, TorchSchedulerRates
@@ -86,6 +87,8 @@ class TorchSteps(LocalSteps):
             unwrapped.torch_model if isinstance(unwrapped, TorchTask) else make_vector_model(task)
         )
         self._names = list(task.parts)
+        parts = enumerate(task.parts.values())
+        self._optional = [index for index, part in parts if part in task.optional_parts]
         self._on_module = type(unwrapped).gradient is TorchTask.gradient and "gradient" not in vars(
             unwrapped
         )
@@ -401,8 +404,7 @@ class TorchSteps(LocalSteps):
 
         def train(model: TorchModel, seeded: Seeded, item: int) -> None:
             def set_gradient(step: int) -> Tensor:
-                for parameter, piece in zip(model.parameters(), model.split(g), strict=True):
-                    parameter.grad = piece.to_sparse(1) if self._is_sparse_only else piece
+                self._set_gradient(model, g)
                 return torch.zeros(())
 
             with seeded(index), model.loaded(y):
@@ -545,9 +547,15 @@ class TorchSteps(LocalSteps):
         )
         weight = 1.0 if task.worker_weights is None else float(task.worker_weights[shard[0]])
         gradient = torch.as_tensor(gradients[0], dtype=y.dtype) / weight
-        for parameter, piece in zip(model.parameters(), model.split(gradient), strict=True):
-            parameter.grad = piece
+        self._set_gradient(model, gradient)
         return torch.as_tensor(losses[0]) / weight
+
+    def _set_gradient(self, model: TorchModel, gradient: Tensor) -> None:
+        """Put ``gradient [d]`` into ``.grad`` of the parameters that have one."""
+        parameters = model.parameters()
+        for parameter, piece in zip(parameters, model.split(gradient), strict=True):
+            parameter.grad = piece.to_sparse(1) if self._is_sparse_only else piece
+        drop_zero_gradients([parameters[index] for index in self._optional])
 
 
 def make_vector_model(task: Task) -> TorchModel:

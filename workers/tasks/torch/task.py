@@ -278,7 +278,10 @@ class TorchTask(Task):
                 f"TorchTask: holdout={holdout} is used to measure accuracy, which cannot be "
                 "inferred from this loss. Pass accuracy=, or remove holdout."
             )
-        trials.check_repeatability(trial)
+        unused = trials.check_repeatability(trial)
+        if unused:  # other batches may leave out other parameters
+            unused |= trials.find_optional_parameters(trial, len(data.train))
+            self.optional_parts = [part for name, part in self.parts.items() if name in unused]
         for name, samples in data.evaluated.items():
             if name != TRAIN:
                 rows, _ = trials.choose_trial_rows(len(samples), self.batch)

@@ -38,6 +38,7 @@ Result = TypeVar("Result")
 
 log = getLogger("offbeat")
 FEW = 8  # the maximum number of samples in a trial batch
+OPTIONAL_BATCHES = 16  # that are searched for parameters without a gradient
 DTYPES = ("torch.float32", "torch.float64")
 CLOSE = 1e-3  # relative difference up to which two results count as equal apart from rounding
 DETERMINISM_ADVICE = (
@@ -478,8 +479,30 @@ def _check_mean_reduction(loss: Hits, outputs: Tensor, targets: Tensor, value: f
         )
 
 
-def check_repeatability(trial: Trial) -> None:
-    """Compute jobs a, a, b, an evaluation, b, a and an evaluation; repeats must be equal."""
+def find_optional_parameters(trial: Trial, samples: int) -> set[str]:
+    """Return the parameters that get no gradient from some random batch of the ``samples``."""
+    model = trial.model
+    shape = (OPTIONAL_BATCHES, len(trial.job_rows[0]))
+    optional: set[str] = set()
+    with trial.seeding():
+        for rows in rng(0, "trial").integers(samples, size=shape):
+            with model.loaded(trial.x.clone()):
+                subject = f"a job of {len(rows)} samples cannot be computed"
+                attempt(subject, model.backward, [trial.load_batch(rows)])
+                optional.update(_list_unused_parameters(model))
+    return optional
+
+
+def _list_unused_parameters(model: TorchModel) -> list[str]:
+    return [name for name, p in zip(model.names, model.parameters(), strict=True) if p.grad is None]
+
+
+def check_repeatability(trial: Trial) -> set[str]:
+    """Compute jobs a, a, b, an evaluation, b, a and an evaluation; repeats must be equal.
+
+    Returns:
+        The names of the parameters that had no gradient in one of the jobs.
+    """
     import torch
 
     model = trial.model
@@ -488,6 +511,7 @@ def check_repeatability(trial: Trial) -> None:
     points = [trial.x, trial.perturb()]  # two models expose state that depends on the parameters
     frozen = {name: p for name, p in model.named_parameters().items() if not p.requires_grad}
     checksums = _compute_checksums(frozen)
+    unused: set[str] = set()
     with trial.seeding() as seed:
 
         def job(index: int) -> Calls:
@@ -499,6 +523,7 @@ def check_repeatability(trial: Trial) -> None:
                 subject = f"a job of {len(rows[index])} samples cannot be computed"
                 loss = attempt(subject, model.backward, [batch])
                 numbers = torch.cat([loss.reshape(1).to(trial.x), model.read_gradient()])
+                unused.update(_list_unused_parameters(model))
             return Calls(tensors, fetched, numbers, drawn())
 
         def evaluate() -> Tensor:
@@ -528,6 +553,7 @@ def check_repeatability(trial: Trial) -> None:
                 "a job would depend on those before it. Make it a buffer (register_buffer), which "
                 "is kept per worker."
             )
+    return unused
 
 
 def _compute_checksums(tensors: Mapping[str, Tensor]) -> Sequence[Tensor]:
