@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from offbeat.runtime.api.result import Result
     from offbeat.runtime.calibration.calibrate import calibrate
     from offbeat.runtime.distributed.balanced_sampler import BalancedBatchSampler
+    from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
@@ -58,6 +59,7 @@ _EXPORTS = {
         "StorageError",
     ),
     "offbeat.runtime.distributed.balanced_sampler": ("BalancedBatchSampler",),
+    "offbeat.runtime.distributed.data.sampler": ("SharedBatchSampler",),
     "offbeat.runtime.distributed.optimizer": ("DistributedOptimizer",),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
@@ -88,6 +90,7 @@ __all__ = [
     "PeerError",
     "Refused",
     "Result",
+    "SharedBatchSampler",
     "Stop",
     "StopTraining",
     "StorageError",

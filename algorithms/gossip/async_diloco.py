@@ -49,6 +49,7 @@ class OuterRounds(Gossip):
 
     It is ``async-diloco``, which describes the arguments. With ``max_delay=0`` it is ``diloco``:
     all nodes take the same steps, and wait for the mean. ``outer`` is the outer optimiser.
+    Without ``weights``, the mean ignores the numbers of steps.
     """
 
     _family = "outer rounds"
@@ -63,7 +64,7 @@ class OuterRounds(Gossip):
         warmup_steps: int,
         max_delay: int = 0,
         carry: float = 1.0,
-        weights: Weights = "steps",
+        weights: Weights | None = "steps",
         step_counts: list[list[int]] | None = None,
     ) -> None:
         super().__init__({}, compressor)
@@ -114,12 +115,16 @@ class OuterRounds(Gossip):
 
     def compute_weight(self, steps: int, carried: int, local_steps: int) -> float:
         """Return the factor, about 1, of an update of ``steps``, of which some were ``carried``."""
+        if self.weights is None:
+            return 1.0
         if self.weights == "steps" or not steps:
             return steps / local_steps
         return local_steps / (steps - (1 - self.carry) * carried)
 
     def normalize_weights(self, steps: NDArray, local_steps: int) -> float:
         """Return the factor that turns the mean of the weighted updates into g."""
+        if self.weights is None:
+            return 1.0
         share = float(steps.mean()) / local_steps
         return 1 / share if share and self.weights == "steps" else share
 
@@ -137,7 +142,8 @@ class OuterRounds(Gossip):
     def apply_global_mean(self, node: Node, mean: NDArray) -> None:
         """Take the outer step, and carry over the node's steps since it sent its update."""
         node.anchor = node.anchor - self.outer.lr * self.outer._update_direction(node, mean)
-        node.x = node.anchor + self.carry * (node.x - node.sent)
+        has_stepped = node.x is not node.sent
+        node.x = node.anchor + self.carry * (node.x - node.sent) if has_stepped else node.anchor
         node.sent = None
         node.steps += 1
 

@@ -9,7 +9,7 @@ of the last step, or is small and also followed the step before. A sample of eac
 because a copy of the model per step would cost as much as the optimiser.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 import torch
@@ -19,10 +19,11 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import is_tensor, to_numpy
-from offbeat.runtime.distributed.parameters import LoopParameters, sample_entries
+from offbeat.runtime.distributed.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.parameters import LoopParameters, copy_to_tensor, sample_entries
 from offbeat.runtime.distributed.state_dicts import AnchorState, DetectorState
 from offbeat.runtime.distributed.transport import Transport
-from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_sgd
+from offbeat.runtime.experiment.training import is_all_reduce_sgd
 from offbeat.runtime.gossip.node.method_node import MethodNode
 
 SAMPLED_ENTRIES = 512  # of each parameter
@@ -103,8 +104,6 @@ FIELDS = {
 
 def find_fields(method: Gossip) -> Fields | None:
     """Return what an edit must reset; None if the method may take it for a local step."""
-    if has_outer_rounds(method):
-        return Fields(("anchor", "x", "sent"), ("u", "error"), ("anchor", "u"))
     if is_all_reduce_sgd(method):
         is_plain_mean = method.is_plain_sgd and method.lr == 1 and not method.momentum
         return None if is_plain_mean else Fields(("x",), ("u",), ("x", "u"))
@@ -120,29 +119,32 @@ class Anchors:
         unequal: Those that any rank has flagged, and whose anchors are not averaged yet.
     """
 
-    def __init__(self, parameters: LoopParameters, fields: Fields) -> None:
+    def __init__(
+        self, parameters: LoopParameters, fields: Fields, state: AnchorState | None
+    ) -> None:
         self._parameters = parameters
         self.fields = fields
         self.detector = EditDetector(parameters)
         self.flagged: set[int] = set()
         self.unequal: set[int] = set()
         self._frozen: set[int] = set()
+        if state is not None:
+            self.flagged, self.unequal, self._frozen = map(set, state["sets"])
+            self.detector.restore(state["detector"])
 
-    def reset_replaced(self, node: MethodNode, foreign: Collection[int]) -> bool:
-        """Restart the replaced parameters, and return whether there are any.
+    def reset_changed(self, node: MethodNode, optimizers: OptimizerSet) -> bool:
+        """Restart the replaced, frozen and unfrozen parameters, and return whether any is replaced.
 
-        An unwrapped optimiser trains the ``foreign`` ones, so changes to those alone do not count.
+        Changes to those alone that an unwrapped optimiser trains do not count.
         """
-        if not (replaced := self.detector.take_replaced()).difference(foreign):
-            return False
-        self._reset(node, replaced)
-        return True
-
-    def set_frozen(self, node: MethodNode, frozen: Collection[int]) -> None:
-        """Restart the parameters that were frozen or unfrozen since the last call."""
-        if changed := self._frozen.symmetric_difference(frozen):
-            self._frozen = set(frozen)
+        replaced = self.detector.take_replaced()
+        is_replaced = bool(replaced and replaced - optimizers.find_foreign())
+        if is_replaced:
+            self._reset(node, replaced)
+        if changed := self._frozen ^ optimizers.frozen:
+            self._frozen = set(optimizers.frozen)
             self._reset(node, changed)
+        return is_replaced
 
     def stop_frozen(self, node: MethodNode) -> None:
         """Remove the momentum that updates from before their freezing have given parameters."""
@@ -171,30 +173,32 @@ class Anchors:
         """Take the sums of the ranks' flags."""
         self.unequal.update(index for index, total in enumerate(sums) if total)
 
-    def average_unequal(self, node: MethodNode, transport: Transport) -> None:
-        """Give all ranks the same anchors and momenta again. Every rank must call it."""
-        parameters = self._parameters
+    def start_averaging(self, node: MethodNode, transport: Transport) -> Callable[[], None]:
+        """Start to give all ranks the same anchors and momenta again. Call the result to finish."""
+        sizes = self._parameters.sizes
         indices = sorted(self.unequal)
         self.unequal.clear()
+        started = []
         for name in self.fields.shared if indices else ():
-            if (own := getattr(node, name)) is None:
-                continue
-            result = parameters.as_tensor(own).clone()
-            all_pieces = result.split(parameters.sizes)
-            pieces = [all_pieces[index] for index in indices]
-            means = transport.compute_mean(torch.cat(pieces)).split([len(one) for one in pieces])
-            for piece, mean in zip(pieces, means, strict=True):
-                piece.copy_(mean)
-            setattr(node, name, result if is_tensor(own) else to_numpy(result))
-            if name == "anchor":  # the local progress since then stays
-                node.x = node.anchor + (node.x - own)
+            if (own := getattr(node, name)) is not None:
+                result = copy_to_tensor(own)
+                all_pieces = result.split(sizes)
+                pieces = [all_pieces[index] for index in indices]
+                wait = transport.start_sum(torch.cat(pieces) / len(transport.ranks))
+                started.append((name, own, result, pieces, wait))
+
+        def finish() -> None:
+            for name, own, result, pieces, wait in started:
+                means = wait().split([sizes[index] for index in indices])
+                for piece, mean in zip(pieces, means, strict=True):
+                    piece.copy_(mean)
+                setattr(node, name, result if is_tensor(own) else to_numpy(result))
+                if name == "anchor":  # the local progress since then stays
+                    node.x = node.anchor + (node.x - own)
+
+        return finish
 
     def state(self) -> AnchorState:
         """Return the state as plain values and tensors."""
         sets = [sorted(indices) for indices in (self.flagged, self.unequal, self._frozen)]
         return {"sets": sets, "detector": self.detector.state()}
-
-    def restore(self, state: AnchorState) -> None:
-        """Load what ``state`` returned."""
-        self.flagged, self.unequal, self._frozen = map(set, state["sets"])
-        self.detector.restore(state["detector"])

@@ -86,20 +86,20 @@ class BalancedBatchSampler(Sampler[list[int]]):
     def _attach(self) -> None:
         """Follow the steps of the model, which a new DistributedOptimizer may have taken over."""
         replica = self._replica = self._replica.find_latest()
-        if replica.has_outer_rounds:
+        if replica.setup.experiment.has_outer_rounds:
             raise ConfigError(
                 "BalancedBatchSampler: this method takes whole batches. Use a plain sampler; with "
-                "optimizer.epoch(loader), async-diloco gives slow ranks fewer steps instead."
+                "optimizer.batches(loader), async-diloco gives slow ranks fewer steps instead."
             )
         replica.transport.counts_stream_waits = True
-        replica.after_step["sampler"] = self._after_step
-        replica.find_weight = self._find_weight if self._is_weighted else None
+        replica.optimizers.after_step["sampler"] = self._after_step
+        replica.optimizers.find_weight = self._find_weight if self._is_weighted else None
 
     def _find_weight(self) -> float:
         """Return the samples of this rank's current step, relative to the ranks' mean."""
         sizes = list(islice(self._given, self._batches_per_step))
         # An all-reduce of gradients divides by the true sum, so all ranks need the same unit.
-        is_exact = self._replica.averager is not None
+        is_exact = self._replica.setup.averages_gradients
         unit = self._balancer.batch if is_exact else self._balancer.find_mean_size()
         return fmean(sizes) / unit if sizes else 1.0
 
@@ -131,7 +131,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
                 return
             self._attach()
             self._last_busy_s = None
-        transport, progress = self._replica.transport, self._replica.progress
+        transport, exchanges = self._replica.transport, self._replica.connection.exchanges
         node = transport.index
         balancer = self._balancer
         count = min(self._batches_per_step, len(self._given))
@@ -139,10 +139,10 @@ class BalancedBatchSampler(Sampler[list[int]]):
         busy_s = time.monotonic() - transport.waited_s
         if sizes and self._last_busy_s is not None:
             balancer.observe(node, busy_s - self._last_busy_s, sum(sizes) // count, count)
-            progress.set_speed(balancer.list_estimates().get(node, ()))
+            exchanges.set_speed(balancer.list_estimates().get(node, ()))
         self._last_busy_s = busy_s
         self._steps += 1
         if self._steps <= EARLY_STEPS or self._steps % READ_STEPS == 0:
-            speeds = enumerate(progress.read_speeds())
+            speeds = enumerate(exchanges.read_speeds())
             balancer.adopt_estimates({i: Estimate._make(speed) for i, speed in speeds if speed})
         self.batch_size = balancer.plan(node).size

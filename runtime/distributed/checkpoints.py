@@ -40,27 +40,66 @@ def save_state(
     # Accelerate writes only the state of rank 0, and knows no model that it has not wrapped.
     is_for_accelerate = is_called_by(ACCELERATE_CHECKPOINT)
     is_gathered = replica.uses_node and (is_gathered or is_for_accelerate)
-    if (is_gathered or replica.is_out_of_step) and replica.own_parameters is None:
-        replica.synchronize()
+    is_alone = replica.own_parameters is None and not _meet_to_save(replica, is_gathered)
     plain = optimizer.state_dict()
     entry: Entry = {"format": state_dicts.FORMAT, "settings": dict(settings)}
-    with replica.lock:
+    with replica.connection.lock:
         if replica.uses_node:
-            replica.loop.catch_up()
-            entry |= replica.loop.state()
+            entry |= replica.stepper.state()
             entry |= {"index": replica.transport.index, "optimizer": plain.get("state")}
+            entry["is_alone"] = is_alone
         if replica.uses_node or is_for_accelerate:
             entry |= _copy_model(replica)
-        entry |= {"steps": replica.steps, "bytes": replica.loop.node.counts["bytes"]}
+        entry |= {"steps": replica.optimizers.steps, "bytes": replica.connection.counts["bytes"]}
+        entry["loop"] = replica.loop.position.state()
     if is_called_by(TORCH_CHECKPOINT):  # its async_save writes while the optimiser steps
         entry = _copy_to_host(entry)
-    is_shared = not (replica.uses_node or replica.ranks.is_in_island)
+        if entry.get("optimizer"):
+            plain = {**plain, "state": _pad_state(optimizer, plain["state"])}
+    is_shared = not (replica.uses_node or replica.connection.ranks.is_in_island)
     entries = {ALL_RANKS if is_shared else name_rank(dist.get_rank()): entry}
     if is_gathered:
         all_entries: Any = [None] * dist.get_world_size() if dist.get_rank() == 0 else None
         dist.gather_object(_copy_to_host(entry), all_entries, dst=0, group=open_host_group())
         entries |= {name_rank(rank): one for rank, one in enumerate(all_entries or ()) if rank}
     return state_dicts.add_entries(plain, entries)
+
+
+def _meet_to_save(replica: Replica, is_gathered: bool) -> bool:
+    """Bring all ranks to one round if they may not be. Return False if the others do not save."""
+    if not (is_gathered or replica.monitor.is_out_of_step):
+        return True
+    if is_gathered or replica.meetings.do_all_call(is_optional=True):
+        replica.synchronize()
+        return True
+    replica.connection.warn_once(
+        "state_dict(): not all ranks have called it here, so a resumed run loses the others' "
+        "latest steps, and may repeat or skip what loader workers had fetched ahead. For an exact "
+        "state, call gather_state_dict() on all ranks, and save it on rank 0."
+    )
+    return False
+
+
+def _pad_state(optimizer: Optimizer, state: dict[int, Any]) -> dict[int, Any]:
+    """Add placeholders for unused parameters, which torch's loader expects. Loading drops them."""
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    first, example = next(iter(state.items()))
+    padded = dict(state)
+    for index, p in enumerate(parameters if isinstance(first, int) else ()):
+        if p.requires_grad and index not in state:
+            padded[index] = {
+                key: torch.zeros_like(p) if isinstance(value, Tensor) and value.ndim else value
+                for key, value in example.items()
+            }
+    return padded
+
+
+def _broadcast_entry(replica: Replica, entry: Entry) -> Entry:
+    """Return the entry of the first node."""
+    ranks = replica.connection.ranks
+    first = [_copy_to_host(entry)]
+    dist.broadcast_object_list(first, ranks.members[0], ranks.group, replica.transport.device)
+    return first[0]
 
 
 def _copy_to_host(entry: Entry) -> Entry:
@@ -72,7 +111,7 @@ def _copy_model(replica: Replica) -> Entry:
     parameters = replica.parameters
     hidden = replica.own_parameters
     frozen = parameters.list_frozen()
-    sums = zip(compute_checksums(frozen), replica.frozen_checksums, strict=True)
+    sums = zip(compute_checksums(frozen), parameters.frozen_checksums, strict=True)
     changed = [index for index, (now, first) in enumerate(sums) if now != first]
     return {
         "parameters": parameters.read_parameters() if hidden is None else hidden.clone(),
@@ -93,36 +132,34 @@ def _restore_model(replica: Replica, entry: Entry) -> None:
     frozen = parameters.list_frozen()
     for index, saved in entry.get("frozen", {}).items():
         frozen[index].copy_(saved)
-        replica.frozen_checksums[index] = None  # so that it is saved again
+        parameters.frozen_checksums[index] = None  # so that it is saved again
 
 
 def load_state(
     replica: Replica, optimizer: Optimizer, settings: Mapping[str, Any], state_dict: Any
 ) -> None:
     """Continue from a state dict. Every rank must call it, and all raise if one state is wrong."""
-    ranks = replica.ranks
+    ranks = replica.connection.ranks
     replica.check_not_averaged("load_state_dict()")
     replica.synchronize(checks_model=False)
     plain, entry = ranks.run_on_all(lambda: _select_entry(replica, settings, state_dict))
+    if any(ranks.gather(entry.get("is_alone"))):  # two such states may have different anchors
+        entry = _broadcast_entry(replica, entry)
     saved = ranks.gather((entry["steps"], entry["settings"][WORLD_SIZE], entry.get("index")))
     steps, sizes, indices = map(list, zip(*saved, strict=True))
     if len(sizes) > sizes[0] and any(steps) and not any(steps[sizes[0] :]):
         # torch.distributed.checkpoint has left the new ranks' own, empty entries in place.
-        first = [_copy_to_host(entry)]
-        dist.broadcast_object_list(first, ranks.members[0], ranks.group, replica.transport.device)
-        entry = entry if entry["steps"] else first[0]
+        first = _broadcast_entry(replica, entry)
+        entry = entry if entry["steps"] else first
         steps = steps[: sizes[0]]
     ranks.run_on_all(lambda: _check_same_checkpoint(replica, steps, sizes[0], indices))
+    ranks.run_on_all(lambda: _check_same_round(ranks.gather(state_dicts.count_sent_updates(entry))))
     if (state := entry.get("optimizer")) is not None and "param_groups" in plain:
         plain["state"] = _rename_state(state, plain["param_groups"])
     ranks.run_on_all(lambda: optimizer.load_state_dict(plain))
-    with replica.lock:
-        if "parameters" in entry:
-            _restore_model(replica, entry)
-        if replica.uses_node:
-            replica.loop.restore(entry)
-        replica.loop.node.counts["bytes"] = entry["bytes"]
-        replica.set_steps(entry["steps"])
+    if "parameters" in entry:
+        _restore_model(replica, entry)
+    replica.restore(entry)
     if replica.uses_node and is_called_by(f"{TORCH_CHECKPOINT}.state_dict"):
         _restore_after_model(replica, entry)
 
@@ -133,7 +170,7 @@ def _select_entry(
     """Return the plain optimiser's state, and this rank's entry or the nearest thing to it."""
     plain, entries = state_dicts.split_entries(state_dict)
     if not entries and not replica.uses_node:  # a checkpoint of DDP has all that is needed
-        return plain, {"settings": settings, "steps": 0, "bytes": 0}
+        return plain, state_dicts.add_position({"settings": settings, "steps": 0, "bytes": 0})
     if not entries:
         raise ConfigError(
             "load_state_dict: this is not the state of a DistributedOptimizer. Load the state of a "
@@ -171,12 +208,23 @@ def _check_same_checkpoint(replica: Replica, steps: list[int], size: int, indice
         if not _has_shared_anchor(replica):
             raise ConfigError(text)
         if not replica.setup.averages_gradients:
-            replica.warn_once("%s It continues with that node's local steps and moments.", text)
+            replica.connection.warn_once(
+                "%s It continues with that node's local steps and moments.", text
+            )
     if len(set(steps)) > 1:
         raise ConfigError(
             f"load_state_dict: the ranks' states are of different steps, {steps}. Load a "
             "checkpoint that all ranks completed. If they have unequal numbers of batches, call "
             "optimizer.synchronize() before saving."
+        )
+
+
+def _check_same_round(rounds: list[int]) -> None:
+    if len(set(rounds)) > 1:
+        raise ConfigError(
+            f"load_state_dict: the ranks' states are of different rounds, {rounds}. Load one of "
+            "them on all ranks. With unequal step_counts, call optimizer.synchronize() before "
+            "saving."
         )
 
 
@@ -198,9 +246,11 @@ def _restore_after_model(replica: Replica, entry: Entry) -> None:
 
     def remove() -> None:
         hook.remove()
-        replica.after_step.pop("restore", None)
+        replica.optimizers.after_step.pop("restore", None)
 
-    if earlier := replica.after_step.get("restore"):  # that of the model's other optimiser
+    if earlier := replica.optimizers.after_step.get(
+        "restore"
+    ):  # that of the model's other optimiser
         earlier()
     hook = replica.parameters.module.register_load_state_dict_post_hook(restore)
-    replica.after_step["restore"] = remove
+    replica.optimizers.after_step["restore"] = remove

@@ -1,87 +1,30 @@
-"""``optimizer.epoch``: a loop over the batches in which fast ranks may take more than slow ones."""
+"""``optimizer.epoch``: the batches of many steps of a ``BatchLoop``, in one loop.
+
+The script does not see the run's steps here. So this layer steps the schedulers for it, and lets a
+slow rank catch up if the script evaluates, saves or leaves by a counter of its own.
+"""
 
 import math
-import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import islice
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
-import torch.distributed as dist
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.runtime.distributed.groups import count_world_collectives
-from offbeat.runtime.distributed.outer_loop_node import OuterLoopNode
-from offbeat.runtime.distributed.replica import EPOCH_END, NO_CALL, Replica
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.batch_loop import MAX_LOADERS
+from offbeat.runtime.distributed.data.feeds import (
+    Feed,
+    LoaderFeed,
+    SamplerFeed,
+    find_length,
+    make_feed,
+)
+from offbeat.runtime.distributed.data.sampler import check_count
+from offbeat.runtime.distributed.meetings import Reason
+from offbeat.runtime.distributed.replica import Replica
 
-Batch = TypeVar("Batch")
-
-MAX_CLAIM = 16  # batches at a time
-END_SHARE = 4  # a rank claims at most this fraction of its part of the rest
-NEGLIGIBLE = 0.01  # the share of a step that a claim may take, without being made in advance
-
-
-class Tickets:
-    """One rank's claims on the batches that all ranks take together.
-
-    A thread claims a few in advance, so that a distant store delays no step. Towards the end the
-    claims shrink to one, so that a slow rank holds no batches which a fast one could take.
-
-    Args:
-        store: A connection of its own.
-        key: The same on all ranks, and never used before.
-        total: The batches of all ranks.
-    """
-
-    def __init__(self, store: dist.Store, key: str, total: int) -> None:
-        self._store = store
-        self._key = key
-        self._total = self._unclaimed = total
-        self._held = self._taken = 0
-        self._thread = ThreadPoolExecutor(1)
-        self._claim: Future[int] | None = None
-        self._claim_s = 0.0  # the longest that one has taken
-        self._taken_s = time.monotonic()
-
-    def take(self, share: float) -> bool:
-        """Return whether this rank, which takes about ``share`` of all batches, gets another."""
-        before_s, self._taken_s = self._taken_s, time.monotonic()
-        delay = self._claim_s / max(self._taken_s - before_s, 1e-9)  # of a claim, in steps
-        is_distant = delay > NEGLIGIBLE
-        fitting = min(MAX_CLAIM, self._taken, int(self._unclaimed * share / END_SHARE))
-        size = max(1, min(fitting, math.ceil(4 * delay)))  # half of them outlast two claims
-        if not self._held:
-            self._held = self._claim.result() if self._claim else self._add(size)
-            self._claim = None
-        if not self._held:
-            self._thread.shutdown()
-            return False
-        self._held -= 1
-        self._taken += 1
-        if (
-            self._claim is None
-            and self._held <= size // 2
-            and is_distant
-            and (fitting or delay > 1)
-        ):
-            self._claim = self._thread.submit(self._add, size)
-        return True
-
-    def _add(self, size: int) -> int:
-        """Claim ``size`` batches, and return how many of them were left."""
-        if self._unclaimed <= 0:
-            return 0
-        began_s = time.monotonic()
-        try:
-            self._unclaimed = self._total - self._store.add(self._key, size)
-        except dist.DistError as error:
-            raise ComputeError(
-                f"epoch(): the process group's store is gone, so rank 0 has ended. After a break, "
-                f"call optimizer.synchronize() on every rank. The backend reports: {error}"
-            ) from error
-        self._claim_s = max(self._claim_s, time.monotonic() - began_s)
-        return max(0, size + min(0, self._unclaimed))
+ROUNDING = 1e-6
+BREAK_GRACE = 2  # batches in which a rank may leave by itself, after it has seen another leave
 
 
 class Scheduler(Protocol):
@@ -91,26 +34,10 @@ class Scheduler(Protocol):
         """Set the rate of the next step."""
 
 
-def repeat_batches(loader: Iterable[Batch]) -> Iterator[Batch]:
-    """Yield the batches of ``loader`` pass after pass, until a pass is empty."""
-    has_batches = True
-    while has_batches:
-        has_batches = False
-        for batch in loader:
-            has_batches = True
-            yield batch
+class Schedule:
+    """Steps an epoch's schedulers, and counts those ``steps``."""
 
-
-class Epoch(Generic[Batch]):
-    """One rank's part of an epoch. ``DistributedOptimizer.epoch`` describes the arguments."""
-
-    def __init__(
-        self,
-        replica: Replica,
-        loader: Iterable[Batch],
-        scheduler: Scheduler | Sequence[Scheduler] | None,
-        steps: int | None,
-    ) -> None:
+    def __init__(self, scheduler: Scheduler | Sequence[Scheduler] | None) -> None:
         given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
         self._schedulers = [one for one in given if one is not None]
         for one in self._schedulers:
@@ -119,176 +46,356 @@ class Epoch(Generic[Batch]):
                     f"epoch(): {type(one).__name__} is no scheduler that advances with every step. "
                     "Leave it out, and step it yourself after the loop."
                 )
-        if steps is not None and (type(steps) is not int or steps < 1):
-            raise ConfigError(
-                f"epoch(): steps must be a whole number of at least 1, not {steps!r}."
-            )
-        self._replica = replica
-        self._loader = loader
-        self._given_length = steps
-        self._scheduled = 0  # how often it has stepped the schedulers
-        self._scheduler_counts = self._read_scheduler_counts()
-        # If ranks take unequal steps:
-        self._length = 0.0  # the mean of their batches
-        self._first_position = 0.0
-        self._batches = self._steps = 0  # of this rank
-        self._steps_per_batch = 0.0  # below 1 if gradients are accumulated
+        self.steps = 0
+        self._counts = self._read_counts()
 
-    def __iter__(self) -> Iterator[Batch]:
-        replica = self._replica
-        replica.check_not_averaged("epoch()")
-        callback = replica.after_step["epoch"] = self._after_step
-        try:
-            if replica.setup.is_timed:
-                yield from self._iterate_timed()
-            elif self._given_length is None:
-                yield from self._loader
-            else:
-                yield from islice(repeat_batches(self._loader), self._given_length)
-        finally:
-            if replica.after_step.get("epoch") is callback:  # else a later epoch has begun
-                del replica.after_step["epoch"]
-                self._follow_clock(False)
-
-    # -- The schedule ----------------------------------------------------------------------------
-
-    def _read_scheduler_counts(self) -> list[int | None]:
+    def _read_counts(self) -> list[int | None]:
         return [getattr(one, "last_epoch", None) for one in self._schedulers]
 
-    def _after_step(self) -> None:
-        self._steps += 1
-        if not self._replica.setup.is_timed:
-            self._advance_schedulers(self._steps)
-            return
-        self._steps_per_batch = self._steps / self._batches
-        position = self._loop.node.pacer.position - self._first_position
-        self._advance_schedulers(min(position, self._length * self._steps_per_batch - 1))
+    @property
+    def is_untouched(self) -> bool:
+        """Whether the script has neither stepped nor loaded them."""
+        return self._read_counts() == self._counts
 
-    def _advance_schedulers(self, steps: float) -> None:
-        if self._read_scheduler_counts() != self._scheduler_counts:
+    def advance_to(self, steps: float) -> None:
+        """Step them until they have taken the whole ``steps``."""
+        if not self.is_untouched:
             raise ConfigError(
                 "epoch(): it steps the scheduler, and the loop does so too. Remove "
                 "scheduler.step() from the loop."
             )
-        while self._scheduled + 1 <= steps + 1e-6:
-            self._scheduled += 1
+        while self.steps + 1 <= steps + ROUNDING:
+            self.steps += 1
             for scheduler in self._schedulers:
                 scheduler.step()
-        self._scheduler_counts = self._read_scheduler_counts()
+        self._counts = self._read_counts()
 
-    # -- Unequal steps ---------------------------------------------------------------------------
 
-    @property
-    def _loop(self) -> OuterLoopNode:
-        assert isinstance(self._replica.loop, OuterLoopNode)
-        return self._replica.loop
+class Epoch:
+    """An epoch in which every rank takes every step. ``optimizer.epoch`` has the arguments."""
 
-    def _follow_clock(self, follows: bool) -> None:
-        replica = self._replica
-        if replica.setup.is_timed:
-            self._loop.follows_clock = follows
-            replica.is_out_of_step |= follows
-            (replica.in_timed_epoch.add if follows else replica.in_timed_epoch.discard)(replica)
+    def __init__(
+        self, replica: Replica, loader: Iterable[Any], schedule: Schedule, steps: int | None
+    ) -> None:
+        if steps is not None:
+            check_count("epoch(): steps", steps)
+        self._replica = replica
+        self._position = replica.loop.position
+        self._loader = loader
+        self._schedule = schedule
+        self._given_length = steps
+        self._batches = self._steps = 0  # of this rank
+        # Both counts after the first batch that had a step, and after the last.
+        self._first = self._last = 0, 0
+        self._due_steps = math.inf  # those that belong to this epoch, once its loop has ended
 
-    def _count_batches(self) -> int:
-        loader: Any = self._loader
+    def __iter__(self) -> Iterator[Any]:
+        self._replica.check_not_averaged("epoch()")
+        self._replica.loop.check_may_continue("epoch()")
+        self._position.counts_calls = False
+        # The hook outlives the loop, since a prefetcher's last steps come after its end.
+        self._replica.optimizers.after_step["epoch"] = self._after_step
         try:
-            return self._given_length or len(loader)
-        except TypeError:
+            yield from self._iterate()
+        except BaseException:
+            self._due_steps = 0
+            raise
+        batches, steps = self._measure_span()
+        self._due_steps = self._batches * steps / batches + ROUNDING if batches else 0
+
+    def _iterate(self) -> Iterator[Any]:
+        if self._given_length is None and isinstance(make_feed(self._loader), LoaderFeed):
+            yield from self._iterate_in_lock_step(self._loader)
+            return
+        feed = self._open_feed(is_resumed=False)
+        left = math.ceil(self._count_tickets_left(feed) / self._replica.loop.nodes)
+        yield from self._iterate_in_lock_step(self._fetch_in_lock_step(self._given_length or left))
+
+    def _open_feed(self, is_resumed: bool) -> Feed:
+        feed = self._replica.loop.open_feed(self._loader, MAX_LOADERS if self._given_length else 1)
+        if isinstance(feed, LoaderFeed):
+            feed.sets_epoch = False
+            if not is_resumed and (self._given_length is None or feed.is_reshuffled):
+                feed.restart()
+                feed.share_generator()
+        return feed
+
+    def _count_tickets_left(self, feed: Feed) -> int:
+        """Return the batches of all nodes until the end of a shared sampler's epoch; else 0."""
+        if not isinstance(feed, SamplerFeed):
+            return 0
+        left = feed.plan.find_epoch(feed.slots).batches.stop - feed.slots
+        return math.ceil(left / len(self._replica.connection.island))
+
+    def _fetch_in_lock_step(self, count: int) -> Iterator[Any]:
+        for _ in range(count):
+            replica = self._replica.find_latest()
+            feed = replica.loop.open_feed(self._loader)
+            slot = replica.loop.take_slots(feed, 1) + replica.transport.index
+            if not (batch := replica.loop.fetch(feed, slot)):
+                return
+            yield batch[0]
+
+    def _iterate_in_lock_step(self, batches: Iterable[Any]) -> Iterator[Any]:
+        for batch in batches:
+            loop = self._replica.find_latest().loop
+            loop.take_turn()
+            self._batches += 1
+            yield batch
+            if loop.is_last_turn:
+                self._position.should_stop = True
+                return
+
+    def _after_step(self) -> None:
+        if self._steps + 1 > self._due_steps:
+            del self._replica.optimizers.after_step["epoch"]
+            return
+        self._steps += 1
+        self._last = self._batches, self._steps
+        if self._first[0] in (0, self._batches):
+            self._first = self._last
+        self._schedule_step()
+
+    def _schedule_step(self) -> None:
+        self._schedule.advance_to(self._schedule.steps + 1)
+
+    def _measure_span(self) -> tuple[int, int]:
+        """Return the batches and the steps between two steps, which show any accumulation."""
+        return self._last[0] - self._first[0], self._last[1] - self._first[1]
+
+
+class Report(NamedTuple):
+    """A rank's part in an asynchronous epoch, as the others learn it at a meeting."""
+
+    counters: tuple[int, int, int, int]  # batches and steps, in this epoch and in all
+    span: tuple[int, int]
+    first: tuple[int, int]  # the batches and steps until its first step in this epoch
+    has_left: bool
+    wants_stop: bool
+
+
+class AsyncEpoch(Epoch):
+    """An epoch whose batches are taken by whichever rank is free."""
+
+    _has_left = False
+    _is_shared = False
+
+    def _iterate(self) -> Iterator[Any]:
+        replica, loop = self._replica, self._replica.loop
+        self._start()
+        try:
+            self._first_ticket = self._skipped
+            while replica.stepper.current is not replica.stepper:  # the warm-up
+                if self._first_ticket >= self._total or self._position.should_stop:
+                    self._finish()
+                    return
+                yield from self._iterate_in_lock_step(self._fetch_in_lock_step(1))
+                self._first_ticket += loop.nodes
+            yield from self._iterate_shared()
+        except GeneratorExit:
+            replica.connection.board.post_break([self._number, *self._list_counters()])
+            raise
+        finally:
+            self._has_left = True
+
+    def _start(self) -> None:
+        replica, position = self._replica, self._position
+        length = self._given_length or find_length(self._loader)
+        if length is None:
             raise ConfigError(
                 "epoch(): the loader has no length, so the ranks cannot share its batches. Pass "
                 "steps, the number of batches that each would take under DDP."
-            ) from None
-
-    def _iterate_timed(self) -> Iterator[Batch]:
-        replica = self._replica
-        length = self._count_batches()
-        pacer = self._loop.node.pacer
-        starts = replica.synchronize(
-            make_note=lambda: (length, pacer.run_position + pacer.steps + (pacer.sent_steps or 0))
-        )
-        total, positions = map(sum, zip(*starts, strict=True))
-        self._length = total / len(starts)
-        self._first_position = positions / len(starts)
-        replica.batches = 0, replica.batches[1]
-        self._follow_clock(True)
-        self._loop.restart_clock()
-        batches = repeat_batches(self._loader)
-        while replica.averager is not None and self._batches < self._length:  # the warm-up
-            if not (yield from self._give_batch(batches)):
-                break
-        tickets = self._open_tickets(total - len(starts) * self._batches)
-        while self._take_ticket(tickets) and (yield from self._give_batch(batches)):
-            pass
-        steps_per_batch = yield from self._wait_for_others(batches)
-        replica.is_out_of_step = False
-        self._advance_schedulers(self._length * steps_per_batch)
-
-    def _open_tickets(self, total: int) -> Tickets | None:
-        replica = self._replica
-        if not replica.ranks.leads_island:
-            return None
-        store: Any = replica.ranks.group.get_group_store()
-        own_store = store.clone() if hasattr(store, "clone") else store  # older torch lacks it
-        return Tickets(own_store, f"offbeat/{replica.name}/epoch/{replica.calls}", total)
-
-    def _take_ticket(self, tickets: Tickets | None) -> bool:
-        replica = self._replica
-        share = 1 / (self._loop.node.pacer.rate * len(replica.ranks.members))
-        with replica.transport.waiting_for(()):
-            has_ticket = tickets is not None and tickets.take(share)
-        return bool(replica.ranks.find_island_maxima(has_ticket)[0])
-
-    def _give_batch(self, batches: Iterator[Batch]) -> Generator[Batch, None, bool]:
-        """Yield the next batch, and return False if there is none."""
-        replica = self._replica
-        for batch in islice(batches, 1):
-            self._batches += 1
-            replica.batches = self._batches, replica.batches[1] + 1
-            calls = replica.calls
-            collectives = count_world_collectives(replica.parameters.device)
-            yield batch
-            if replica.is_closed:
-                raise ConfigError(
-                    "epoch(): its DistributedOptimizer was closed or replaced inside the loop. Do "
-                    "that between two epochs."
-                )
-            if replica.calls != calls:
-                self._note_call()
-            elif count_world_collectives(replica.parameters.device) != collectives:
-                raise ConfigError(
-                    "epoch(): the loop makes a collective call, such as an all_reduce for a log or "
-                    "SyncBatchNorm, but with async-diloco the ranks take unequal numbers of steps. "
-                    "Move it behind the loop or into averaged(), and use plain BatchNorm."
-                )
-            return True
-        return False
-
-    def _note_call(self) -> None:
-        self._loop.restart_clock()
-        if dist.get_rank() == 0:
-            self._replica.warn_once(
-                "async-diloco: evaluating or saving inside epoch() makes the fast ranks wait until "
-                "the slow ones reach the same step. Do it between two epochs; "
-                "epoch(loader, steps=...) makes short ones."
             )
+        self._total = total = sum(replica.meetings.synchronize(lambda: length, Reason.LOOP_START))
+        replica.meetings.after.pop("epoch", None)
+        replica.loop.end_sharing()
+        self._number = replica.meetings.count
+        self._history = history = position.epochs
+        # A script that passes a shorter loader has skipped the used batches itself.
+        is_same_length = abs(history.total - total) < max(history.nodes, replica.loop.nodes)
+        is_same_length |= history.total * replica.loop.nodes == total * history.nodes
+        is_resumed = position.is_resumed and history.taken < history.total and is_same_length
+        self._feed = self._open_feed(is_resumed)
+        position.is_resumed = False
+        if isinstance(self._feed, SamplerFeed) and self._given_length is None:
+            self._skipped = total - self._count_tickets_left(self._feed)
+            is_resumed = not history.extra_batches and self._skipped >= replica.loop.nodes
+        elif is_resumed:
+            self._skipped = history.taken * total // history.total
+        else:
+            self._skipped = max(0, min(history.extra_batches, total - replica.loop.nodes))
+        history.extra_batches = max(0, history.extra_batches - self._skipped)
+        if is_resumed and history.total:
+            self._schedule.steps = (
+                history.scheduled * history.nodes * total // (history.total * replica.loop.nodes)
+            )
+        self._first_step = position.step - self._schedule.steps
+        history.total, history.nodes, history.taken = total, replica.loop.nodes, self._skipped
+        replica.meetings.after["epoch"] = self._exchange_reports
 
-    def _wait_for_others(self, batches: Iterator[Batch]) -> Generator[Batch, None, float]:
-        """End the epoch, and return its steps per batch.
+    def _iterate_shared(self) -> Iterator[Any]:
+        replica, loop = self._replica, self._replica.loop
+        loop.share_batches("epoch()", self._first_ticket)
+        self._feed = loop.open_feed(self._loader)
+        self._is_shared = True
+        beyond_break = 0
+        while (ticket := loop.take_ticket(self._total)) is not None:
+            if not (yield from self._give_batch(ticket)):
+                break
+            number, *counters = replica.connection.board.last_break or [-1]
+            beyond_break += number == self._number and not self._is_behind(counters)
+            if beyond_break > BREAK_GRACE:
+                self._warn_of_break()
+                return
+        yield from self._wait_for_others()
 
-        If other ranks wait in a call that the loop makes, this one first catches up to make it too.
-        """
-        replica = self._replica
+    def _give_batch(self, ticket: int) -> Generator[Any, None, bool]:
+        """Yield the batch of a ticket, and return False if the loader has none."""
+        replica, monitor = self._replica, self._replica.monitor
+        with monitor.in_batch():
+            batch = replica.loop.fetch(self._feed, ticket - self._first_ticket)
+        if not batch:
+            return False
+        self._advance_schedule(ticket, is_before_batch=True)
+        self._batches += 1
+        self._position.epoch_batches += 1
+        rate = replica.optimizers.lr
+        expected_meetings = first_meeting = replica.meetings.count
+
+        def meet_before_collective() -> None:
+            nonlocal expected_meetings
+            expected_meetings += 1  # it is valid if the script goes on to evaluate or save
+            replica.meetings.synchronize()
+
+        with monitor.in_batch(meet_before_collective):
+            yield batch[0]
+        if replica.is_closed or monitor.loop is None:
+            raise ConfigError(
+                "epoch(): its DistributedOptimizer was closed, replaced or loaded inside the loop. "
+                "Do that between two epochs."
+            )
+        if replica.meetings.count > expected_meetings:
+            replica.stepper.follow_clock(True)
+            replica.connection.warn_on_first_rank(
+                "epoch(): evaluating or saving inside it makes the fast ranks wait until the slow "
+                "ones reach the same step. Use optimizer.batches(), or do it between two epochs."
+            )
+        elif expected_meetings > first_meeting:
+            monitor.refuse_collective()
+        elif self._schedule.is_untouched and self._batches > 1:
+            self._check_rate(rate)
+        return True
+
+    # -- The schedule ----------------------------------------------------------------------------
+
+    def _schedule_step(self) -> None:
+        if not self._is_shared:
+            super()._schedule_step()
+            self._history.taken = self._skipped + self._batches * self._replica.loop.nodes
+            self._history.scheduled = self._schedule.steps
+
+    def _check_rate(self, before: object) -> None:
+        rate = self._replica.optimizers.lr
+        if not isinstance(rate, float) or rate == before:
+            return
+        text = (
+            "epoch(): the loop sets the learning rate, but a rank's own count of steps is not the "
+            "run's. Compute it from optimizer.run_step, pass scheduler=, or use "
+            "optimizer.batches()."
+        )
+        if rate < 0:
+            self._replica.connection.board.fail_on_all_ranks(f"{text} It has reached {rate:.3g}.")
+        self._replica.connection.warn_on_first_rank(text)
+
+    def _advance_schedule(self, tickets: int, is_before_batch: bool = False) -> None:
+        """Advance the schedule to where it is under DDP after that many batches of all nodes."""
+        history, nodes = self._history, self._replica.loop.nodes
+        ratio = history.steps_per_batch
+        if is_before_batch:
+            batches, steps = self._measure_span()
+            ratio = steps / batches if batches else ratio or self._last[1] / max(self._last[0], 1)
+        spare = history.spare_batches if history.carries_spare else 0.0
+        last = (spare + self._total / nodes) * ratio - is_before_batch
+        self._schedule.advance_to(min((spare + tickets / nodes) * ratio, last))
+        history.scheduled = self._schedule.steps
+        self._position.step = self._first_step + self._schedule.steps
+
+    # -- Meetings --------------------------------------------------------------------------------
+
+    def _list_counters(self) -> tuple[int, int, int, int]:
+        """Return what a script may count to decide when it evaluates, saves or leaves."""
+        all_steps = self._replica.connection.board.own.steps
+        return self._batches, self._steps, self._position.epoch_batches, all_steps
+
+    def _is_behind(self, counters: Sequence[int]) -> bool:
+        return any(
+            own < theirs for own, theirs in zip(self._list_counters(), counters, strict=True)
+        )
+
+    def _exchange_reports(self) -> None:
+        """Bring the schedule to the batches that all ranks have taken."""
+        replica, history = self._replica, self._history
+        ranks = replica.connection.ranks
+        wants_stop = bool(ranks.find_island_maxima(self._position.wants_stop)[0])
+        own = Report(
+            self._list_counters(), self._measure_span(), self._first, self._has_left, wants_stop
+        )
+        self._reports = reports = ranks.gather(own)
+        history.taken = self._skipped + sum(one.counters[0] for one in reports)
+        if batches := sum(one.span[0] for one in reports):
+            history.steps_per_batch = sum(one.span[1] for one in reports) / batches
+        elif not history.steps_per_batch:  # a rank's very first step shows it too
+            history.steps_per_batch = max(
+                one.first[1] / max(one.first[0] + one.counters[2] - one.counters[0], 1)
+                for one in reports
+            )
+        firsts = [one.first[0] for one in reports if one.first[0]]
+        history.carries_spare |= any((at + 0.5) * history.steps_per_batch < 1 for at in firsts)
+        if self._is_shared and self._schedule.is_untouched:
+            self._advance_schedule(history.taken)
+        if all(one.has_left for one in reports):
+            del replica.meetings.after["epoch"]
+
+    def _wait_for_others(self) -> Iterator[Any]:
+        """End the epoch. If others wait in a call of the loop, first catch up to make it too."""
+        loop, meetings = self._replica.loop, self._replica.meetings
         while True:
-            arrivals = replica.meet(EPOCH_END, lambda: self._steps_per_batch)
-            callers = [one for one in arrivals if one.reason != EPOCH_END]
+            pairs = zip(meetings.meet(Reason.EPOCH_END), self._reports, strict=True)
+            callers = [report for one, report in pairs if one.reason is not Reason.EPOCH_END]
             if not callers:
-                return max(one.note for one in arrivals)
-            # The loop may count its batches within the epoch, or over all epochs.
-            lag = max(one.batches[at] - replica.batches[at] for one in callers for at in (0, 1))
-            calls = replica.calls
-            for _ in range(lag):
-                if not (yield from self._give_batch(batches)) or replica.calls != calls:
+                break
+            goal = [max(values) for values in zip(*(one.counters for one in callers), strict=True)]
+            count, limit = meetings.count, self._batches + max(goal)
+            while meetings.count == count and self._is_behind(goal) and self._batches < limit:
+                ticket = loop.take_ticket(math.inf, ignores_stop=True)
+                if ticket is None or not (yield from self._give_batch(ticket)):
                     break
-            if replica.calls == calls:
-                replica.meet(NO_CALL)
+            if meetings.count == count and all(one.has_left for one in callers):
+                self._warn_of_break()
+                return
+            if meetings.count == count:
+                meetings.meet(Reason.NO_CALL)
+        self._position.should_stop = any(one.wants_stop for one in self._reports)
+        if not self._position.should_stop:
+            self._advance_schedule(self._total)
+        self._finish()
+
+    def _warn_of_break(self) -> None:
+        self._replica.connection.warn_once(
+            "epoch(): another rank has left the loop, so this one leaves it too. To stop all ranks "
+            "at once, call optimizer.request_stop()."
+        )
+
+    def _finish(self) -> None:
+        history, loop = self._history, self._replica.loop
+        del self._replica.meetings.after["epoch"]
+        loop.end_sharing()
+        if self._position.should_stop and history.taken < self._total:
+            return
+        if self._is_shared:
+            scheduled = self._schedule.steps / (history.steps_per_batch or math.inf)
+            history.spare_batches = max(
+                0.0, history.spare_batches + self._total / loop.nodes - scheduled
+            )
+        history.extra_batches += max(0, history.taken - self._total)
+        history.total = history.taken = history.scheduled = 0

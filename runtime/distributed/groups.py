@@ -1,7 +1,10 @@
-"""Process groups of our own, with the backend and the timeout that the user chose for theirs."""
+"""Process groups and a store of our own, with the backend and timeout that the user chose."""
 
 import logging
 import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, TypedDict
 from weakref import WeakKeyDictionary
@@ -9,10 +12,16 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from offbeat.core.errors import ComputeError
+
 log = logging.getLogger("offbeat")
 
 # Each group has threads and connections, so this one is made once per default group.
 _host_groups: WeakKeyDictionary[dist.ProcessGroup | None, dist.ProcessGroup] = WeakKeyDictionary()
+_stores: WeakKeyDictionary[dist.ProcessGroup, dist.Store] = WeakKeyDictionary()
+
+MIN_PAUSE_S = 0.001  # between two reads of the store
+MAX_PAUSE_S = 0.05
 
 
 class GroupSettings(TypedDict, total=False):
@@ -65,10 +74,48 @@ def warn_of_launch_order(group: dist.ProcessGroup, device: torch.device) -> None
         )
 
 
-def count_world_collectives(device: torch.device) -> int:
-    """Return how many collectives the default group has started; 0 if its backend does not say."""
+def connect_by_gloo(group: dist.ProcessGroup, store: dist.Store) -> dist.ProcessGroupGloo:
+    """Return new connections between the ranks of ``group``, which end with the result.
+
+    Unlike ``new_group``, it needs only these ranks. No other call may use the keys of ``store``.
+    """
+    return dist.ProcessGroupGloo(store, group.rank(), group.size(), find_timeout(group))
+
+
+def open_store(prefix: str) -> dist.Store:
+    """Return a part of the job's store, on a connection that the script's waits do not block."""
     world: Any = dist.group.WORLD
-    kinds = [kind for kind in world._device_types if kind.type in ("cpu", device.type)]
-    backends = [world._get_backend(kind) for kind in kinds]
-    counting = [backend for backend in backends if backend.name() in ("gloo", "nccl")]
-    return sum(backend._get_sequence_number_for_group() for backend in counting)
+    if world not in _stores:
+        store = world.get_group_store()
+        _stores[world] = store.clone() if hasattr(store, "clone") else store  # older torch lacks it
+    return dist.PrefixStore(prefix, _stores[world])
+
+
+def try_to_set(store: dist.Store, key: str, value: Any) -> bool:
+    """Return False if the store is gone: rank 0 may host it, and end before a distant rank does."""
+    try:
+        store.set(key, value)
+    except dist.DistError as error:
+        log.info("the process group's store is gone: %s", error)
+        return False
+    return True
+
+
+@contextmanager
+def explaining_lost_store() -> Iterator[None]:
+    """Turn an error of the store into a ComputeError."""
+    try:
+        yield
+    except dist.DistError as error:
+        raise ComputeError(
+            "the process group's store is gone, so rank 0 has ended. Call optimizer.close() on "
+            f"every rank after the loop. The backend reports: {error}"
+        ) from error
+
+
+def poll_until_timeout(timeout_s: float) -> Iterator[None]:
+    """Yield after pauses that grow with the wait, until ``timeout_s`` have passed."""
+    began_s = time.monotonic()
+    while (waited_s := time.monotonic() - began_s) < timeout_s:
+        yield
+        time.sleep(min(max(waited_s / 8, MIN_PAUSE_S), MAX_PAUSE_S))

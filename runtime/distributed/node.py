@@ -14,10 +14,12 @@ from offbeat.algorithms.compression.contract import decode
 from offbeat.core.array_types import Array
 from offbeat.core.state import dump_state, load_state
 from offbeat.core.tensors import to_numpy
+from offbeat.runtime.distributed.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.transport import Exchange, Transport, WireItem
 from offbeat.runtime.gossip.node.effects import Effect, Send
 from offbeat.runtime.gossip.node.items import EMPTY_ITEM, DecodedItem, PackedVector
 from offbeat.runtime.gossip.node.network import LocalView, Network
+from offbeat.runtime.gossip.node.outer import OuterNode
 from offbeat.runtime.gossip.node.parts import REGULAR, MessagePart
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 
@@ -31,9 +33,9 @@ class DistributedNode(SynchronousNode):
     """
 
     def __init__(self, network: Network, transport: Transport) -> None:
+        self._transport = transport
         super().__init__(network, transport.index)
         self.tolerates_failures = False
-        self._transport = transport
         self._in_flight: dict[tuple[int, str], Exchange] = {}  # by round and part, as posted
         self.is_contribution_mean = False
         """Whether the caller's gradients, which the method all-reduces, are means already."""
@@ -87,19 +89,11 @@ class DistributedNode(SynchronousNode):
         schedule = self.network.all_reduce
         assert schedule is not None
         if not self.is_contribution_mean:
-            self.count_all_reduce(sum(vector.nbytes for vector in vectors))
+            nbytes = sum(vector.nbytes for vector in vectors)
+            self.counts.update(self._transport.count_all_reduce(nbytes, schedule.messages))
             vectors = [self._transport.compute_mean(vector) for vector in vectors]
         self._apply_means(*vectors)
         return [self._finish_round()]
-
-    def count_all_reduce(self, nbytes: int) -> None:
-        """Count this node's share of an all-reduce of ``nbytes``, as the simulator does."""
-        assert self.network.all_reduce is not None
-        for key, total in (
-            ("bytes", 2 * (self.n - 1) * nbytes),
-            ("messages", self.network.all_reduce.messages),
-        ):
-            self.counts[key] += total // self.n + (self.i < total % self.n)
 
     def _unacknowledged(self) -> list[Send]:
         return []  # the backend loses nothing
@@ -122,3 +116,29 @@ class DistributedNode(SynchronousNode):
         if "in_flight" in state:
             for (k, kind), outgoing in load_state(None, state["in_flight"]).items():
                 self._post(k, kind, outgoing)
+
+
+class DistributedOuterNode(DistributedNode, OuterNode):
+    """An ``OuterNode`` of the torch engine. It takes the arguments of ``DistributedNode``."""
+
+    def _choose_transfer(self) -> CollectiveTransfer:
+        self._transfer = CollectiveTransfer(
+            self._transport, self.network, lambda counts: self.counts.update(counts)
+        )
+        return self._transfer
+
+    def _wait_for_result(self) -> bool:
+        self._transfer.wait()
+        return True
+
+    def discard_messages(self) -> None:
+        self._transfer.wait()
+
+    def _node_state(self) -> dict[str, Any]:
+        """A transfer cannot be repeated, since other ranks may have applied it. So it waits."""
+        self._transfer.wait()
+        return super()._node_state() | {"means": dump_state(self._transfer.means)}
+
+    def _restore_node(self, state: dict[str, Any]) -> None:
+        super()._restore_node(state)
+        self._transfer.means = load_state(None, state["means"])

@@ -2,9 +2,9 @@
 
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
-from typing import Any, NoReturn, Self
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NoReturn, Self, TypeVar, overload
 
 import torch
 import torch.distributed as dist
@@ -15,17 +15,18 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.distributed import checkpoints, state_dicts
-from offbeat.runtime.distributed.epochs import Batch, Epoch, Scheduler
-from offbeat.runtime.distributed.gradients import GradientAverager
+from offbeat.runtime.distributed.data.sampler import check_count
+from offbeat.runtime.distributed.epochs import AsyncEpoch, Epoch, Schedule, Scheduler
+from offbeat.runtime.distributed.records import RunStats
 from offbeat.runtime.distributed.replica import Replica
-from offbeat.runtime.distributed.scaling import unscale_and_average, unscale_gradients
 from offbeat.runtime.distributed.settings import check_optimized_parameters
 from offbeat.runtime.distributed.stages import open_replica
+from offbeat.runtime.distributed.steppers.base import Closure
 from offbeat.topologies.convert import TopologyLike
 
 _numbers = itertools.count()  # of the wrappers
 
-Closure = Callable[[], Any]
+Batch = TypeVar("Batch")
 
 
 def _share(name: str) -> Any:
@@ -104,8 +105,8 @@ class DistributedOptimizer(Optimizer):
         else:
             self._inner = optimizer
         super().__setstate__({})  # unlike __init__, it sets up the hooks but adds no groups
-        replica.members.add(self._number, self._inner)
-        if any(replica.ranks.gather(state_dicts.KEY in self.param_groups[0])):
+        replica.optimizers.add(self._number, self._inner)
+        if any(replica.connection.ranks.gather(state_dicts.KEY in self.param_groups[0])):
             self.load_state_dict(self._inner.state_dict())  # it was loaded before wrapping
         if replica.parameters.device.type == "cpu":
             retain_freed_memory()  # every round frees and allocates whole models
@@ -116,13 +117,13 @@ class DistributedOptimizer(Optimizer):
 
     @property
     def _is_open(self) -> bool:
-        return not self._replica.is_closed and self._number in self._replica.members.allowed
+        return not self._replica.is_closed and self._number in self._replica.optimizers.allowed
 
     def _reopen(self) -> None:
         """Begin a new stage with the same arguments, if it was closed. Every rank must call it."""
         if not self._is_open:
             self._own_replica = open_replica(*self._arguments)
-            self._own_replica.members.add(self._number, self._inner)
+            self._own_replica.optimizers.add(self._number, self._inner)
             self._settings = self._own_replica.setup.settings
 
     def _get_open_replica(self, call: str) -> Replica:
@@ -168,53 +169,83 @@ class DistributedOptimizer(Optimizer):
                 "step(): a DistributedOptimizer's state was loaded into the optimiser that it "
                 "wraps, which drops the method's part. Call load_state_dict on the wrapper."
             )
-        with replica.stepping(self._number, self._inner):
-            if replica.averager is not None:
-                return self._step_on_mean(replica, replica.averager, closure)
-            if replica.loop.takes_gradients:
-                return self._step_on_gradient(replica, closure)
-            if not unscale_gradients(self, replica.parameters):
-                return None
-            return self._inner.step() if closure is None else self._inner.step(closure)
+        return replica.step(self, self._number, self._inner, closure)
 
     def _is_initializing_state(self) -> bool:
         """Return whether torch.distributed.checkpoint steps only to make the optimiser's state."""
         has_state = getattr(self._inner, "state", True)  # one that wraps others may have none
         return not has_state and checkpoints.is_called_by(checkpoints.TORCH_CHECKPOINT)
 
-    def _step_on_mean(
-        self, replica: Replica, averager: GradientAverager, closure: Closure | None
-    ) -> Any:
-        """Apply the mean gradient. If ``GradScaler`` rejects any rank's, all skip the step."""
+    # -- The loop --------------------------------------------------------------------------------
 
-        def compute_means() -> Any:
-            loss = _evaluate(closure)
-            averager.finish()
-            return replica.average_loss(loss)
+    @overload
+    def batches(self, loader: Iterable[Batch], *, accumulate: None = None) -> Iterator[Batch]: ...
+    @overload
+    def batches(self, loader: Iterable[Batch], *, accumulate: int) -> Iterator[list[Batch]]: ...
+    def batches(self, loader: Iterable[Batch], *, accumulate: int | None = None) -> Iterator[Any]:
+        """Yield this rank's share of the run's next step. Every rank must call it in every step.
 
-        if closure is not None and self.optimizer is not None:
-            return self.optimizer.step(compute_means)
-        loss = _evaluate(closure)
-        if unscale_and_average(self, replica.parameters, averager):
-            if self.optimizer is None:
-                replica.loop.finish_round(replica.lr, [replica.parameters.read_gradient()])
-            else:
-                self.optimizer.step()
-        return loss
+            for step in range(optimizer.run_step, max_steps):
+                for inputs, targets in optimizer.batches(loader):
+                    ...  # zero_grad(), backward() and step()
+                scheduler.step()
 
-    def _step_on_gradient(self, replica: Replica, closure: Closure | None) -> Any:
-        """Give the method the gradient at each of its points; zero if ``GradScaler`` rejects it."""
-        if (count := len(replica.loop.points)) > 1 and closure is None:
-            raise ConfigError(
-                f"algorithm: it needs gradients at {count} points on one batch. Call "
-                "optimizer.step(closure), with a closure that computes the loss and its gradient."
-            )
-        others = replica.loop.compute_other_gradients(lambda: _evaluate(closure))
-        loss = _evaluate(closure)
-        is_valid = unscale_gradients(self, replica.parameters)
-        gradients = [replica.parameters.read_gradient(), *others] if is_valid else None
-        replica.loop.finish_round(replica.lr, gradients, replica.get_weight())
-        return loss
+        A step of the run has as many batches as under DistributedDataParallel. With a synchronous
+        method each rank takes one. With an asynchronous one, whichever rank is free takes the next,
+        so a share is none, one or several. Collective calls then belong outside the inner loop.
+
+        Args:
+            loader: It continues from call to call, and begins its next pass by itself. With a
+                ``SharedBatchSampler``, the ranks together use every sample once per epoch.
+            accumulate: Yield lists of this many batches, each for one ``step()``.
+
+        Raises:
+            ConfigError: An argument is invalid, the run has stopped, or the inner loop does what
+                ranks with unequal shares cannot.
+        """
+        replica = self._get_open_replica("batches()")
+        replica.check_not_averaged("batches()")
+        if accumulate is not None:
+            check_count("batches(): accumulate", accumulate)
+        return replica.loop.iterate_step(loader, accumulate)
+
+    @property
+    def run_step(self) -> int:
+        """The steps of the run that this rank has passed through. It is part of the state."""
+        return self._replica.loop.position.step
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether ``batches`` gives fast ranks more batches than slow ones."""
+        return self._replica.setup.is_asynchronous
+
+    def request_stop(self) -> None:
+        """Ask all ranks to stop within a few steps. Any rank may, also in a signal handler."""
+        self._replica.loop.position.wants_stop = True
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether to leave the loop. It turns True at the same step on all ranks."""
+        return self._replica.loop.position.should_stop
+
+    def record(self, **values: float | torch.Tensor) -> None:
+        """Report numbers of a batch, such as ``loss=loss``, for every rank's ``stats``.
+
+        It waits for no other rank. Values on a GPU are read once in ten steps of the run.
+
+        Raises:
+            ConfigError: A value is not a single number.
+        """
+        self._get_open_replica("record()").loop.record(values)
+
+    def stats(self) -> RunStats:
+        """Return the ``means`` of what all ranks have recently recorded, by name.
+
+        The result also has each rank's ``steps`` and ``seconds_waited``, and the ``sums`` and
+        ``counts`` of all recorded values. Any rank may call it alone. It is complete after
+        ``synchronize``, and otherwise lacks the batches that other ranks are working on.
+        """
+        return self._get_counting_replica().loop.read_stats()
 
     def epoch(
         self,
@@ -225,22 +256,24 @@ class DistributedOptimizer(Optimizer):
     ) -> Iterator[Batch]:
         """Yield this rank's batches of one epoch, and step the scheduler. Every rank must call it.
 
-        With "async-diloco", fast ranks get more batches than slow ones, and start their loader
-        again if it runs out. The loop ends on all ranks once they have together taken as many as
-        under DistributedDataParallel. With other methods it is the plain loop.
+        They are its shares of ``len(loader)`` calls of ``batches``. With a synchronous method that
+        is the plain loop. With an asynchronous one, a counter in the loop is not the run's, so
+        prefer ``batches`` for whatever depends on the step.
 
         Args:
             loader: This rank's batches.
             scheduler: One that is meant to advance with every step, or a list of them. It follows
                 the mean steps of all ranks, so each rank finishes its schedule.
-            steps: The epoch's batches per rank, instead of ``len(loader)``. Pass an iterator as the
-                loader to continue it in the next epoch.
+            steps: The epoch's batches per rank, instead of ``len(loader)``. The next epoch
+                continues the loader, unless that has been shuffled again.
 
         Raises:
             ConfigError: An argument is invalid, or the loop does what ranks with unequal numbers of
                 steps cannot, such as a collective call in each.
         """
-        return iter(Epoch(self._get_open_replica("epoch()"), loader, scheduler, steps))
+        replica = self._get_open_replica("epoch()")
+        epoch_class = AsyncEpoch if replica.setup.is_timed else Epoch
+        return iter(epoch_class(replica, loader, Schedule(scheduler), steps))
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -248,8 +281,7 @@ class DistributedOptimizer(Optimizer):
 
         Other methods communicate only in ``step``, so for them it changes nothing.
         """
-        averager = self._replica.averager
-        with nullcontext() if averager is None else averager.disabled():
+        with self._replica.stepper.current.no_sync():
             yield
 
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -299,7 +331,6 @@ class DistributedOptimizer(Optimizer):
         Every rank must call it. For a sharded model it covers this rank's shard.
         """
         replica = self._replica
-        replica.check_not_averaged("consensus_distance()")
         replica.synchronize(checks_model=False)
         gap = replica.read_model()
         gap -= replica.transport.compute_mean(gap)
@@ -315,9 +346,10 @@ class DistributedOptimizer(Optimizer):
 
     def _close(self, communicates: bool) -> None:
         replica = self._replica
-        if replica.members.in_use.keys() == {self._number}:
+        if replica.optimizers.in_use.keys() == {self._number}:
             replica.close(communicates)
-        replica.members.remove(self._number)
+            replica.loop.position.feeds.clear()  # which ends the loaders' workers
+        replica.optimizers.remove(self._number)
 
     def __enter__(self) -> Self:
         return self
@@ -328,7 +360,7 @@ class DistributedOptimizer(Optimizer):
     @property
     def bytes_sent(self) -> int:
         """The bytes that this rank has sent in training, counted as in the simulator."""
-        return self._get_counting_replica().loop.node.counts["bytes"]
+        return self._get_counting_replica().connection.counts["bytes"]
 
     @property
     def seconds_waited(self) -> float:
@@ -337,7 +369,7 @@ class DistributedOptimizer(Optimizer):
 
     def _get_counting_replica(self) -> Replica:
         latest = self._replica
-        return latest if self._number in latest.members.in_use else self._own_replica
+        return latest if self._number in latest.optimizers.in_use else self._own_replica
 
     # -- Checkpoints -------------------------------------------------------------------------------
 
@@ -346,7 +378,8 @@ class DistributedOptimizer(Optimizer):
 
         Each rank saves its own, after the same step. Only with "allreduce" and a wrapped optimiser
         do all ranks have the same. It does not communicate, except that "async-diloco" waits for
-        its transfer, and inside ``epoch`` for all ranks. After ``close`` it is the plain state.
+        its transfer, and after unequal steps for the other ranks.
+        After ``close`` it is the plain state.
         """
         if not self._is_open:
             return self._inner.state_dict()
@@ -372,10 +405,3 @@ class DistributedOptimizer(Optimizer):
 
     def __getstate__(self) -> NoReturn:
         raise TypeError("DistributedOptimizer cannot be pickled or copied. Save its state_dict().")
-
-
-def _evaluate(closure: Closure | None) -> Any:
-    if closure is None:
-        return None
-    with torch.enable_grad():
-        return closure()

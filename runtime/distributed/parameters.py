@@ -36,6 +36,11 @@ def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     return [int(tensor.view(kinds[tensor.itemsize]).sum()) for tensor in tensors]
 
 
+def copy_to_tensor(vector: Array) -> Tensor:
+    """Return a copy of a vector where it is: an array stays on the host."""
+    return vector.clone() if is_tensor(vector) else torch.from_numpy(vector.copy())
+
+
 class LoopParameters(ParameterVector):
     """Tracks a rank's trainable and frozen parameters and its buffers, which the loop may change.
 
@@ -94,6 +99,10 @@ class LoopParameters(ParameterVector):
         """Return the memory of the frozen parameters that can be averaged."""
         return [get_local(p) for p in self.frozen.values() if p.is_floating_point()]
 
+    def note_frozen(self) -> None:
+        """Note the frozen parameters' values, so a checkpoint stores only those that change."""
+        self.frozen_checksums: list[int | None] = [*compute_checksums(self.list_frozen())]
+
     def have_their_shapes(self) -> bool:
         """Return False if a parameter was resized in place, as an embedding with new tokens is."""
         pairs = zip(self.trainable.values(), self.shapes, strict=True)
@@ -129,11 +138,14 @@ class LoopParameters(ParameterVector):
         self, vector: Array, indices: Collection[int], source: Array | None
     ) -> Array:
         """Return a copy of ``vector`` with some parameters' entries from ``source``, or zeros."""
-        result = self.as_tensor(vector).clone()
-        others = torch.zeros_like(result) if source is None else self.as_tensor(source)
-        pieces, replacements = result.split(self.sizes), others.split(self.sizes)
+        result = copy_to_tensor(vector)
+        pieces = result.split(self.sizes)
+        replacements = () if source is None else self.as_tensor(source).split(self.sizes)
         for index in indices:
-            pieces[index].copy_(replacements[index])
+            if replacements:
+                pieces[index].copy_(replacements[index])
+            else:
+                pieces[index].zero_()
         return result if is_tensor(vector) else to_numpy(result)
 
     def list_gradients(self, selected: Sequence[Tensor] = ()) -> list[Tensor]:

@@ -57,6 +57,13 @@ class Ranks:
             dist.all_gather_object(values, value, self.group)
         return values
 
+    def gather_with_islands(self, value: T) -> list[T]:
+        """Return the ``value`` of every rank of every member's island."""
+        values = [value]
+        for ranks in (self, *self._island):
+            values = [one for theirs in ranks.gather(values) for one in theirs]
+        return values
+
     @property
     def is_in_island(self) -> bool:
         """Whether other ranks hold this one's model together with it."""

@@ -20,6 +20,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.experiment.momentum import fit_momentum, replaces_momentum
 from offbeat.runtime.experiment.training import (
+    STEPPED_BY_METHOD,
     adapt_to_optimizer,
     find_optimizer_use,
     has_outer_rounds,
@@ -41,11 +42,14 @@ class Setup(NamedTuple):
         parameters: The model's parameters.
         experiment: The method and its graph.
         settings: What all ranks must agree on, and what must not change when a run resumes.
+        transfers_on_host: Whether the rounds have gloo connections of their own, on which a thread
+            can take part in them.
     """
 
     parameters: LoopParameters
     experiment: Experiment
     settings: dict[str, Any]
+    transfers_on_host: bool = False
 
     @property
     def averages_gradients(self) -> bool:
@@ -54,10 +58,31 @@ class Setup(NamedTuple):
         return is_all_reduce_sgd(method) and method.is_plain_sgd and method.optimizer_use == "mean"
 
     @property
+    def has_optimizer(self) -> bool:
+        """Whether the user has given one. Otherwise the method makes its own step."""
+        return self.settings["optimizer"] is not None
+
+    @property
+    def takes_gradients(self) -> bool:
+        """Whether the method is given gradients, and not an optimiser's steps."""
+        use = find_optimizer_use(self.experiment.algorithm)
+        return not self.has_optimizer or use in STEPPED_BY_METHOD
+
+    @property
+    def local_steps(self) -> int:
+        """The steps of a round."""
+        return int(self.settings["local_steps"])
+
+    @property
     def is_timed(self) -> bool:
         """Whether ranks may take unequal numbers of steps, and communicate at different ones."""
         method = self.experiment.algorithm
         return has_outer_rounds(method) and method.is_timed
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether a rank also takes part in the rounds while its script is elsewhere."""
+        return self.is_timed and self.transfers_on_host
 
 
 def make_setup(

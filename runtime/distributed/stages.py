@@ -15,7 +15,7 @@ from offbeat.runtime.distributed.groups import (
     open_host_group,
     warn_of_launch_order,
 )
-from offbeat.runtime.distributed.members import list_parameter_ids
+from offbeat.runtime.distributed.optimizer_set import list_parameter_ids
 from offbeat.runtime.distributed.ownership import find_ownerships
 from offbeat.runtime.distributed.ranks import (
     Ranks,
@@ -68,53 +68,57 @@ def open_replica(
     unstarted = {
         key: one
         for old in earlier
-        if not old.has_stepped
-        for key, one in old.members.in_use.items()
+        if not old.connection.board.own.steps
+        for key, one in old.optimizers.in_use.items()
     }
     for old in earlier:
         old.close()
-    ranks = Ranks(_separate_group(gossip_group, setup), device, island_groups)
-    replica = Replica(setup, ranks, optimizer)
-    if replica.loop.node.overlaps:
+    has_delay = bool(getattr(setup.experiment.algorithm, "max_delay", 0))
+    if has_delay and (group is None or _sends_by_gloo(gossip_group, device)):
+        setup = setup._replace(transfers_on_host=True)
+    ranks = Ranks(_separate_group(gossip_group, setup, has_delay), device, island_groups)
+    replica = Replica(setup, ranks, optimizer, earlier)
+    if replica.stepper.overlaps:
         warn_of_launch_order(ranks.group, replica.transport.device)
     for old in earlier:
-        old.successor = replica
-        replica.after_step = old.after_step  # the stage may begin in the middle of an epoch
         if _shares_steps(old, replica):
-            _take_over_members(old, replica, unstarted)
+            _take_over_optimizers(old, replica, unstarted)
     if optimizer is not None and not earlier:
         _warn_of_plain_state(replica, optimizer)
     return replica
 
 
-def _separate_group(group: dist.ProcessGroup, setup: Setup) -> dist.ProcessGroup:
+def _separate_group(group: dist.ProcessGroup, setup: Setup, has_delay: bool) -> dist.ProcessGroup:
     """Return a group in which the method's collectives cannot be paired with the user's own.
 
     That would happen to a rank which has skipped a step, or sends at another step than the others.
     """
     if group is not dist.group.WORLD or setup.averages_gradients:
         return group
-    if getattr(setup.experiment.algorithm, "max_delay", 0):
+    if has_delay and not setup.transfers_on_host:
         return dist.new_group(**get_group_settings(group))
-    is_on_host = choose_wire_device(group, setup.parameters.device).type == "cpu"
-    return open_host_group() if is_on_host and has_gloo(group) else group
+    return open_host_group() if _sends_by_gloo(group, setup.parameters.device) else group
+
+
+def _sends_by_gloo(group: dist.ProcessGroup, device: torch.device) -> bool:
+    return choose_wire_device(group, device).type == "cpu" and has_gloo(group)
 
 
 def _shares_steps(old: Replica, new: Replica) -> bool:
     """Return whether the optimisers of ``old`` may go on stepping, beside that of ``new``."""
     before, now = old.setup.settings, new.setup.settings
-    calls_optimizer = any(one.uses_node and one.loop.takes_gradients for one in (old, new))
+    calls_optimizer = any(one.uses_node and one.setup.takes_gradients for one in (old, new))
     return not calls_optimizer and all(before[key] == now[key] for key in SHARED_SETTINGS)
 
 
-def _take_over_members(old: Replica, new: Replica, unstarted: dict[int, Optimizer]) -> None:
+def _take_over_optimizers(old: Replica, new: Replica, unstarted: dict[int, Optimizer]) -> None:
     """Let the earlier optimisers step. Only those that are yet to begin are waited for."""
     known = set(map(id, new.parameters.module.parameters()))
-    for number, optimizer in old.members.allowed.items():
+    for number, optimizer in old.optimizers.allowed.items():
         if list_parameter_ids(optimizer) <= known:
-            new.members.allowed[number] = optimizer
+            new.optimizers.allowed[number] = optimizer
             if number in unstarted:
-                new.members.add(number, optimizer)
+                new.optimizers.add(number, optimizer)
 
 
 def _warn_of_plain_state(replica: Replica, optimizer: Optimizer) -> None:
@@ -125,8 +129,8 @@ def _warn_of_plain_state(replica: Replica, optimizer: Optimizer) -> None:
         if isinstance(one, dict)
     )
     is_plain = has_stepped and state_dicts.KEY not in optimizer.param_groups[0]
-    if is_plain and replica.loop.anchors is not None and dist.get_rank() == 0:
-        replica.warn_once(
+    if is_plain and replica.stepper.anchors is not None:
+        replica.connection.warn_on_first_rank(
             "optimizer: it has a state, but the method's own starts from zero. To resume from a "
             "state of offbeat 0.3.0, call load_state_dict on the DistributedOptimizer."
         )

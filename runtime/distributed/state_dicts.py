@@ -1,14 +1,16 @@
 """What ``DistributedOptimizer`` adds to a state dict. It loads with ``weights_only``.
 
-Format 2 keeps each rank's entry in the first parameter group, which torch's loaders pass on:
+Each rank's entry is in the first parameter group, which torch's loaders pass on:
 
     state_dict["param_groups"][0]["offbeat"] = {"rank 3": (entry,)}
 
 ``torch.distributed.checkpoint`` takes equal keys for equal values, and does not look into a tuple.
 So it stores every rank's entry whole. If all ranks have the same one, its key is "all ranks".
-``state_dict["offbeat"]`` has a summary. In format 1, it was the entry.
+``state_dict["offbeat"]`` has a summary. In format 1, it was the entry. Format 3 adds the run's
+position, and stores DiLoCo's round without a gossip node around it.
 """
 
+import json
 from collections.abc import Mapping
 from typing import Any, TypedDict
 
@@ -22,7 +24,7 @@ from offbeat.core.state import Tree, extract_arrays, insert_arrays
 from offbeat.core.tensors import to_numpy
 
 KEY = "offbeat"
-FORMAT = 2
+FORMAT = 3
 ALL_RANKS = "all ranks"
 SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
 
@@ -49,12 +51,14 @@ class AnchorState(TypedDict):
 
 
 class Entry(TypedDict, total=False):
-    """One rank's state. Without a gossip node, it may have only the first four keys."""
+    """One rank's state. Without a gossip node, it may have only the first five keys."""
 
     format: int
     settings: Mapping[str, Any]
     steps: int
     bytes: int
+    loop: str
+    is_alone: bool  # whether it was saved without a meeting, so at a round of its own
     index: int
     optimizer: Mapping[int, object] | None
     node: StoredTree
@@ -111,7 +115,45 @@ def split_entries(state_dict: Any) -> tuple[dict[str, Any], dict[str, Entry]]:
         )
     if summary["format"] == 1:
         entries = {ALL_RANKS: {"anchors": None, "unwritten": [], **summary}}
-    return plain, entries
+    return plain, {name: add_position(entry) for name, entry in entries.items()}
+
+
+def add_position(entry: Entry) -> Entry:
+    """Return an entry with the run's position, which formats 1 and 2 lack."""
+    if "loop" in entry:
+        return entry
+    step = entry["steps"]  # of the fastest rank
+    if (pacer := _find_pacer(entry)) is not None and pacer["durations_s"]:
+        step = round(pacer["run_position"]) + pacer["steps"] + (pacer["sent_steps"] or 0)
+    return entry | {"loop": json.dumps({"step": step, "epochs": {}, "feeds": {}})}
+
+
+def _find_pacer(entry: Entry) -> Tree:
+    tree = entry["node"]["structure"] if "node" in entry else {}
+    return tree.get("pacer") or tree.get("fields", {}).get("pacer", {}).get("state")
+
+
+def count_sent_updates(entry: Entry) -> int:
+    """Return the rounds of a DiLoCo to which the entry's rank has contributed; else 0."""
+    pacer = _find_pacer(entry)
+    return 0 if pacer is None else int(pacer["rounds"]) + (pacer["sent_steps"] is not None)
+
+
+def migrate_round(tree: Tree, version: int) -> Tree:
+    """Return the state of a DiLoCo's round, given what the format ``version`` stored as "node"."""
+    if version >= 3:
+        return tree
+    vectors = tree["node"]["peer"]["fields"]
+    pacer = tree["fields"].get("pacer", {}).get("state")  # plain diloco had none, and no anchor
+    unread = 0
+    if pacer is not None:
+        unread = pacer["steps"] - (pacer["carried_steps"] if pacer["sent_steps"] is None else 0)
+    return {
+        "vectors": {"anchor": vectors["x"], **vectors},
+        "pacer": pacer,
+        "means": tree["node"].get("means"),
+        "unread_steps": unread,
+    }
 
 
 def convert_to_tensors(tree: Tree) -> StoredTree:

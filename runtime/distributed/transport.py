@@ -128,6 +128,8 @@ class Transport:
         group: The ranks that are the nodes.
         device: The model's device.
         dtype: The type of its vectors.
+        host_backend: Other connections between the same ranks, which it then uses. They serve only
+            sums and gathers.
 
     Attributes:
         waited_s: The time for which the host has waited for other ranks.
@@ -135,11 +137,17 @@ class Transport:
         waiting: Since when it has been waiting and for which ranks, or None if it is not.
     """
 
-    def __init__(self, group: dist.ProcessGroup, device: torch.device, dtype: torch.dtype) -> None:
-        self.group = group
+    def __init__(
+        self,
+        group: dist.ProcessGroup,
+        device: torch.device,
+        dtype: torch.dtype,
+        host_backend: Any = None,
+    ) -> None:
+        self.group: dist.ProcessGroup = host_backend or group
         self.index = dist.get_rank(group)
         self.ranks = dist.get_process_group_ranks(group)
-        self.device = choose_wire_device(group, device)
+        self.device = torch.device("cpu") if host_backend else choose_wire_device(group, device)
         self._dtype = dtype
         self._sent_capacities: dict[Hashable, Size] = {}  # by key, neighbour and place
         self._received_capacities: dict[Hashable, Size] = {}
@@ -254,7 +262,7 @@ class Transport:
 
     def start_collective(self, collective: Callable[..., dist.Work], *tensors: Any) -> Exchange:
         """Start a collective of ``torch.distributed``, whose memory lives until it is finished."""
-        exchange = Exchange(collective, {self.index: tensors})
+        exchange = Exchange(self.group, {self.index: tensors})  # it keeps the group alive too
         with self.waiting_for(None, stops_host=False):
             exchange.requests = [collective(*tensors, group=self.group, async_op=True)]
         self._posted.append(exchange)
@@ -265,6 +273,12 @@ class Transport:
         self._posted.remove(exchange)
         with self.waiting_for(None, stops_host=False):
             exchange.requests[0].wait()
+
+    def count_all_reduce(self, nbytes: int, messages: int = 0) -> dict[str, int]:
+        """Return this node's share of an all-reduce's traffic, as the simulator counts it."""
+        n = len(self.ranks)
+        totals = {"bytes": 2 * (n - 1) * nbytes, "messages": messages}
+        return {key: total // n + (self.index < total % n) for key, total in totals.items()}
 
     def compute_mean(self, vector: ArrayT) -> ArrayT:
         """Return the mean over all nodes of an array or a tensor, as a new one of that kind."""

@@ -1,10 +1,10 @@
-"""The round of the synchronous simulator for ``OuterRounds``, in which nodes take unequal steps.
+"""The simulator that feeds an ``OuterRound``, in which nodes take unequal steps.
 
-Each node has the pacer of a live one. The nodes that it lets take another step compute it together.
+The nodes that it lets take another step compute that step together.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Unpack
 
 import numpy as np
@@ -17,9 +17,7 @@ from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.node.items import load_vector
-from offbeat.runtime.gossip.node.outer import compress_update
-from offbeat.runtime.gossip.node.pacing import RoundPacer, count_reported_steps
+from offbeat.runtime.gossip.node.outer_round import Action, OuterRound, Result, Update
 from offbeat.runtime.gossip.node.vectors import copy_vector, stack_vectors
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records, get_column
@@ -30,6 +28,47 @@ from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.contract import Work
 
 SCHEDULE_EVENT = "schedule"  # in a trace: from a "round" on, the ranks expected this "total"
+
+
+class SimulatedTransfer:
+    """The simulator's ``Transfer``: it averages at once, and charges the loop's clock and bytes."""
+
+    _result: Result
+    _arrival_s: NDArray  # at each node
+
+    def __init__(self, loop: SynchronousLoop) -> None:
+        self._loop = loop
+
+    def start(self, update: Update) -> None:
+        """Compute the mean of all nodes' updates, and when each node has it."""
+        loop, network = self._loop, self._loop.network
+        assert network.all_reduce is not None
+        mean: Array = update.values.mean(0)
+        extra_bytes = sum(network.reduced_sizes[1:]) * network.dtype.itemsize
+        is_gathered = bool(update.frames)
+        if is_gathered:
+            nbytes = sum(map(len, update.frames)) + loop.n * extra_bytes
+        elif update.is_bfloat16:
+            if not is_finite(mean):
+                raise make_divergence_error("a node's model", f"in round {update.round}")
+            mean = round_to_bfloat16(mean)
+            nbytes = 2 * len(mean) + extra_bytes
+        else:
+            nbytes = mean.nbytes + extra_bytes
+        halves = 1 if is_gathered else 2
+        loop.bytes += halves * (loop.n - 1) * nbytes
+        loop.messages += halves * network.all_reduce.messages // 2
+        self._arrival_s = loop.timer.find_transfer_end(loop.round, loop.end_s, nbytes, is_gathered)
+        self._result = Result(mean, (), update.reports)
+
+    def is_done(self, node: int) -> bool:
+        """Return whether the node's clock has passed the arrival."""
+        return bool(self._loop.end_s[node] >= self._arrival_s[node])
+
+    def take_result(self) -> Result:
+        """Return the result, and advance the clocks of the nodes that have waited for it."""
+        self._loop.clock.end_s = np.maximum(self._loop.end_s, self._arrival_s)
+        return self._result
 
 
 class OuterRoundsLoop(SynchronousLoop):
@@ -46,8 +85,11 @@ class OuterRoundsLoop(SynchronousLoop):
         **hooks: Unpack[LoopHooks],
     ) -> None:
         super().__init__(experiment, records, backend, initial, **hooks)
-        self._local_steps = self.experiment.round_steps
-        self.pacers = [RoundPacer(self.method, self._local_steps, i) for i in range(self.n)]
+        steps = self.experiment.round_steps
+        transfer = SimulatedTransfer(self)
+        self._round = OuterRound(self.method, self.network, steps, range(self.n), transfer)
+        self._round.vectors = self.node
+        self.pacers = list(self._round.pacers.values())
         self.jobs = [1] * self.n  # the number of each node's next job; as always, 0 is reserved
         self._rows: list[tuple[float, ...]] = []  # of the trace, in this round
         self._total: float | None = None  # where the schedule ends, if there is one
@@ -70,9 +112,7 @@ class OuterRoundsLoop(SynchronousLoop):
             self._total = self._recorded_totals.get(k, self._total)
         elif progress := self.lifecycle.find_round_progress():
             self._total = progress.total
-        reports = self._warm_up() if self.pacers[0].is_warming_up else self._train_round()
-        for pacer in self.pacers:
-            pacer.finish_round(reports)
+        self._train_round()
         self.timer.add_step(None)
         if self._rows:
             self.records.block(np.array(sorted(self._rows), float))
@@ -80,82 +120,41 @@ class OuterRoundsLoop(SynchronousLoop):
         self.round += 1
         return True
 
-    def _warm_up(self) -> NDArray:
-        """Step on the mean gradient with each node's optimiser, and return the nodes' reports."""
-        assert self.experiment.warmup_work is not None
+    def _train_round(self) -> None:
+        is_warming_up = self.pacers[0].is_warming_up
         progress = self._find_progress(0)
-        mean = self._compute_jobs(list(range(self.n)), self.experiment.warmup_work).mean(0)
-        self.clock.end_s = self._transmit(mean.nbytes)
-        self.arithmetic.set_buffers(self.arithmetic.average_buffers())
+        if is_warming_up:
+            assert self.experiment.warmup_work is not None
+            gradients = self._compute_jobs(list(range(self.n)), self.experiment.warmup_work)
+            self._round.send_gradient(gradients)
+        else:
+            self._take_local_steps()
+            weights = self.task.worker_weights
+            self._round.send(weight=1.0 if weights is None else weights)
+        buffers = self.arithmetic.average_buffers()
+        self._take_local_steps()
+        self.arithmetic.set_buffers(buffers)
+        if is_warming_up:
+            self._round.apply_gradient(lambda mean: self._step_on_gradient(mean, progress))
+        else:
+            self._round.apply()
+
+    def _step_on_gradient(self, mean: Array, progress: RunProgress | None) -> Array:
+        """Return the models after each node's optimiser has stepped on the mean gradient."""
         rule: Any = innermost(self.experiment.work)
         draw = self.network.find_first_draw(self.round + 1)
         models = []
         for i, x in enumerate(self.node.x):
             state = {name: rows[i : i + 1] for name, rows in self.worker_state.items()}
             models.append(rule.step_on_gradient(self.task, x, mean, state, draw, progress))
-        vars(self.node).update(dict.fromkeys(("x", "anchor"), stack_vectors(models)))
-        return np.array([pacer.start_sending() for pacer in self.pacers])
+        return stack_vectors(models)
 
-    def _train_round(self) -> NDArray:
-        """Take the steps before and during the transfer, apply the mean, and return the reports."""
-        pacers = self.pacers
-        self._step_until(lambda i: pacers[i].should_send)
-        mean, arrival_s = self._send_updates()
-        reports = np.array([pacer.start_sending() for pacer in pacers])
-        steps = count_reported_steps(reports)
-        buffers = self.arithmetic.average_buffers()
-
-        def is_done(i: int) -> bool:
-            return pacers[i].must_wait or (pacers[i].may_apply and self.end_s[i] >= arrival_s[i])
-
-        self._step_until(is_done)
-        self.clock.end_s = np.maximum(self.end_s, arrival_s)
-        self.arithmetic.set_buffers(buffers)
-        factor = self.method.normalize_weights(steps, self._local_steps)
-        self.method.apply_global_mean(self.node, factor * mean)
-        return reports
-
-    def _send_updates(self) -> tuple[Array, NDArray]:
-        """Return the mean of the nodes' updates, and when each node has it."""
-        frame_bytes: list[int] = []
-
-        def compress(updates: NDArray) -> Array:
-            if not is_finite(updates):
-                raise make_divergence_error("a node's model", f"in round {self.round}")
-            rows = []
-            for i, update in enumerate(updates):
-                decoded, frame = compress_update(self.network, update, i, self.round, self.device)
-                rows.append(decoded)
-                frame_bytes.append(len(frame or b""))
-            return stack_vectors(rows)
-
-        weights = np.array([pacer.weight for pacer in self.pacers])
-        if self.task.worker_weights is not None:
-            weights = weights * self.task.worker_weights
-        column = load_vector(weights.astype(self.network.dtype)[:, None], self.device)
-        mean = self.method.make_update(self.node, column, compress).mean(0)
-        if self.method.exact:
-            return mean, self._transmit(mean.nbytes)
-        if self.method.gathers_updates:
-            return mean, self._transmit(sum(frame_bytes), is_gathered=True)
-        return round_to_bfloat16(mean), self._transmit(2 * len(mean))
-
-    def _transmit(self, nbytes: int, is_gathered: bool = False) -> NDArray:
-        """Count an all-reduce of ``nbytes``, or an all-gather, and return when it ends, ``[n]``."""
-        assert self.network.all_reduce is not None
-        extra_bytes = sum(self.network.reduced_sizes[1:]) * self.network.dtype.itemsize
-        nbytes += extra_bytes * (self.n if is_gathered else 1)
-        halves = 1 if is_gathered else 2
-        self.bytes += halves * (self.n - 1) * nbytes
-        self.messages += halves * self.network.all_reduce.messages // 2
-        return self.timer.find_transfer_end(self.round, self.end_s, nbytes, is_gathered)
-
-    def _step_until(self, is_done: Callable[[int], bool]) -> None:
-        """Let each node take local steps until it ``is_done``."""
+    def _take_local_steps(self) -> None:
+        """Let each node step until it has to send, wait or apply."""
         nodes = list(range(self.n))
         x: Any = copy_vector(self.node.x)  # it may be the anchor, or the model that was sent
         self.node.x = x
-        while nodes := [i for i in nodes if not is_done(i)]:
+        while nodes := [i for i in nodes if self._round.choose_action(i) is Action.STEP]:
             updates = self._compute_jobs(nodes, self.work)
             if self.task.worker_weights is not None:  # they belong to a round's update
                 updates = scale_rows(updates, 1 / self.task.worker_weights[nodes])

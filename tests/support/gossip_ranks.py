@@ -69,6 +69,22 @@ METHODS = {
     "diloco": ("diloco(allreduce=ring)", True, 3),
     "custom": (Lazy(), False, 1),
 }
+# Further methods of the stored states, which are saved during a transfer.
+STORED = {
+    "async-diloco": (f"async-diloco(step_counts={[[1, 2]] * N})", True, 3),
+    "async-diloco, unequal": (
+        f"async-diloco(step_counts={[[1, 2], [2, 1], [3, 0], [1, 2]]})",
+        True,
+        3,
+    ),
+    "async-diloco, top-k": (
+        f"async-diloco(compressor='topk(9)', warmup_steps=2, step_counts={[[1, 2]] * N})",
+        True,
+        3,
+    ),
+    "async-diloco, timed": ("async-diloco", True, 2),
+    "diloco, Adam": ("diloco(allreduce=ring, outer=adam, lr=0.01)", True, 3),
+}
 
 
 def supports(name, graph):
@@ -111,7 +127,7 @@ class Trainer:
     """One rank's model, data and optimiser, for the method of ``METHODS`` called ``name``."""
 
     def __init__(self, rank, name, graph, group=None, device="cpu"):
-        method, wraps, local_steps = METHODS[name]
+        method, wraps, local_steps = (METHODS | STORED)[name]
         model, inputs, targets = make_problem(seed=rank)  # all must start from rank 0's model
         self.name = name
         self.model = model.to(device)

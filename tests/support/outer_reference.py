@@ -117,3 +117,78 @@ def assert_live_run_is_exact(variant, fleet, folder, **options):
     result = offbeat.resume(folder, overrides=["stop.steps=8"], task=make_task(), progress=False)
     assert len(assert_equals_plain_loop(result, variant)) == 8
     np.testing.assert_array_equal(offbeat.replay(folder, task=make_task()).x, result.x)
+
+
+def record_events(optimizer):
+    """Return a list that gets each step of a rank, and each move of its script or its thread."""
+    stepper = optimizer._replica.stepper
+    events = []
+
+    def record(owner, name, event):
+        function = getattr(owner, name)
+
+        def call(*arguments, **options):
+            events.append(event)
+            return function(*arguments, **options)
+
+        setattr(owner, name, call)
+
+    record(stepper, "step", "step")
+    record(stepper, "_read_parameters", "read")
+    record(stepper.round, "send", "send")
+    record(stepper.round, "apply", "apply")
+    record(optimizer._replica.parameters, "write", "write")
+    return events
+
+
+def replay_events(events, lr=0.7, momentum=0.5, is_equal=False, compress=None, warmup=0):
+    """Return the ranks' models after their recorded ``events``, computed with torch alone.
+
+    A rank "reads" its steps so far into the model that takes part in the rounds, and "writes" that
+    model back to its parameters.
+    """
+    _, inputs, targets = make_problem()
+    models = [make_problem()[0] for _ in range(N)]
+
+    def run_rank(i):
+        """Yield each update with its steps, and receive the next anchor."""
+        parameters = list(models[i].parameters())
+        optimizer = torch.optim.AdamW(parameters, lr=LR)
+
+        def step(batch):
+            before = parameters_to_vector(parameters).detach()
+            optimizer.zero_grad()
+            nn.functional.mse_loss(models[i](inputs[batch]), targets[batch]).backward()
+            optimizer.step()
+            return parameters_to_vector(parameters).detach() - before
+
+        for _ in range(warmup):
+            step(slice(None))
+        anchor = x = parameters_to_vector(parameters).detach()
+        yield anchor.clone()
+        unread, steps, carried, error = [], 0, 0, 0
+        for event in events[i]:
+            if event == "step":
+                unread.append(step(i))
+            elif event == "read":
+                x, steps, unread = x + sum(unread), steps + len(unread), []
+            elif event == "write":
+                vector_to_parameters(x.clone(), parameters)
+            elif event == "send":
+                weight = 1 / max(steps - carried / 2, 0.5) if is_equal else steps
+                wanted = (anchor - x) * weight + error
+                update = wanted if compress is None else compress(wanted).double()
+                following = yield update, steps
+                sent, steps, error = x, 0, wanted - update
+            else:
+                anchor, x, carried = following, following + (x - sent) / 2, steps
+        yield None
+
+    ranks = [run_rank(i) for i in range(N)]
+    anchor, *_ = map(next, ranks)
+    outer = torch.optim.SGD([anchor], lr, momentum, nesterov=True)
+    while any(messages := [rank.send(anchor.clone()) for rank in ranks]):
+        total, steps = map(sum, zip(*messages, strict=True))
+        anchor.grad = total * (steps / N**2 if is_equal else 1 / steps)
+        outer.step()
+    return np.stack([flatten(model) for model in models])

@@ -14,8 +14,7 @@ from offbeat.core.deadline import limit_jobs
 from offbeat.core.errors import ComputeError
 from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import to_numpy, use_device
-from offbeat.runtime.distributed.node import DistributedNode
-from offbeat.runtime.distributed.outer_node import DistributedOuterNode
+from offbeat.runtime.distributed.node import DistributedNode, DistributedOuterNode
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.engines.torch.group import RankLost

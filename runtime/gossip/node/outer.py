@@ -1,55 +1,71 @@
-"""The synchronous node of ``OuterRounds``: it keeps taking local steps during its all-reduce.
+"""The live node that feeds an ``OuterRound``: it keeps taking local steps during its all-reduce.
 
 A job is one local step, and ``pacing`` decides how many a round has. The mean is applied between
 two jobs, and ends the round. So, as with every all-reduce, nothing travels between two rounds.
 """
 
-import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import numpy as np
-
-from offbeat.algorithms.compression.halves import round_to_bfloat16
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.gossip.node.all_gather import FRAMES, AllGatherProtocol
+from offbeat.runtime.gossip.node.all_reduce import AllReduceProtocol
 from offbeat.runtime.gossip.node.effects import Effect, RoundDone, Send
-from offbeat.runtime.gossip.node.items import Item, compress_message, load_vector
+from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS, RoundPacer, count_reported_steps
+from offbeat.runtime.gossip.node.node import GossipNode
+from offbeat.runtime.gossip.node.outer_round import Action, OuterRound, Result, Transfer, Update
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.contract import Work, copy_rows
 
-if TYPE_CHECKING:
-    import torch
-
-log = logging.getLogger("offbeat")
-
 RUN_STEPS = "run steps"  # a node's counter of the steps of all nodes, for a peer without a driver
 
 
-def compress_update(
-    network: Network, update: Array, node: int, round_: int, device: "torch.device | None"
-) -> tuple[Array, bytes | None]:
-    """Return a node's update as the others decode it, and its frame unless it is all-reduced."""
-    method = network.method
-    if not method.gathers_updates:
-        return round_to_bfloat16(update), None
-    message = compress_message(method.compressor, update, network.seed, "update", node, round_)
-    n = network.topology.n
-    if (node, round_) == (0, method.warmup_steps) and n * message.nbytes > 2 * update.nbytes:
-        log.warning(
-            "compressor: every node receives all %d updates of %s, which is more traffic than an "
-            'uncompressed all-reduce. Compress more, or use "bf16".',
-            n,
-            method.compressor,
-        )
-    return message.dense(device), message.encode()[0]
+class MessageTransfer:
+    """The ``Transfer`` of a live node: an all-reduce or an all-gather by the node's messages."""
+
+    def __init__(self, node: GossipNode, all_reduce: AllReduceProtocol) -> None:
+        network = node.network
+        self._node = node
+        self._all_reduce = all_reduce
+        self.all_gather = AllGatherProtocol(node.n, node.i, network.reduced_sizes, network.dtype)
+        self._outbox: list[Send] = []
+
+    @property
+    def _protocol(self) -> AllGatherProtocol | AllReduceProtocol:
+        return self.all_gather if self.all_gather.is_active else self._all_reduce
+
+    def start(self, update: Update) -> None:
+        """Prepare the first messages, which ``advance`` returns."""
+        extras: list[Any] = update.list_extras(self._node.network.dtype)
+        if update.frames:
+            self._outbox = self.all_gather.start(update.round, [*update.frames, *extras])
+        else:
+            self._outbox = self._all_reduce.start(update.round, [update.values, *extras])
+
+    def advance(self) -> list[Send]:
+        """Return the messages that can be sent now, and count them."""
+        sends = self._outbox + self._protocol.advance()
+        self._outbox = []
+        count = len(sends) if self.all_gather.is_active else self._all_reduce.count_transfers(sends)
+        self._node.counts.update(messages=count, bytes=sum(send.nbytes for send in sends))
+        return sends
+
+    def is_done(self, node: int) -> bool:
+        """Return whether all messages have arrived."""
+        return self._protocol.is_complete
+
+    def take_result(self) -> Result:
+        """Return the result, and end the transfer."""
+        if not self.all_gather.is_active:
+            return Result.from_means(self._all_reduce.take_means())
+        self._all_reduce.sent.clear()  # all nodes have finished the warm-up
+        return Result.from_means(self.all_gather.take_means(self._node.device))
 
 
 class OuterNode(SynchronousNode):
@@ -65,12 +81,21 @@ class OuterNode(SynchronousNode):
         closes: bool = True,
     ) -> None:
         super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
-        self._local_steps = network.experiment.round_steps
-        self.pacer = RoundPacer(self.method, self._local_steps, i)
-        self._all_gather = AllGatherProtocol(self.n, i, network.reduced_sizes, network.dtype)
+        assert self._all_reduce is not None
+        self._messages = MessageTransfer(self, self._all_reduce)
+        steps = network.experiment.round_steps
+        self._round = OuterRound(self.method, network, steps, [i], self._choose_transfer())
+        self.pacer = self._round.pacers[i]
         weights = self.task.worker_weights
         self._task_weight = 1.0 if weights is None else float(weights[i])
         self._step_s = 0.0
+
+    def _choose_transfer(self) -> Transfer:
+        return self._messages
+
+    def _create_node(self, x: Array, *, common: bool) -> None:
+        super()._create_node(x, common=common)
+        self._round.vectors = self.node
 
     # -- Jobs ------------------------------------------------------------------------------------
 
@@ -100,7 +125,8 @@ class OuterNode(SynchronousNode):
         update: Any = self._load_gradient(gradient)
         self.pacer.count_step(self._step_s)
         if self.pacer.is_warming_up:
-            return [*self._start_transfer([update, *self._pack_extras()]), *self._advance()]
+            self._round.send_gradient(update, self._pack_buffers())
+            return self._advance()
         # The task's weight belongs to a round's update, and must not scale the local steps.
         self.method.tell(
             self.node, update if self._task_weight == 1 else update / self._task_weight
@@ -110,93 +136,44 @@ class OuterNode(SynchronousNode):
     # -- Rounds ----------------------------------------------------------------------------------
 
     def _advance(self) -> list[Effect]:
-        pacer = self.pacer
-        effects: list[Effect] = [*self._advance_transfer()]
+        effects: list[Effect] = [*self._messages.advance()]
         while self.is_initialized and self.job is None:
             if self.current is None:
                 if self.round >= self.limit:
                     break
                 self.current = self.view(self.round)
-            elif not pacer.is_sending and pacer.should_send:
-                effects += self.send_update()
-                effects += self._advance_transfer()
-            elif pacer.is_sending and pacer.may_apply and self.has_mean(pacer.must_wait):
-                effects.append(self.apply_mean())
-            elif pacer.is_sending and pacer.must_wait:
-                break
-            else:
+            action = self._round.choose_action(self.i)
+            if action is Action.STEP:
                 effects.append(self._ask())
+            elif action is Action.SEND:
+                self._round.send(self._pack_buffers(), self._task_weight)
+                effects += self._messages.advance()
+            elif action is Action.APPLY or self._wait_for_result():
+                effects.append(self._apply_result())
+            else:
+                break
         return effects
 
-    def send_update(self) -> Sequence[Effect]:
-        """Start the transfer of the steps that the node has taken since its last update."""
-        frame = None
+    def _wait_for_result(self) -> bool:
+        """Return False, since this node cannot block. A message will advance it again."""
+        return False
 
-        def compress(update: Array) -> Array:
-            nonlocal frame
-            decoded, frame = compress_update(self.network, update, self.i, self.round, self.device)
-            return decoded
-
-        update = self.method.make_update(self.node, self.pacer.weight * self._task_weight, compress)
-        return self._start_transfer([frame or update, *self._pack_extras()])
-
-    def _pack_extras(self) -> list[Array]:
-        """Return the buffers, if they are averaged, and a table with only this node's report."""
-        reports = np.zeros((self.n, REPORT_FIELDS), self.network.dtype)
-        reports[self.i] = self.pacer.start_sending()
-        return [*self._pack_buffers(), reports.ravel()]
-
-    def apply_mean(self) -> RoundDone:
-        """Apply the mean, which has arrived, and end the round."""
-        mean, *buffers, table = self._take_means()
-        mean = load_vector(mean, self.device)
-        shares = to_numpy(table).reshape(-1, REPORT_FIELDS)
-        reports = len(shares) * shares  # a saved mean may be of another number of nodes
+    def _apply_result(self) -> RoundDone:
+        if self.pacer.is_warming_up:
+            buffers = self._round.apply_gradient(self._step_on_gradient)
+        else:
+            buffers = self._round.apply()
         for averaged in buffers:
             self.worker_state[BUFFERS][0, : len(averaged)] = to_numpy(averaged)
-        if self.pacer.is_warming_up:
-            rule: Any = innermost(self.network.experiment.work)
-            state = self.worker_state = copy_rows(self.worker_state)  # a checkpoint may hold them
-            draw = self.network.find_first_draw(self.round + 1)
-            progress = self.progress and self.progress._replace(position=self.round)
-            x = rule.step_on_gradient(self.task, self.node.x, mean, state, draw, progress)
-            vars(self.node).update(x=x, anchor=x)
-        else:
-            factor = self.method.normalize_weights(count_reported_steps(reports), self._local_steps)
-            self.method.apply_global_mean(self.node, factor * mean)
-        self.pacer.finish_round(reports)
         self.counts[RUN_STEPS] = self.pacer.run_steps
         return self._finish_round()
 
-    # -- The transfer, which torch.distributed replaces -------------------------------------------
-
-    def _start_transfer(self, items: Sequence[Any]) -> Sequence[Effect]:
-        if isinstance(items[0], bytes):
-            return self._count_frames(self._all_gather.start(self.round, items))
-        return self._start_all_reduce(items)
-
-    def _advance_transfer(self) -> list[Send]:
-        assert self._all_reduce is not None
-        if self._all_gather.is_active:
-            return self._count_frames(self._all_gather.advance())
-        return self._count_sent(self._all_reduce.advance())
-
-    def has_mean(self, must_wait: bool) -> bool:
-        """Return whether the mean has arrived. A node that can block does so if ``must_wait``."""
-        assert self._all_reduce is not None
-        return (self._all_gather if self._all_gather.is_active else self._all_reduce).is_complete
-
-    def _take_means(self) -> list[Array]:
-        assert self._all_reduce is not None
-        if not self._all_gather.is_active:
-            return self._all_reduce.take_means()
-        self._all_reduce.sent.clear()  # all nodes have finished the warm-up
-        return self._all_gather.take_means(self.device)
-
-    def _count_frames(self, sends: list[Send]) -> list[Send]:
-        self.counts["messages"] += len(sends)
-        self.counts["bytes"] += sum(send.nbytes for send in sends)
-        return sends
+    def _step_on_gradient(self, mean: Array) -> Array:
+        rule: Any = innermost(self.network.experiment.work)
+        state = self.worker_state = copy_rows(self.worker_state)  # a checkpoint may hold them
+        draw = self.network.find_first_draw(self.round + 1)
+        progress = self.progress and self.progress._replace(position=self.round)
+        return rule.step_on_gradient(self.task, self.node.x, mean, state, draw, progress)
 
     def _on_message(
         self, sender: int, kind: str, number: int, items: Sequence[Item]
@@ -205,19 +182,19 @@ class OuterNode(SynchronousNode):
             return super()._on_message(sender, kind, number, items)
         if not self.method.gathers_updates:
             raise PeerError(f"node {sender} sent a compressed update, which this run does not use")
-        is_new = self._all_gather.receive(sender, number, items)
+        is_new = self._messages.all_gather.receive(sender, number, items)
         return self._advance() if is_new else self._drop_message("stale")
 
     def _unacknowledged(self) -> list[Send]:
-        return super()._unacknowledged() + self._all_gather.list_unacknowledged()
+        return super()._unacknowledged() + self._messages.all_gather.list_unacknowledged()
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
     _STATE = (*SynchronousNode._STATE, "pacer")
 
     def _node_state(self) -> dict[str, Any]:
-        return super()._node_state() | {"all_gather": self._all_gather.state()}
+        return super()._node_state() | {"all_gather": self._messages.all_gather.state()}
 
     def _restore_node(self, state: dict[str, Any]) -> None:
         super()._restore_node(state)
-        self._all_gather.restore(state["all_gather"])
+        self._messages.all_gather.restore(state["all_gather"])

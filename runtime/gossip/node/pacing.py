@@ -11,7 +11,8 @@ arrives everywhere at about the same moment. A node whose deadline lay further b
 than the others' did is early, and moves its next deadline towards theirs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from statistics import fmean, median_low
 from typing import TYPE_CHECKING
 
@@ -121,6 +122,15 @@ class RoundPacer(Stateful):
         if self._method.is_timed:
             self.left_s -= seconds
             self.durations_s = [*self.durations_s, seconds][-TIMED_STEPS:]
+
+    @contextmanager
+    def leaving_out(self, steps: int) -> Iterator[None]:
+        """Within the block, ignore the last ``steps``, which the round's model does not have."""
+        self.steps -= steps
+        try:
+            yield
+        finally:
+            self.steps += steps
 
     def start_sending(self) -> list[float]:
         """Record that the update leaves, and return the report that goes with it."""

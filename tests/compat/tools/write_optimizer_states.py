@@ -6,12 +6,13 @@ Run it with the release that writes the format, and with tests/support on PYTHON
 from pathlib import Path
 
 import torch
-from gossip_ranks import N, Trainer, flatten
+from gossip_ranks import STORED, N, Trainer, flatten
 from ranks import RankPool
 
 from offbeat.runtime.distributed.state_dicts import FORMAT
 
 GRAPHS = {"diloco": None, "allreduce": None, "motef": "ring", "choco, overlapped": "ring"}
+GRAPHS |= dict.fromkeys(STORED)
 
 
 def train(rank, name):

@@ -17,6 +17,8 @@ from outer_reference import (
     VARIANTS,
     assert_equals_plain_loop,
     make_task,
+    record_events,
+    replay_events,
     train_by_hand,
 )
 from torch import nn
@@ -55,15 +57,14 @@ class Loop:
 
     def record_counts(self):
         """Return a list that gets the steps before and during each transfer."""
-        node = self.optimizer._replica.loop.node
-        counts = []
-        apply_mean = node.apply_mean
+        stepper = self.optimizer._replica.stepper
+        pacer, apply, counts = stepper.pacer, stepper.round.apply, []
 
         def record():
-            counts.append([node.pacer.sent_steps - node.pacer.carried_steps, node.pacer.steps])
-            return apply_mean()
+            counts.append([pacer.sent_steps - pacer.carried_steps, pacer.steps])
+            return apply()
 
-        node.apply_mean = record
+        stepper.round.apply = record
         return counts
 
 
@@ -107,25 +108,23 @@ def test_a_state_resumes_bitwise_during_a_transfer_or_the_warm_up(save_after, po
 
 def train_epochs(rank, variant):
     loop = Loop(rank, VARIANTS[variant][0])
-    counts = loop.record_counts()
+    events = record_events(loop.optimizer)
     totals = []
     for _ in range(2):
         for _ in loop.optimizer.epoch(range(20)):
             loop.step()
         totals.append(loop.steps)
-    loop.optimizer._replica.loop.finish_idle_round(None)  # so that all steps are in a round
-    return counts, totals, flatten(loop.model)
+    return events, totals, flatten(loop.model)
 
 
 @pytest.mark.each(4)
 @pytest.mark.parametrize("variant", list(VARIANTS)[:3])
 def test_timed_epochs_take_ddps_steps_together_and_equal_a_plain_loop(variant, pool):
     _, options, tolerance = VARIANTS[variant]
-    counts, totals, models = zip(*pool.run(train_epochs, variant), strict=True)
+    events, totals, models = zip(*pool.run(train_epochs, variant), strict=True)
     assert np.sum(totals, axis=0).tolist() == [20 * N, 40 * N]
     assert totals[-1][-1] < 40
-    counts = [[[1, 0]] * N] * options.get("warmup", 0) + np.swapaxes(counts, 0, 1).tolist()
-    np.testing.assert_allclose(models, train_by_hand(counts, **options), rtol=0, atol=tolerance)
+    np.testing.assert_allclose(models, replay_events(events, **options), rtol=0, atol=tolerance)
 
 
 def follow_schedule(rank, method, accumulated):
@@ -168,14 +167,14 @@ def test_a_plain_loop_is_correct_and_says_once_why_ranks_wait(pool):
     expected = train_by_hand(np.swapaxes(counts, 0, 1)).mean(0)
     np.testing.assert_allclose(means, [expected] * N, rtol=0, atol=1e-10)
     (warning,) = [text for texts in warnings for text in texts]
-    assert "optimizer.epoch(loader)" in warning
+    assert "optimizer.batches(loader)" in warning
 
 
 def outrun_stuck_rank(rank):
-    loop = Loop(rank, "async-diloco(max_delay=2)")
+    loop = Loop(rank, "async-diloco(max_delay=2, weights=equal)")
     counts = loop.record_counts()
     store = dist.group.WORLD.get_group_store()
-    key = f"{loop.optimizer._replica.name}/at the limit"
+    key = "at the limit"
     for _ in loop.optimizer.epoch(range(30)):
         if (rank, loop.steps) == (0, 1 + 2 * LOCAL_STEPS):
             store.set(key, "")
@@ -187,8 +186,8 @@ def outrun_stuck_rank(rank):
 
 
 @pytest.mark.wide
-def test_the_others_keep_training_for_a_late_rank_up_to_the_limit(pool):
-    assert pool.run(outrun_stuck_rank)[0][0] == [2, 2 * LOCAL_STEPS]
+def test_with_equal_weights_the_others_keep_training_for_a_late_rank_up_to_the_limit(pool):
+    assert max(counts[0] for counts in pool.run(outrun_stuck_rank)) == [2, 2 * LOCAL_STEPS]
 
 
 def evaluate_inside_epochs(rank):

@@ -3,11 +3,12 @@
 import copy
 from pathlib import Path
 
+import gossip_ranks
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from gossip_ranks import N, Trainer, flatten, save_and_load
+from gossip_ranks import STORED, N, Trainer, flatten, save_and_load
 from script_loops import DILOCO, PlainDiLoCo, assert_same, make_model, train, wrap
 from torch import nn
 
@@ -114,7 +115,7 @@ def test_fewer_ranks_continue_with_the_moments_and_the_outer_momentum(method, po
 
 
 def read_shared_state(optimizer):
-    node = optimizer._replica.loop.node.node
+    node = optimizer._replica.stepper.round.vectors
     return np.stack([node.anchor, node.u])
 
 
@@ -145,14 +146,69 @@ def test_async_diloco_continues_on_more_ranks(pool, tmp_path):
 def continue_stored_run(rank, name, graph, saved):
     trainer = Trainer(rank, name, graph)
     trainer.load(saved[rank])
+    assert trainer.optimizer.run_step == 4
     trainer.run(5)
     return flatten(trainer.model)
 
 
+FIRST_NAMES = ["diloco", "allreduce", "motef", "choco, overlapped"]
+FIXED_NAMES = [name for name in (*FIRST_NAMES, *STORED) if "timed" not in name]
+STORED_CASES = [(1, name) for name in FIRST_NAMES]
+STORED_CASES += [
+    (version, name) for version in (2, 3) for name in FIXED_NAMES if "unequal" not in name
+]
+
+
+def read_stored(version, name):
+    graph, saved, models = torch.load(STATES / f"format-{version}.pt", weights_only=True)[name]
+    assert saved[0][1]["offbeat"]["format"] == version
+    return graph, saved, models.numpy()
+
+
 @pytest.mark.each(4)
-@pytest.mark.parametrize("name", ["diloco", "allreduce", "motef", "choco, overlapped"])
-def test_a_state_of_format_1_continues_as_in_its_release(name, pool):
-    graph, saved, expected = torch.load(STATES / "format-1.pt", weights_only=True)[name]
-    assert saved[0][1]["offbeat"]["format"] == 1
+@pytest.mark.parametrize(("version", "name"), STORED_CASES)
+def test_a_stored_state_continues_as_in_its_release(version, name, pool):
+    graph, saved, expected = read_stored(version, name)
     found = pool.run(continue_stored_run, name, graph, saved)
-    np.testing.assert_allclose(found, expected.numpy(), rtol=0, atol=1e-12)
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", FIXED_NAMES)
+def test_fixed_step_counts_give_the_results_of_0_4_0(name, pool):
+    graph, _, expected = read_stored(2, name)
+    found = [own for _, own, _ in pool.run(gossip_ranks.train, name, graph, 9)]
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
+
+
+def load_different_rounds(rank, name, saved):
+    with pytest.raises(offbeat.ConfigError, match=r"different rounds, \[2, 1, 1, 2\]"):
+        Trainer(rank, name, None).load(saved[rank])
+    Trainer(rank, name, None).load(saved[1])
+
+
+@pytest.mark.wide
+def test_states_of_different_rounds_are_refused_and_one_of_them_loads(pool):
+    name = "async-diloco, unequal"
+    pool.run(load_different_rounds, name, read_stored(2, name)[1])
+
+
+def continue_in_batches(rank, name, saved):
+    trainer = Trainer(rank, name, None)
+    trainer.load(saved[rank])
+    loaded = torch.tensor(flatten(trainer.model))
+    assert loaded.equal(saved[rank][1]["offbeat"]["parameters"])
+    loader = range(5)
+    for _ in range(trainer.optimizer.run_step, 12):
+        for _ in trainer.optimizer.batches(loader):
+            trainer.run(1)
+    trainer.optimizer.synchronize()
+    return sum(trainer.optimizer.stats().steps), read_shared_state(trainer.optimizer)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_stored_state_of_timed_rounds_continues_at_its_step(version, pool):
+    name = "async-diloco, timed"
+    found = pool.run(continue_in_batches, name, read_stored(version, name)[1])
+    np.testing.assert_equal(found, [(8 * N, found[0][1])] * N)

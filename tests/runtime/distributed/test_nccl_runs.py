@@ -18,7 +18,8 @@ from outer_reference import (
     VARIANTS,
     assert_equals_plain_loop,
     make_task,
-    train_by_hand,
+    record_events,
+    replay_events,
 )
 from strict_group import HostClock, StrictGroup, open_strict_group, open_strict_world, simulate_cuda
 from torch import nn
@@ -173,16 +174,10 @@ ASYNC = {
 
 def train_epochs(rank, method):
     with open_strict_world() as device:
-        loop = Loop(rank, method, local_steps=LOCAL_STEPS)
+        loop = Loop(rank, method, local_steps=LOCAL_STEPS, group=dist.group.WORLD)
         replica = loop.optimizer._replica
-        node, group = replica.loop.node, replica.transport.group
-        apply_mean, counts = node.apply_mean, []
-
-        def record_round():
-            counts.append([node.pacer.sent_steps - node.pacer.carried_steps, node.pacer.steps])
-            return apply_mean()
-
-        node.apply_mean = record_round
+        pacer, group = replica.stepper.pacer, replica.transport.group
+        events = record_events(loop.optimizer)
         first, second = (loop.optimizer.epoch(range(length)) for length in (25, 5))
 
         def step_until(condition):
@@ -192,29 +187,72 @@ def train_epochs(rank, method):
                 if condition():
                     return
 
-        step_until(lambda: replica.averager is None)
+        step_until(lambda: not pacer.is_warming_up)
         with group.holding_back():
-            step_until(lambda: node.pacer.is_sending)
+            step_until(lambda: pacer.is_sending)
             reads = device.synchronizations
-            step_until(lambda: node.pacer.steps == 3)
+            step_until(lambda: pacer.steps == 3)
             assert (device.synchronizations, device.device_waits) == (reads, 0)
             assert group in StrictGroup.in_flight.values()
         for batches in (first, second):
             for _ in batches:
                 loop.run(1)
             dist.all_reduce(torch.ones(1, device=GPU))  # nothing is in flight between two epochs
-        replica.loop.finish_idle_round(None)  # so that all steps are in a round
-        return counts, flatten(loop.model)
+        return events, flatten(loop.model)
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize("variant", ASYNC)
 def test_async_diloco_steps_while_its_transfer_is_held_and_equals_a_plain_loop(variant, own_pool):
     method, options, tolerance = ASYNC[variant]
-    counts, models = zip(*own_pool.run(train_epochs, method), strict=True)
-    counts = [[[1, 0]] * N] * options.get("warmup", 0) + np.swapaxes(counts, 0, 1).tolist()
-    assert np.sum(counts) == 30 * N
-    np.testing.assert_allclose(models, train_by_hand(counts, **options), rtol=0, atol=tolerance)
+    events, models = zip(*own_pool.run(train_epochs, method), strict=True)
+    assert sum(one.count("step") for one in events) == (30 - options.get("warmup", 0)) * N
+    np.testing.assert_allclose(models, replay_events(events, **options), rtol=0, atol=tolerance)
+
+
+def train_beside_nccl(rank, method):
+    """The strict default group fails if another one has work in flight, or a thread uses it."""
+    with open_strict_world(), patch.object(log, "warning") as warn:
+        loop = Loop(rank, method, local_steps=LOCAL_STEPS)
+        events, loader = record_events(loop.optimizer), range(7)
+        for step in range(30):
+            for _ in loop.optimizer.batches(loader):
+                time.sleep(0.3 if rank == step // 10 else 0.002)
+                loop.run(1)
+            if step % 10 == 9:
+                dist.all_reduce(torch.ones(1, device=GPU))
+        loop.optimizer.synchronize()
+        assert "NCCL_LAUNCH" not in str(warn.call_args_list)
+        return events, flatten(loop.model)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("variant", ["dense", "top-k"])
+def test_by_default_the_rounds_go_through_the_host_beside_the_scripts_nccl(variant, own_pool):
+    method, options, tolerance = ASYNC[variant]
+    events, models = zip(*own_pool.run(train_beside_nccl, method), strict=True)
+    np.testing.assert_allclose(models, replay_events(events, **options), rtol=0, atol=tolerance)
+
+
+def record_on_device(rank):
+    with simulate_cuda() as device, open_strict_group("cuda") as group:
+        loop = Loop(rank, "dsgd", topology="ring", group=group)
+        loader = range(7)
+        for step in range(41):
+            for _ in loop.optimizer.batches(loader):
+                loop.run(1)
+                loop.optimizer.record(loss=torch.full((), float(step), device=GPU))
+            assert "loss" in loop.optimizer.stats().means
+            if step == 0:
+                device.synchronizations = 0
+        reads = device.synchronizations
+        loop.optimizer.synchronize()
+        return reads, loop.optimizer.stats().means["loss"]
+
+
+@pytest.mark.wide
+def test_recorded_values_leave_the_device_once_in_ten_steps(pool):
+    assert pool.run(record_on_device) == [(4, np.mean(range(21, 41)))] * N
 
 
 def count_async_reads(rank, compressor):

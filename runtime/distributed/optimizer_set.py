@@ -1,7 +1,10 @@
 """The optimisers that train one model, such as Muon and AdamW, whose calls make up one step."""
 
+from collections.abc import Callable
+from statistics import fmean
 from weakref import WeakValueDictionary
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.parameters import LoopParameters
@@ -12,7 +15,7 @@ def list_parameter_ids(optimizer: Optimizer) -> set[int]:
     return {id(p) for group in optimizer.param_groups for p in group["params"]}
 
 
-class Members:
+class OptimizerSet:
     """The optimisers of one model, by the number of their wrapper.
 
     A step of the model ends when all optimisers in use have stepped, or when one steps again.
@@ -22,6 +25,9 @@ class Members:
         in_use: Those that a step waits for.
         frozen: The parameters that had no ``requires_grad`` when their optimiser last stepped.
         with_gradient: The parameters that a backward pass has reached.
+        steps: The steps of the model. They are the same on all ranks after a meeting.
+        after_step: Functions to call after each step, by their purpose.
+        find_weight: Returns the weight of the current step, if ranks are weighted by samples.
     """
 
     def __init__(self, parameters: LoopParameters) -> None:
@@ -31,6 +37,29 @@ class Members:
         self.in_use: dict[int, Optimizer] = {}
         self.frozen: set[int] = set()
         self.with_gradient: set[int] = set()
+        self.steps = 0
+        self.after_step: dict[str, Callable[[], None]] = {}
+        self.find_weight: Callable[[], float] | None = None
+        self._weights: list[float] = []  # of this round's steps
+
+    @property
+    def lr(self) -> float | Tensor | None:
+        """The scheduled learning rate, if there is one."""
+        return next(reversed(self.in_use.values())).param_groups[0].get("lr")
+
+    def get_weight(self) -> float | None:
+        """Return the weight of this rank's current step; None if all ranks have the same."""
+        return None if self.find_weight is None else self.find_weight()
+
+    def add_weight(self) -> None:
+        """Note the weight of the current step for ``take_mean_weight``."""
+        if self.find_weight is not None:
+            self._weights.append(self.find_weight())
+
+    def take_mean_weight(self) -> float | None:
+        """Return the mean weight of the steps since the last call; None if they have none."""
+        weights, self._weights = self._weights, []
+        return fmean(weights) if weights else None
 
     def add(self, number: int, optimizer: Optimizer) -> None:
         """Put an optimiser into use, in place of any that has the same parameters."""

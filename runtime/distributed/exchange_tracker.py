@@ -9,7 +9,6 @@ import json
 import logging
 import os
 import sys
-import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -18,7 +17,12 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.distributed.groups import find_timeout
+from offbeat.runtime.distributed.groups import (
+    MAX_PAUSE_S,
+    find_timeout,
+    poll_until_timeout,
+    try_to_set,
+)
 from offbeat.runtime.distributed.transport import Transport
 
 log = logging.getLogger("offbeat")
@@ -29,9 +33,7 @@ LOSS = "loss"
 START = "start"  # before the first step, the ranks compare weights that were loaded late
 ENDED = "ended"  # there will be no more
 
-POLL_S = 0.001, 0.05  # the first and the longest pause between two reads of the store
 MAX_LEAD = 1024  # exchanges that a host may have queued on its GPU
-WARN_AFTER_S = 60.0
 KEEP_STORE_S = 10.0  # how long rank 0 may wait at its end for the others
 MANY_IDLE_EXCHANGES = 100  # more suggest that only some ranks made a call that all must make
 ADVICE = (
@@ -59,28 +61,31 @@ class Position(NamedTuple):
     losses: int = 0
 
 
-class Progress:
+class ExchangeTracker:
     """The positions of all ranks of a transport.
 
     Args:
         transport: The ranks.
-        name: The same on all of them, and never used before in this store.
+        store: Keys that they share.
+        raise_failure: Called during a wait, which it may end with an error.
     """
 
-    def __init__(self, transport: Transport, name: str) -> None:
+    def __init__(
+        self, transport: Transport, store: dist.Store, raise_failure: Callable[[], None]
+    ) -> None:
         self._transport = transport
-        store = transport.group.get_group_store()
         self._store: dist.Store | None = store
-        self._timeout_s = find_timeout(transport.group).total_seconds()
-        self._keys = [f"offbeat/{name}/{rank}" for rank in transport.ranks]
+        self._raise_failure = raise_failure
+        self.timeout_s = find_timeout(transport.group).total_seconds()
+        self._keys = [f"position/{rank}" for rank in transport.ranks]
         self._position = Position()
         self._publish()
         transport.barrier()
-        end = weakref.finalize(self, _publish_end, store, self._keys[transport.index], os.getpid())
+        own_key = self._keys[transport.index]
+        self.announce_end = weakref.finalize(self, _publish_end, store, own_key, os.getpid())
         if dist.get_rank() == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-            atexit.register(_keep_store_open, store, self._keys, end)
-        watched = weakref.ref(transport)
-        threading.Thread(target=_warn_of_long_waits, args=(watched,), daemon=True).start()
+            server = transport.group.get_group_store()
+            atexit.register(_keep_store_open, server, store, self._keys, self.announce_end)
 
     def count_exchange(self, kind: str = ROUND) -> None:
         """Announce an exchange, before it begins."""
@@ -125,11 +130,10 @@ class Progress:
     def _wait_for_exchange(self) -> str | None:
         """Return the kind of the next exchange once a rank has begun it, or None once all wait."""
         own = self._position
-        pause_s, longest_s = POLL_S
-        end_s = time.monotonic() + self._timeout_s
-        problem = f"the other ranks did not arrive within {self._timeout_s:.0f} s"
+        problem = f"the other ranks did not arrive within {self.timeout_s:.0f} s"
         with self._transport.waiting_for(None):
-            while time.monotonic() < end_s:
+            for _ in poll_until_timeout(self.timeout_s):
+                self._raise_failure()
                 positions = self._read_positions()
                 if ended := [rank for rank, one in positions.items() if one.kind == ENDED]:
                     problem = f"ranks {ended} have ended, while rank {dist.get_rank()} waits"
@@ -138,8 +142,6 @@ class Progress:
                     return kind
                 if all(one[:2] == own[:2] for one in positions.values()):
                     return None
-                time.sleep(pause_s)
-                pause_s = min(2 * pause_s, longest_s)
         raise ComputeError(f"{problem}. {ADVICE}")
 
     def find_missed_exchange(self, positions: dict[int, Position] | None = None) -> str | None:
@@ -164,27 +166,19 @@ class Progress:
 
     def _publish(self) -> None:
         key = self._keys[self._transport.index]
-        if self._store is not None and not _write_position(self._store, key, self._position):
+        if self._store is not None and not try_to_set(self._store, key, json.dumps(self._position)):
             self._store = None
-
-
-def _write_position(store: dist.Store, key: str, position: Position) -> bool:
-    """Return False if the store is gone: rank 0 may host it, and end before a distant rank does."""
-    try:
-        store.set(key, json.dumps(position))
-    except dist.DistError as error:
-        log.info("the process group's store is gone: %s", error)
-        return False
-    return True
 
 
 def _publish_end(store: dist.Store, key: str, pid: int) -> None:
     if os.getpid() == pid:  # a forked data loader shares the store's connection
-        _write_position(store, key, Position(kind=ENDED))
+        try_to_set(store, key, json.dumps(Position(kind=ENDED)))
 
 
-def _keep_store_open(store: dist.Store, keys: list[str], end: Callable[[], object]) -> None:
-    """Let the others end first: torch prints a stack trace if they write to a closed store."""
+def _keep_store_open(
+    server: dist.Store, store: dist.Store, keys: list[str], end: Callable[[], object]
+) -> None:
+    """Hold the ``server`` until the others end, or torch prints a stack trace when they write."""
     end()
     end_s = time.monotonic() + KEEP_STORE_S
     while time.monotonic() < end_s and not hasattr(sys, "last_value"):
@@ -194,16 +188,4 @@ def _keep_store_open(store: dist.Store, keys: list[str], end: Callable[[], objec
         except dist.DistError as error:  # another process hosted it
             log.info("the process group's store is gone: %s", error)
             return
-        time.sleep(POLL_S[1])
-
-
-def _warn_of_long_waits(watched: "weakref.ref[Transport]") -> None:
-    """Log every wait that has lasted ``WARN_AFTER_S``, for as long as the transport exists."""
-    while (transport := watched()) is not None:
-        waiting = transport.waiting
-        rank = transport.ranks[transport.index]
-        del transport
-        if waiting is not None and (waited_s := time.monotonic() - waiting[0]) > WARN_AFTER_S:
-            text = "rank %d has waited %.0f s for ranks %s. %s"
-            log.warning(text, rank, waited_s, waiting[1], ADVICE)
-        time.sleep(WARN_AFTER_S / 2)
+        time.sleep(MAX_PAUSE_S)

@@ -1,0 +1,331 @@
+"""``optimizer.batches``: every rank passes through every step of the run, and takes its share."""
+
+import itertools
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from statistics import fmean
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor
+from torch.utils.data import DistributedSampler
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.claims import LockStepClaims, SharedClaims
+from offbeat.runtime.distributed.connection import Connection
+from offbeat.runtime.distributed.data.dealers import Dealer, ReservingDealer
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
+from offbeat.runtime.distributed.meetings import Meetings, Reason
+from offbeat.runtime.distributed.monitor import LoopName, ScriptMonitor
+from offbeat.runtime.distributed.records import Recorder, RunStats, summarize_statuses
+from offbeat.runtime.distributed.run_position import RunPosition
+from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.steppers.base import Stepper
+
+MAX_LOADERS = 8  # that keep their positions
+PUBLISH_S = 0.2  # between two statuses of a plain loop
+
+
+class BatchLoop:
+    """One rank's way through the steps of the run. ``Epoch`` uses its tickets and feeds too."""
+
+    _shared: SharedClaims
+    _stop_step: float  # of those claims, as the first rank of the island has seen it
+
+    def __init__(
+        self,
+        setup: Setup,
+        connection: Connection,
+        stepper: Stepper,
+        meetings: Meetings,
+        monitor: ScriptMonitor,
+        position: RunPosition,
+    ) -> None:
+        self._setup = setup
+        self._connection = connection
+        self._stepper = stepper
+        self._meetings = meetings
+        self._monitor = monitor
+        self.position = position
+        self.nodes = len(connection.ranks.members)
+        self._status = connection.board.own
+        self._recorder = Recorder(self._status)
+        self._published_s = 0.0
+        self._store_numbers = itertools.count()
+        self._start_lock_step()
+        meetings.before.append(self._publish_all)
+        meetings.after["data"] = self._exchange_batches
+
+    def _open_store(self) -> dist.Store:
+        """Return unused keys. All ranks must call it equally often."""
+        return dist.PrefixStore(f"loop/{next(self._store_numbers)}", self._connection.store)
+
+    # -- A step of the run -----------------------------------------------------------------------
+
+    def iterate_step(
+        self, loader: Iterable[Any], accumulate: int | None, is_equal: bool = False
+    ) -> Iterator[Any]:
+        """Yield this rank's share of the next step. ``DistributedOptimizer.batches`` has more.
+
+        If the step ``is_equal`` on all ranks, each gets one item, and may make collective calls.
+        """
+        position = self.position
+        self.check_may_continue("batches()")
+        is_shared = self._setup.is_asynchronous and self._stepper.current is self._stepper
+        is_shared &= not is_equal
+        if not is_shared and self._monitor.loop:
+            self._meetings.synchronize(reason=Reason.LOOP_START)
+            self.end_sharing()
+        elif is_shared and self._monitor.loop != "batches()":
+            self._meetings.synchronize(reason=Reason.LOOP_START)
+            self.share_batches("batches()", first_ticket=position.step * self.nodes)
+        elif self._setup.is_timed and not self._setup.is_asynchronous:
+            self._connection.warn_on_first_rank(
+                "group: a thread cannot take part in its collectives, so batches() gives every "
+                "rank one batch per step, and fast ranks wait. Leave group out, or pass a gloo "
+                "group."
+            )
+        feed = self.open_feed(loader)
+        first_slot = self.take_slots(feed, accumulate or 1)
+
+        def fetch(place: int) -> Any:
+            slots = (first_slot + i * self.nodes + place for i in range(accumulate or 1))
+            group = [batch for slot in slots for batch in self.fetch(feed, slot)]
+            if len(group) < (accumulate or 1):
+                self._connection.board.fail_on_all_ranks(
+                    f"batches(): the loader has no more batches at step {position.step}. Pass one "
+                    "that can be iterated again, and not an iterator, or take fewer steps."
+                )
+            return group if accumulate else group[0]
+
+        position.counts_calls = position.is_in_step = True
+        if is_shared:
+            yield from self._iterate_share(fetch)
+            self._finish_step()
+        else:
+            try:
+                self.take_turn()
+                yield fetch(self._connection.transport.index)
+            finally:  # a synchronous step is complete also if the script leaves this loop
+                self._finish_step()
+
+    def _iterate_share(self, fetch: Callable[[int], Any]) -> Iterator[Any]:
+        position = self.position
+        while (ticket := self.take_ticket((position.step + 1) * self.nodes)) is not None:
+            steps = self._status.steps
+            with self._monitor.in_batch():
+                yield fetch(ticket % self.nodes)
+            if self._status.steps == steps:
+                self._connection.warn_once(
+                    "batches(): a batch has ended without optimizer.step(). To accumulate "
+                    "gradients, pass accumulate=, or the next batch may be of another step."
+                )
+        position.should_stop = position.step + 1 >= self._stop_step
+
+    def _finish_step(self) -> None:
+        self.position.is_in_step = False
+        self.position.step += 1
+        self.position.should_stop |= self.is_last_turn
+        self.publish()
+
+    def check_may_continue(self, call: LoopName) -> None:
+        """Raise ConfigError after a stop, or in the middle of a step."""
+        if self.position.should_stop:
+            raise ConfigError(
+                f"{call}: a rank has called request_stop(), and the run has stopped. End each pass "
+                'of the outer loop with "if optimizer.should_stop: break".'
+            )
+        if self.position.is_in_step:
+            self._connection.board.fail_on_all_ranks(
+                f"{call}: the loop over the last step's batches has not ended. Let it run to its "
+                "end, without break. To leave early, call optimizer.request_stop()."
+            )
+
+    # -- Tickets ---------------------------------------------------------------------------------
+
+    def _start_lock_step(self) -> None:
+        ranks = self._connection.all_ranks
+        self._lock_step = LockStepClaims(self._open_store(), dist.get_rank(), ranks)
+        self.is_last_turn = False
+        self._stop_dealing()
+
+    def take_turn(self) -> None:
+        """Begin a step in which every rank has a batch, and set ``is_last_turn``."""
+        claims = self._lock_step
+        if self.position.wants_stop:
+            claims.request_stop()
+        claims.pop()
+        self.is_last_turn = claims.peek() >= claims.stop_step
+
+    def share_batches(self, loop: LoopName, first_ticket: int) -> None:
+        """Let whichever rank is free take the next ticket. All must call it, after a meeting."""
+        self._monitor.end_loop()
+        self._monitor.loop = loop
+        index = self._connection.transport.index
+        self._shared = SharedClaims(self._open_store(), index, self.nodes, first_ticket)
+        self._stop_dealing()
+        with self._connection.communicating():
+            self._stepper.adopt_initial_weights()
+
+    def end_sharing(self) -> None:
+        """Return to equal steps on all ranks, after a meeting."""
+        self._monitor.end_loop()
+        self._stepper.follow_clock(False)
+        self._stop_dealing()
+
+    def take_ticket(self, end: float, ignores_stop: bool = False) -> int | None:
+        """Return this rank's next ticket, or None if that is not before ``end`` and any stop."""
+        connection, claims = self._connection, self._shared
+        connection.board.raise_failure()
+        if not self._monitor.is_out_of_step:
+            self._monitor.set_out_of_step(True)
+            self._stepper.follow_clock(True)
+        if self.position.wants_stop:
+            claims.request_stop()
+        leads = connection.ranks.leads_island
+        with connection.transport.waiting_for((), stops_host=False):
+            own = (claims.peek(), claims.stop_step) if leads else (0, 0)
+        ticket, self._stop_step = connection.ranks.find_island_maxima(*own)
+        if ticket >= end or (ticket // self.nodes >= self._stop_step and not ignores_stop):
+            return None
+        if leads:
+            claims.pop()
+        return int(ticket)
+
+    # -- Data ------------------------------------------------------------------------------------
+
+    def open_feed(self, loader: Iterable[Any], limit: int = MAX_LOADERS) -> Feed:
+        """Return the feed of a loader, and keep at most ``limit``. All ranks must call it."""
+        feed = self.position.find_feed(loader) or self._add_feed(make_feed(loader), limit)
+        if isinstance(feed, SamplerFeed) and feed.dealer is None:
+            feed.deal(self._make_dealer(feed))
+        return feed
+
+    def _add_feed(self, feed: Feed, limit: int) -> Feed:
+        connection, position = self._connection, self.position
+        if len(position.feeds) == MAX_LOADERS:
+            connection.warn_on_first_rank(
+                "loader: each new loader or iterator starts from its beginning, and only the last "
+                "%d keep their positions. Create it once, before the loop.",
+                MAX_LOADERS,
+            )
+        if position.list_sampler_feeds():  # the position of one that is dropped must be exact
+            self._meetings.synchronize(reason=Reason.LOOP_START)
+        position.add_feed(feed, limit)
+        if isinstance(feed, LoaderFeed):
+            feed.share_generator()
+            if self._monitor.loop == "batches()" and isinstance(feed.sampler, DistributedSampler):
+                connection.warn_on_first_rank(
+                    "loader: with DistributedSampler, fast ranks repeat their samples while slow "
+                    "ones leave some out. Use offbeat.SharedBatchSampler."
+                )
+        return feed
+
+    def _make_dealer(self, feed: SamplerFeed) -> Dealer:
+        connection, sampler = self._connection, feed.sampler
+        ranks = len(connection.all_ranks)
+        self._meetings.synchronize(reason=Reason.LOOP_START)
+        own = f"{feed.name}, batch_size={sampler.batch_size}, drop_last={sampler.drop_last}"
+        fetches_ahead = bool(getattr(feed.loader, "num_workers", True))
+        everyone = connection.ranks.gather_with_islands((own, fetches_ahead))
+        if other := next((theirs for theirs, _ in everyone if theirs != own), None):
+            raise ConfigError(
+                f"loader: it has {own} on this rank, but {other} on another. Use the same on all."
+            )
+        if sampler.num_replicas != ranks:
+            raise ConfigError(
+                f"SharedBatchSampler: it is for {sampler.num_replicas} ranks, but {ranks} train "
+                f"this model. Pass num_replicas={ranks}."
+            )
+        if not (self._monitor.loop and any(is_ahead for _, is_ahead in everyone)):
+            return Dealer(ranks)
+        index = connection.all_ranks.index(dist.get_rank())
+        return ReservingDealer(self._open_store(), index, ranks, connection.exchanges.timeout_s)
+
+    def _stop_dealing(self) -> None:
+        for feed in self.position.list_sampler_feeds():
+            feed.deal(None)
+
+    def _exchange_batches(self) -> None:
+        for feed in self.position.list_sampler_feeds():
+            feed.exchange_batches(self._connection.ranks.gather_with_islands)
+
+    def take_slots(self, feed: Feed, count: int) -> int:
+        """Advance a feed by ``count`` batches per node, and return the first one's slot."""
+        if not isinstance(feed, SamplerFeed):
+            return 0
+        first = feed.slots // len(self._connection.island)
+        feed.slots += count * len(self._connection.all_ranks)
+        return first
+
+    def fetch(self, feed: Feed, slot: int) -> list[Any]:
+        """Return a list of this rank's batch in a node's slot; empty if the loader has no more."""
+        island = self._connection.island
+        return feed.fetch(slot * len(island) + island.index(dist.get_rank()))
+
+    def restore(self, state: str) -> None:
+        """Continue from a saved position, after a meeting."""
+        self.position.restore(state)
+        # In a state of format 2, each rank knows only its own latest steps.
+        self.position.step = round(fmean(self._connection.ranks.gather(self.position.step)))
+        self.end_sharing()
+        self._start_lock_step()
+        self.publish()
+
+    # -- The optimiser's steps ---------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Check that the optimiser may step. Outside of a loop's batches, all ranks must."""
+        monitor = self._monitor
+        self._connection.board.raise_failure()
+        monitor.check_only_model()
+        is_plain = not (monitor.loop or self.position.is_in_step)
+        if is_plain and self._setup.is_timed and self._stepper.current is self._stepper:
+            self._connection.warn_on_first_rank(
+                "algorithm: in a plain loop every rank takes the same number of steps, so the fast "
+                "ranks wait for the slow ones. Iterate over optimizer.batches(loader) instead."
+            )
+        if monitor.loop is None or monitor.is_in_batch:
+            return
+        if monitor.is_out_of_step and monitor.loop == "batches()":
+            self._connection.board.fail_on_all_ranks(
+                "step() was called outside the loop over optimizer.batches(), which must not be "
+                "read ahead. Step inside it, and pass accumulate= for several batches per step. "
+                "Before a plain loop, call optimizer.synchronize() on all ranks."
+            )
+        if monitor.is_out_of_step:
+            self._meetings.synchronize()
+        self.end_sharing()
+
+    def after_step(self) -> None:
+        """Count a step of the model."""
+        self._status.steps += 1
+        if not (self.position.counts_calls or self._monitor.loop):
+            self.position.step += 1
+        if time.monotonic() - self._published_s > PUBLISH_S:
+            self.publish()
+
+    # -- Statistics ------------------------------------------------------------------------------
+
+    def record(self, values: Mapping[str, float | Tensor]) -> None:
+        """Add numbers to this rank's status."""
+        self._recorder.record(self.position.step, values)
+        if not self.position.is_in_step:  # else the end of the step publishes them
+            self.publish()
+
+    def publish(self) -> None:
+        """Show the other ranks how far this one is."""
+        self._recorder.read_due_values(self.position.step)
+        self._status.run_step = self.position.step
+        self._status.seconds_waited = self._connection.transport.waited_s
+        self._connection.board.publish()
+        self._published_s = time.monotonic()
+
+    def _publish_all(self) -> None:
+        self._recorder.read_values()
+        self.publish()
+
+    def read_stats(self) -> RunStats:
+        """Return what all ranks have published."""
+        self.publish()
+        return summarize_statuses(self._connection.board.read_all().values())

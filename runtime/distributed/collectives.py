@@ -1,0 +1,99 @@
+"""Notices the collective calls of the user's script.
+
+Torch has no hook that runs before a collective, and one that has started cannot be interrupted. So
+the first ``observe`` wraps the methods of ``ProcessGroup``, through which ``torch.distributed``
+makes them all. Without an observer, the wrappers only forward.
+"""
+
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, wraps
+from types import FrameType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+Observer = Callable[[dist.ProcessGroup], None]
+
+# How the methods' names begin, without their underscores, which differ between versions of torch.
+COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitoredbarrier", "reduce", "scatter")
+
+
+class _ThreadState(threading.local):
+    def __init__(self) -> None:
+        self.observers: list[Observer] = []
+        self.is_paused = False
+
+
+_thread = _ThreadState()
+_calling_threads: set[int] = set()  # those that have made a collective call on the default group
+
+
+def observe(observer: Observer) -> None:
+    """Call ``observer`` with the group before each collective of this thread. It may raise."""
+    _wrap_collectives()
+    _thread.observers = [*_thread.observers, observer]
+
+
+def stop_observing(observer: Observer) -> None:
+    """Undo ``observe``."""
+    _thread.observers = [one for one in _thread.observers if one != observer]
+
+
+@contextmanager
+def unobserved() -> Iterator[None]:
+    """Hide the block's collectives, which are offbeat's own, from the observers."""
+    before, _thread.is_paused = _thread.is_paused, True
+    try:
+        yield
+    finally:
+        _thread.is_paused = before
+
+
+@cache
+def _wrap_collectives() -> None:
+    for name in list(vars(dist.ProcessGroup)):
+        if not name.startswith("__") and name.replace("_", "").startswith(COLLECTIVES):
+            setattr(dist.ProcessGroup, name, _wrap(getattr(dist.ProcessGroup, name)))
+
+
+def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(group: dist.ProcessGroup, *arguments: object, **options: object) -> Any:
+        if group is dist.group.WORLD:
+            _calling_threads.add(threading.get_ident())
+        if not _thread.is_paused:
+            for observer in _thread.observers:
+                observer(group)
+        return method(group, *arguments, **options)
+
+    return call
+
+
+class CollectiveCounter:
+    """Finds calls on the default group that bypass Python, as those of compiled code do."""
+
+    def __init__(self, device: torch.device) -> None:
+        world: Any = dist.group.WORLD
+        kinds = [kind for kind in world._device_types if kind.type in ("cpu", device.type)]
+        backends = [world._get_backend(kind) for kind in kinds if world.size() > 1]
+        self._backends = [one for one in backends if one.name() in ("gloo", "nccl")]
+        self._thread = threading.get_ident()
+        self._first = self._count()
+
+    def _count(self) -> int:
+        return sum(backend._get_sequence_number_for_group() for backend in self._backends)
+
+    def has_advanced(self) -> bool:
+        """Return whether its creator has started one; False if it may be another thread's."""
+        return self._count() != self._first and _calling_threads <= {self._thread}
+
+
+def find_blocking_call(thread: int) -> FrameType | None:
+    """Return the call of ``torch.distributed`` that a thread is in."""
+    frame = sys._current_frames().get(thread)
+    module = frame and frame.f_globals.get("__name__")
+    return frame if module == "torch.distributed.distributed_c10d" else None

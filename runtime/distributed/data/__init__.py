@@ -1,0 +1,1 @@
+"""Which samples the batches of a training loop have."""

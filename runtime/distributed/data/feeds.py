@@ -1,0 +1,223 @@
+"""Takes batches from the user's loaders, from call to call and from pass to pass."""
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import IterableDataset
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.data.dealers import Dealer
+from offbeat.runtime.distributed.data.sampler import (
+    BatchPlan,
+    Ranges,
+    SharedBatchSampler,
+    drawing_from,
+    merge_ranges,
+)
+
+log = logging.getLogger("offbeat")
+
+
+def find_length(loader: Any) -> int | None:
+    """Return the batches in a pass; None if the loader cannot tell."""
+    try:
+        return len(loader)
+    except TypeError:
+        return None
+
+
+class LoaderFeed:
+    """The batches of a loader over this rank's own data.
+
+    Attributes:
+        name: Identifies it in a state dict.
+        sets_epoch: Whether a new pass advances the epoch of a ``DistributedSampler``.
+    """
+
+    def __init__(self, loader: Iterable[Any]) -> None:
+        self.loader: Any = loader
+        self.name = "a loader"
+        self.sets_epoch = True
+        outer = getattr(loader, "batch_sampler", None)
+        self.sampler: Any = getattr(loader if outer is None else outer, "sampler", None)
+        self._length = find_length(loader)
+        is_iterable = isinstance(getattr(loader, "dataset", loader), IterableDataset)
+        self._is_stream = is_iterable or self._length is None
+        self._batches: Iterator[Any] | None = None
+        self._taken = 0  # in this pass
+        self._epoch: int | None = None  # of the sampler, in this pass
+        self._warnings: set[str] = set()
+
+    @property
+    def is_reshuffled(self) -> bool:
+        """Whether a new pass would have another order, which the script has asked for."""
+        has_new_epoch = getattr(self.sampler, "epoch", None) != self._epoch
+        return has_new_epoch or hasattr(self.sampler, "generator")
+
+    def restart(self) -> None:
+        """Take the next batch from a new pass."""
+        self._batches = self._epoch = None
+        self._taken = 0
+
+    def share_generator(self) -> None:
+        """Do now, on all ranks, what a loader of Accelerate would do when a rank begins a pass."""
+        if getattr(self.loader, "rng_types", None):
+            from accelerate.utils import synchronize_rng_states
+
+            synchronize_rng_states(self.loader.rng_types, self.loader.synchronized_generator)
+
+    @contextmanager
+    def _without_broadcast(self) -> Iterator[None]:
+        if kinds := getattr(self.loader, "rng_types", None):
+            self.loader.rng_types = None
+        try:
+            yield
+        finally:
+            if kinds:
+                self.loader.rng_types = kinds
+
+    def fetch(self, slot: int) -> list[Any]:
+        """Return a list of the next batch, which is empty if the loader has no more."""
+        with self._without_broadcast():
+            if self._batches is None:
+                self._batches = self._resume_pass()
+            batch = list(islice(self._batches, 1))
+            if not batch:
+                self._taken = 0
+                self._batches = self._begin_pass(
+                    None if self._epoch is None else max(self._epoch + 1, self.sampler.epoch)
+                )
+                batch = list(islice(self._batches, 1))
+                if batch and self._is_stream:
+                    self._warn("a stream has ended, so this rank repeats it from its beginning.")
+        self._taken += len(batch)
+        return batch
+
+    def _begin_pass(self, epoch: int | None) -> Iterator[Any]:
+        if self.sets_epoch and epoch is not None and hasattr(self.sampler, "set_epoch"):
+            self.sampler.set_epoch(epoch)
+        self._epoch = getattr(self.sampler, "epoch", None)
+        return iter(self.loader)
+
+    def _resume_pass(self) -> Iterator[Any]:
+        """Begin the first pass, at the saved position unless the script restores that itself."""
+        batches = self._begin_pass(self._epoch)
+        has_state = hasattr(self.loader, "load_state_dict")
+        if not self._taken or (has_state and getattr(self.loader, "use_stateful_dataloader", True)):
+            return batches
+        if self._is_stream:
+            self._warn(
+                f"the run had taken {self._taken} batches from this rank's stream, whose position "
+                "is not in the optimiser's state. They are repeated, unless the script skips them "
+                "or restores a StatefulDataLoader."
+            )
+            return batches
+        return islice(batches, self._taken, None)
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            log.warning("loader: %s", text)
+
+    def state(self) -> dict[str, Any]:
+        """Return the position as plain values."""
+        return {"taken": self._taken, "length": self._length, "epoch": self._epoch}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue at the same share of a pass, whose length depends on the number of ranks."""
+        self._taken, self._epoch = state["taken"], state["epoch"]
+        if self._length and state["length"]:
+            self._taken = round(self._taken * self._length / state["length"])
+
+
+class SamplerFeed:
+    """The batches of a loader with a ``SharedBatchSampler``. To the dealer, the loader is a cache.
+
+    Attributes:
+        name: Identifies it in a state dict.
+        dealer: None until ``deal`` is called.
+        slots: How many the run has used since then.
+    """
+
+    def __init__(self, loader: Iterable[Any], sampler: SharedBatchSampler) -> None:
+        if not getattr(loader, "in_order", True):
+            raise ConfigError(
+                "loader: with in_order=False it does not show which batches have been used. Leave "
+                "in_order out."
+            )
+        self.loader = loader
+        self.sampler = sampler
+        order = f"seed {sampler.seed}" if sampler.shuffle else "no shuffling"
+        self.name = f"a SharedBatchSampler of {sampler.num_samples} samples with {order}"
+        self.restore({"used": []})
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue with the samples that are not used yet."""
+        self.plan = BatchPlan(self.sampler, merge_ranges(state["used"]))
+        self.dealer: Dealer | None = None
+        self.slots = 0
+        self._batches: Iterator[Any] | None = None
+        self._requested: deque[int] = deque()  # from the loader, which returns them in this order
+        self._loaded: dict[int, Any] = {}
+        self._own: Ranges = []  # the batches that this rank has taken since the last meeting
+        self._taken: Ranges = []  # those of all ranks until then
+        self._slots_at_meeting = 0
+
+    def state(self) -> dict[str, Any]:
+        """Return the position. With a ``ReservingDealer``, it is exact only after a meeting."""
+        taken = self._taken if self.slots == self._slots_at_meeting else [(0, self.slots)]
+        return {"used": self.plan.find_used(taken)}
+
+    def deal(self, dealer: Dealer | None) -> None:
+        """Give back what was fetched ahead, and number the slots from 0 again, after a meeting."""
+        self.restore(self.state())
+        self.dealer = dealer
+
+    def exchange_batches(self, gather: Callable[[Ranges], list[Ranges]]) -> None:
+        """Learn at a meeting which batches the other ranks have taken."""
+        theirs = [pair for ranges in gather(self._own) for pair in ranges]
+        self._taken = merge_ranges(self._taken + theirs)
+        self._own = []
+        self._slots_at_meeting = self.slots
+
+    def fetch(self, slot: int) -> list[Any]:
+        """Return a list of the batch for a slot."""
+        dealer = self.dealer
+        assert dealer is not None
+        wanted = dealer.take(slot, self.plan.find_epoch(slot).batches)
+
+        def request_batch() -> list[int]:
+            is_requested = wanted in self._requested
+            self._requested.append(dealer.predict(self._requested) if is_requested else wanted)
+            return self.plan.list_samples(self._requested[-1])
+
+        with drawing_from(self.sampler, request_batch):
+            if self._batches is None:
+                self._batches = iter(self.loader)
+            while wanted not in self._loaded:
+                batch = next(self._batches)
+                self._loaded[self._requested.popleft()] = batch
+        self._own.append((wanted, wanted + 1))
+        batch = self._loaded.pop(wanted)
+        self._loaded = {key: one for key, one in self._loaded.items() if dealer.holds(key)}
+        return [batch]
+
+
+Feed = LoaderFeed | SamplerFeed
+
+
+def make_feed(loader: Iterable[Any]) -> Feed:
+    """Return the feed of a loader."""
+    if isinstance(getattr(loader, "sampler", None), SharedBatchSampler):
+        raise ConfigError(
+            "loader: its SharedBatchSampler yields whole batches. Pass that as batch_sampler, and "
+            "not as sampler."
+        )
+    sampler = getattr(loader, "batch_sampler", None)
+    if isinstance(sampler, SharedBatchSampler):
+        return SamplerFeed(loader, sampler)
+    return LoaderFeed(loader)

@@ -1,0 +1,93 @@
+"""What each rank's script publishes about itself, and any rank can read without a collective."""
+
+from collections.abc import Sequence
+from typing import NoReturn
+
+import msgspec
+import torch.distributed as dist
+
+from offbeat.core.errors import ConfigError, OffbeatError
+from offbeat.runtime.distributed.groups import explaining_lost_store, try_to_set
+
+FAILURE_KEY = "failure"
+BREAK_KEY = "break"
+
+
+class Call(msgspec.Struct):
+    """The place in its script at which a rank waits for all others."""
+
+    run_step: int
+    collectives: int
+    meetings: int
+
+
+class Status(msgspec.Struct):
+    """One rank's entry."""
+
+    run_step: int = 0
+    collectives: int = 0  # of the script, while ranks took unequal steps
+    call: Call | None = None  # the latest
+    optional_call: Call | None = None  # the latest from which it goes on alone if they do not come
+    has_ended: bool = False
+    steps: int = 0
+    seconds_waited: float = 0.0
+    # For each recorded name: the sum and count of the recent values, and of all.
+    records: dict[str, tuple[float, int, float, int]] = {}
+
+
+class StatusBoard:
+    """The statuses of ``ranks``, and two notices that any of them can post.
+
+    Attributes:
+        own: This rank's status, which the others see after ``publish``.
+        failure: An error for the script to raise: of another rank, or of the background thread.
+        last_break: The counters of the latest rank that has left an epoch early.
+    """
+
+    def __init__(self, store: dist.Store, ranks: Sequence[int]) -> None:
+        self._store = store
+        self._rank = dist.get_rank()
+        self._keys = {rank: f"status/{rank}" for rank in ranks}
+        self._has_store = True
+        self.own = Status()
+        self.failure: OffbeatError | None = None
+        self.last_break: list[int] = []
+        self.publish()
+
+    def _write(self, key: str, value: object) -> None:
+        if self._has_store:
+            self._has_store = try_to_set(self._store, key, msgspec.msgpack.encode(value))
+
+    def publish(self) -> None:
+        """Write ``own`` to the store, which takes no reply."""
+        self._write(self._keys[self._rank], self.own)
+
+    def read_all(self) -> dict[int, Status]:
+        """Return the latest status of each rank."""
+        with explaining_lost_store():
+            values = self._store.multi_get(list(self._keys.values()))
+        statuses = (msgspec.msgpack.decode(value, type=Status) for value in values)
+        return dict(zip(self._keys, statuses, strict=True))
+
+    def post_break(self, counters: Sequence[int]) -> None:
+        """Set ``last_break`` on all ranks."""
+        self._write(BREAK_KEY, counters)
+
+    def fail_on_all_ranks(self, text: str) -> NoReturn:
+        """Raise ConfigError, and let the other ranks raise it at their next batch or wait."""
+        self._write(FAILURE_KEY, f"on rank {self._rank}: {text}")
+        self.failure = ConfigError(text)
+        raise self.failure
+
+    def fetch_notices(self) -> None:
+        """Update ``failure`` and ``last_break`` from the store."""
+        with explaining_lost_store():
+            if self.failure is None and self._store.check([FAILURE_KEY]):
+                self.failure = ConfigError(msgspec.msgpack.decode(self._store.get(FAILURE_KEY)))
+            if self._store.check([BREAK_KEY]):
+                self.last_break = msgspec.msgpack.decode(self._store.get(BREAK_KEY))
+
+    def raise_failure(self) -> None:
+        """Raise ``failure``, if there is one."""
+        if self.failure is not None:
+            raise self.failure

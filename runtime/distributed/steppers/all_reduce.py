@@ -1,0 +1,138 @@
+"""Steps on the mean gradient, as under DistributedDataParallel."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.connection import Connection
+from offbeat.runtime.distributed.consistency import ConsistencyCheck
+from offbeat.runtime.distributed.exchange_tracker import LOSS
+from offbeat.runtime.distributed.gradients import GradientAverager
+from offbeat.runtime.distributed.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.scaling import unscale_and_average
+from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state_dicts import Entry
+from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
+from offbeat.runtime.distributed.steppers.gossip import GradientGossipStepper
+
+
+class AllReduceStepper(Stepper):
+    """Averages the gradients in the backward pass, so all ranks hold one model."""
+
+    def __init__(self, setup: Setup, connection: Connection, optimizers: OptimizerSet) -> None:
+        super().__init__(setup, connection, optimizers)
+        shared = setup.parameters, connection.transport, connection.ranks
+        self._averager = GradientAverager(*shared, self._start_averaging)
+        self._consistency = ConsistencyCheck(*shared, self._averager, setup.has_optimizer)
+        self._own_step = None  # applies the mean if the user has no optimiser
+        if not setup.has_optimizer:
+            self._own_step = GradientGossipStepper(setup, connection, optimizers, None)
+
+    def on_gradient(self, index: int) -> None:
+        if not self._connection.ranks.is_in_island:  # there, DDP or fully_shard must average first
+            self._averager.on_gradient(index)
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self._averager.disabled()
+
+    def _start_averaging(self) -> float | None:
+        connection = self._connection
+        connection.exchanges.count_exchange()
+        self._consistency.count_all_reduce()
+        sizes = zip(self._parameters.sizes, self._parameters.dtypes, strict=True)
+        nbytes = sum(size * dtype.itemsize for size, dtype in sizes)
+        connection.counts.update(connection.transport.count_all_reduce(nbytes))
+        return self._optimizers.get_weight()
+
+    def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
+        """Apply the mean gradient. If ``GradScaler`` rejects any rank's, all skip the step."""
+
+        def compute_means() -> Any:
+            loss = evaluate_closure(closure)
+            self._averager.finish()
+            return self._average_loss(loss)
+
+        optimizer = self._optimizers.in_use[number]
+        self._averager.begin_step(number)
+        if closure is not None and self._own_step is None:
+            return optimizer.step(compute_means)
+        loss = evaluate_closure(closure)
+        if unscale_and_average(wrapper, self._parameters, self._averager):
+            if self._own_step is None:
+                optimizer.step()
+            else:
+                self._own_step.finish_round([self._parameters.read_gradient()])
+        return loss
+
+    def end_step(self) -> None:
+        self._consistency.finish_step(list(self._optimizers.in_use.values()))
+
+    def _average_loss(self, loss: Any) -> Any:
+        """Return the mean of the ranks' losses, so that a line search decides alike on all."""
+        transport = self._connection.transport
+        self._connection.exchanges.count_exchange(LOSS)
+        own = loss.detach() if isinstance(loss, Tensor) else loss
+        is_number = isinstance(own, int | float) or (isinstance(own, Tensor) and own.numel() == 1)
+        sums = torch.zeros(2, dtype=torch.float64, device=transport.device)
+        if is_number:
+            sums[0].fill_(1)
+            sums[1].add_(own.reshape(()).to(sums.device) if isinstance(own, Tensor) else own)
+        transport.add_over_nodes(sums)
+        if not is_number:
+            return loss
+        mean = sums[1] / sums[0]
+        return torch.empty_like(own).copy_(mean) if isinstance(own, Tensor) else float(mean)
+
+    def settle(self) -> None:
+        self._averager.discard_failed_pass()
+        self._averager.release_late_ranks()
+
+    def join_exchange(self, kind: str) -> None:
+        if kind == LOSS:
+            self._average_loss(None)
+        else:
+            self._averager.contribute_nothing()
+
+    def check_model(self) -> None:
+        self._consistency.check_now(list(self._optimizers.in_use.values()))
+
+    def state(self) -> Entry:
+        return {} if self._own_step is None else self._own_step.state()
+
+    def restore(self, state: Entry) -> None:
+        if self._own_step is not None:
+            self._own_step.restore(state)
+
+    def close(self) -> None:
+        self._own_step = None
+
+
+class WarmupStepper(AllReduceStepper):
+    """Takes the first steps of a DiLoCo, and calls ``on_step`` after each."""
+
+    def __init__(
+        self,
+        setup: Setup,
+        connection: Connection,
+        optimizers: OptimizerSet,
+        on_step: Callable[[], None],
+    ) -> None:
+        super().__init__(setup, connection, optimizers)
+        self._on_step = on_step
+
+    def end_step(self) -> None:
+        super().end_step()
+        if self._optimizers.steps == self._setup.experiment.warmup_rounds:
+            self.check_model()  # all must start their local steps from one anchor
+        self._on_step()
+
+    def join_exchange(self, kind: str) -> None:
+        raise ConfigError(
+            "warmup_steps: this rank has run out of batches before the others, but the warm-up "
+            "needs every step on every rank. Give all the same number of batches."
+        )

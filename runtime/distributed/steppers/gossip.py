@@ -1,0 +1,379 @@
+"""A gossip node whose gradients a training loop computes.
+
+Between two rounds, the parameters hold the point at which the method wants its next gradient.
+Messages that the method does not need yet travel during the next forward and backward pass.
+"""
+
+from collections.abc import Collection, Sequence
+from copy import copy
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.gossip import Gossip
+from offbeat.core.array_types import Array
+from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
+from offbeat.core.tensors import is_finite, is_tensor, to_numpy
+from offbeat.runtime.distributed.anchors import Anchors, find_fields
+from offbeat.runtime.distributed.connection import Connection
+from offbeat.runtime.distributed.node import DistributedNode
+from offbeat.runtime.distributed.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.scaling import unscale_gradients
+from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state_dicts import (
+    AnchorState,
+    Entry,
+    convert_to_arrays,
+    convert_to_tensors,
+)
+from offbeat.runtime.distributed.steppers.base import (
+    FAILED_ROUND,
+    Closure,
+    RoundStepper,
+    evaluate_closure,
+)
+from offbeat.runtime.distributed.tracked_step import TrackedStep
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.node.network import Network
+
+# These methods step from ``node.x``, which is also their gradient's point, unless their order is
+# combine-then-adapt. Others step from further vectors, and would lose or repeat a change to it.
+EDITABLE_METHODS = frozenset(
+    [
+        "allreduce",
+        "beer",
+        "choco",
+        "deepsqueeze",
+        "dsgd",
+        "dsgt",
+        "gossip-pga",
+        "momentum-tracking",
+        "motef",
+        "motef-vr",
+        "sparta",
+    ]
+)
+EDIT_CHECK_ROUNDS = 50  # between two reads from a GPU of whether the parameters were modified
+
+
+class GossipStepper(RoundStepper):
+    """Keeps a model's parameters and a ``DistributedNode`` in step."""
+
+    def __init__(self, setup: Setup, connection: Connection, optimizers: OptimizerSet) -> None:
+        super().__init__(setup, connection, optimizers)
+        assert isinstance(setup.experiment.algorithm, Gossip)
+        self._method = setup.experiment.algorithm
+        self._unwritten: Collection[int] = ()  # frozen parameters, which differ from the point
+        self._held_point: Array | None = None  # of the parameters, if the node has moved on
+        self.node = self._make_node()
+        self.overlaps = self.node.overlaps
+        self.start()
+
+    def _copy_experiment(self) -> Experiment:
+        experiment = copy(self._setup.experiment)
+        experiment._set("algorithm", copy(self._method))
+        return experiment
+
+    def _make_node(self) -> DistributedNode:
+        node = DistributedNode(Network(self._copy_experiment()), self._connection.transport)
+        node.is_contribution_mean = self._setup.averages_gradients
+        node.counts = self._connection.counts
+        return node
+
+    def start(self) -> None:
+        if self.node.job is not None:
+            self.node.discard_messages()
+            self.node = self._make_node()
+        self.node.start()
+        self._load_point()
+
+    @property
+    def points(self) -> tuple[Array, ...]:
+        """Where the method wants its next gradients."""
+        if self.node.job is None:
+            raise ComputeError(FAILED_ROUND)
+        return self.node.job.points
+
+    def _load_point(self) -> None:
+        self._parameters.write(self.points[0], self._unwritten)
+
+    def _differs_from_start(self) -> bool:
+        return self._parameters.differ_from(self.points[0])
+
+    def begin_step(self) -> None:
+        self.adopt_initial_weights()
+        self._catch_up()
+
+    def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+        """Take the node through a round, without touching the parameters. None means zeros."""
+        node = self.node
+        gradients = gradients or [self._parameters.allocate().zero_() for _ in self.points]
+        if weight is not None:
+            gradients = [gradient.mul_(weight) for gradient in gradients]
+        lr, has_optimizer = self._optimizers.lr, self._setup.has_optimizer
+        if lr is not None and (not has_optimizer or node.method.needs_work_lr):
+            node.network.override_rate("work_lr" if has_optimizer else "lr", float(lr))
+        if not node.is_contribution_mean:
+            self._connection.exchanges.count_exchange()
+        try:
+            node.accept(tuple(gradients))
+        except ConfigError:
+            if all(map(is_finite, (node.node.x, *gradients))):
+                raise
+            what = f"the model or the gradient of rank {dist.get_rank()}"
+            raise make_divergence_error(what, f"in round {node.round}") from None
+
+    def _relay_round(self) -> None:
+        if self._held_point is None:
+            self._held_point = self.points[0]
+        self._run_round(None)
+
+    def _catch_up(self) -> None:
+        """Move the parameters as far as the node has moved without them."""
+        if self._held_point is None:
+            return
+        parameters = self._parameters
+        if self.anchors is not None:
+            self.anchors.detector.begin_step()
+        own_steps = parameters.subtract_from(self._held_point)
+        self._held_point = None
+        parameters.write(parameters.as_tensor(self.points[0]) - own_steps, self._unwritten)
+        self._note_parameters()
+
+    def _note_parameters(self) -> None:
+        if self.anchors is not None:
+            self.anchors.detector.end_step()
+
+    def settle(self) -> None:
+        self._catch_up()
+
+    def _restart_or_refuse(self) -> None:
+        self._connection.exchanges.wait_for_all(lambda kind: self._refuse_edit())  # if others go on
+        if not self._restart_if_loaded(has_changed=True):
+            self._refuse_edit()
+
+    def _refuse_edit(self) -> None:
+        raise ConfigError(
+            f"the parameters were modified between two steps, which "
+            f"{get_method_name(self._method)} cannot follow with these settings. Create a new "
+            "DistributedOptimizer after such a change, or use dsgd or choco with an optimizer."
+        )
+
+    def convert_to_model(self, point: Tensor) -> Tensor:
+        parameters = self._parameters
+        if (own := self.node.model) is not self.points[0]:
+            offset = parameters.as_tensor(own) - parameters.as_tensor(self.points[0])
+            point += parameters.as_tensor(
+                parameters.replace_pieces(offset, self._optimizers.frozen, None)
+            )
+        return point
+
+    def state(self) -> Entry:
+        if self.node.job is None:
+            raise ComputeError(FAILED_ROUND)
+        self._catch_up()
+        return {
+            "node": convert_to_tensors(self.node.state()),
+            "anchors": None if self.anchors is None else self.anchors.state(),
+            "unwritten": sorted(self._unwritten),
+        }
+
+    def restore(self, state: Entry) -> None:
+        self.node.discard_messages()
+        self.node = self._make_node()
+        self.node.restore(convert_to_arrays(state["node"]))
+        self.node.counts = self._connection.counts
+        self._unwritten = state["unwritten"]
+        self._has_started = False
+
+    def discard_messages(self) -> None:
+        self.node.discard_messages()
+
+    def close(self) -> None:
+        vars(self.node).clear()
+
+
+class LocalStepGossipStepper(GossipStepper):
+    """The optimiser takes local steps, and the method gets their sum in place of a gradient."""
+
+    def start(self) -> None:
+        super().start()
+        self._watch_edits()
+
+    def restore(self, state: Entry) -> None:
+        super().restore(state)
+        self._watch_edits(state["anchors"])
+
+    def _watch_edits(self, state: AnchorState | None = None) -> None:
+        fields = find_fields(self.node.method)
+        self.anchors = None if fields is None else Anchors(self._parameters, fields, state)
+
+    def begin_step(self) -> None:
+        super().begin_step()
+        if self.anchors is not None:
+            self.anchors.detector.begin_step()
+            if self._parameters.device.type == "cpu":  # a GPU is asked only once per round
+                self._reset_anchors(self.anchors)
+
+    def end_step(self) -> None:
+        self._optimizers.add_weight()
+        if not self._count_round_steps():
+            self._finish_round(self._optimizers.take_mean_weight())
+        self._note_parameters()
+
+    def _join_round(self) -> None:
+        self.begin_step()
+        self._finish_round(None)
+        self._note_parameters()
+
+    def _finish_round(self, weight: float | None) -> None:
+        self._parameters.reshard()
+        if self.anchors is not None:
+            self._reset_anchors(self.anchors)
+        self._run_round([self._parameters.subtract_from(self.points[0])], weight)
+        self._load_point()
+
+    def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+        super()._run_round(gradients, weight)
+        if (anchors := self.anchors) is None:
+            return
+        anchors.stop_frozen(self.node.node)
+        if anchors.fields.shared:
+            transport = self._connection.transport
+            flags = transport.compute_mean(torch.tensor(anchors.take_flags()).float())
+            anchors.note_flags(flags.tolist())
+            anchors.start_averaging(self.node.node, transport)()
+        self._follow_model(anchors)
+
+    def _reset_anchors(self, anchors: Anchors) -> None:
+        if anchors.reset_changed(self.node.node, self._optimizers) and not anchors.fields.models:
+            self._restart_or_refuse()
+        self._follow_model(anchors)
+
+    def _follow_model(self, anchors: Anchors) -> None:
+        """Make the node's model its point again, after ``anchors`` has replaced it."""
+        if "x" in anchors.fields.models and self.node.job is not None:
+            self.node.job = self.node.job._replace(points=(self.node.node.x,))
+
+
+class GradientGossipStepper(GossipStepper):
+    """The method gets each gradient, and steps by its own rule or with the user's ``optimizer``."""
+
+    def __init__(
+        self,
+        setup: Setup,
+        connection: Connection,
+        optimizers: OptimizerSet,
+        optimizer: Optimizer | None,
+    ) -> None:
+        self._optimizer = optimizer
+        self._tracked_step: TrackedStep | None = None
+        self._was_modified: Tensor | bool = False  # on a GPU, it is read from time to time
+        super().__init__(setup, connection, optimizers)
+
+    def _copy_experiment(self) -> Experiment:
+        experiment = super()._copy_experiment()
+        if self._optimizer is not None:
+            self._tracked_step = TrackedStep(self._optimizer, self._parameters, self._method)
+            experiment._set("mean_optimizer", self._tracked_step)
+        return experiment
+
+    def _load_point(self) -> None:
+        self._unwritten = set(self._optimizers.frozen)
+        super()._load_point()
+
+    def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
+        """Give the method the gradient at each of its points; zero if ``GradScaler`` rejects it."""
+        if (count := len(self.points)) > 1 and closure is None:
+            raise ConfigError(
+                f"algorithm: it needs gradients at {count} points on one batch. Call "
+                "optimizer.step(closure), with a closure that computes the loss and its gradient."
+            )
+        others = self._compute_other_gradients(closure)
+        loss = evaluate_closure(closure)
+        is_valid = unscale_gradients(wrapper, self._parameters)
+        gradients = [self._parameters.read_gradient(), *others] if is_valid else None
+        self.finish_round(gradients, self._optimizers.get_weight())
+        return loss
+
+    def _compute_other_gradients(self, closure: Closure | None) -> list[Tensor]:
+        """Return the gradient at each point but the first, which ``closure`` leaves in ``.grad``.
+
+        Buffers and random streams stay as they were, so all points see the same dropout.
+        """
+        parameters = self._parameters
+        devices = [] if parameters.device.type == "cpu" else [parameters.device]
+        device_type = parameters.device.type if devices else "cuda"
+        gradients = []
+        for point in self.points[1:]:
+            with parameters.preserved(), torch.random.fork_rng(devices, device_type=device_type):
+                parameters.write(point)
+                parameters.module.zero_grad()
+                evaluate_closure(closure)
+                gradients.append(parameters.read_gradient())
+                parameters.module.zero_grad()
+        return gradients
+
+    def finish_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+        """Give the method a gradient for each point, or None for zeros, and load the next point.
+
+        Raises:
+            ConfigError: The parameters were modified, and the method cannot follow.
+            Diverged: A compressed method's model is not finite.
+        """
+        self._parameters.reshard()
+        self._adopt_edits()
+        self._run_round(gradients, weight)
+        self._load_point()
+
+    def _join_round(self) -> None:
+        self._catch_up()
+        self.finish_round(None)
+
+    def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+        if self._tracked_step is not None:
+            self._tracked_step.frozen = self._optimizers.frozen
+            self._tracked_step.is_enabled = self._held_point is None
+        super()._run_round(gradients, weight)
+
+    def settle(self) -> None:
+        super().settle()
+        self._check_not_modified()
+
+    def _adopt_edits(self) -> None:
+        """Make what the user has written to the parameters the node's model."""
+        parameters = self._parameters
+        point = self.points[0]
+        spec = self._method.spec
+        is_adapted_first = getattr(self._method, "adapt_first", True)
+        is_editable = spec is not None and spec.name in EDITABLE_METHODS and is_adapted_first
+        is_on_host = parameters.device.type == "cpu"
+        if is_on_host and not parameters.differ_from(point):
+            return
+        if is_editable:
+            edited = parameters.read_since(point)
+            self.node.node.x = edited if is_tensor(self.node.node.x) else to_numpy(edited)
+            return
+        change: Any = parameters.subtract_from(point)
+        if self._unwritten:
+            change = parameters.replace_pieces(change, self._unwritten, None)
+        is_modified = (change.abs() > 0).any()  # NaN is no edit
+        if not is_on_host:
+            self._was_modified = is_modified | self._was_modified
+            if (self.node.round + 1) % EDIT_CHECK_ROUNDS == 0:
+                self._check_not_modified()
+        elif is_modified:
+            self._restart_or_refuse()
+
+    def _check_not_modified(self) -> None:
+        was_modified, self._was_modified = bool(self._was_modified), False
+        if was_modified:
+            self._refuse_edit()
+
+    def close(self) -> None:
+        super().close()
+        self._optimizer = self._tracked_step = None

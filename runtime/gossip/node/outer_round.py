@@ -1,0 +1,206 @@
+"""DiLoCo's round without a server and without I/O.
+
+    | local steps | send | local steps, while the transfer runs | apply | local steps | ...
+
+The simulator, a live node and a training loop feed it their steps, ask it what to do next, and
+give it a ``Transfer`` that computes the mean.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.compression.halves import round_to_bfloat16
+from offbeat.core.array_types import Array
+from offbeat.core.errors import ConfigError, make_divergence_error
+from offbeat.core.tensors import get_device, is_finite, to_numpy
+from offbeat.runtime.gossip.node.items import compress_message, load_vector
+from offbeat.runtime.gossip.node.network import Network
+from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS, RoundPacer, count_reported_steps
+from offbeat.runtime.gossip.node.vectors import stack_vectors
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.gossip.async_diloco import OuterRounds
+
+log = logging.getLogger("offbeat")
+
+
+class Action(Enum):
+    """What a node does next."""
+
+    STEP = auto()
+    SEND = auto()
+    WAIT = auto()
+    APPLY = auto()
+
+
+class Update(NamedTuple):
+    """What the nodes of one process contribute to a round."""
+
+    round: int
+    values: Array  # [d], or [nodes, d], as the receivers decode them
+    frames: list[bytes]  # of each node, if the compressed values cannot be summed on their way
+    is_bfloat16: bool
+    buffers: Sequence[Array]
+    reports: NDArray  # [n, REPORT_FIELDS], with zeros for the nodes of other processes
+
+    def list_extras(self, dtype: np.dtype) -> list[Array]:
+        """Return the small vectors that are averaged along with the values."""
+        return [*self.buffers, self.reports.astype(dtype).ravel()]
+
+
+class Result(NamedTuple):
+    """The means of all nodes' values and buffers, and the reports of all."""
+
+    mean: Array
+    buffers: Sequence[Array]
+    reports: NDArray
+
+    @classmethod
+    def from_means(cls, means: Sequence[Array]) -> "Result":
+        """Return it, given the means of the values and of ``Update.list_extras``."""
+        mean, *buffers, table = means
+        shares = to_numpy(table).reshape(-1, REPORT_FIELDS)
+        return cls(mean, buffers, len(shares) * shares)  # a saved one may be of other nodes
+
+
+class Transfer(Protocol):
+    """Averages the updates of all nodes, one round at a time."""
+
+    def start(self, update: Update) -> None:
+        """Send an update, without waiting."""
+
+    def is_done(self, node: int) -> bool:
+        """Return whether the result has reached ``node``, without waiting."""
+
+    def take_result(self) -> Result:
+        """Return the result, which has arrived."""
+
+
+class OuterRound:
+    """The rounds of one node, or of all nodes of the simulator.
+
+    Args:
+        method: The arithmetic.
+        network: The run's size, seed and task.
+        local_steps: The steps of the fastest node in a round.
+        nodes: The indices of the nodes that it holds.
+        transfer: Connects them with all others.
+
+    Attributes:
+        vectors: The model ``x`` and the method's buffers, each ``[d]`` or ``[nodes, d]``. The round
+            replaces them and never modifies them, so a shallow copy is a snapshot.
+        pacers: The step counts and the deadline of each node.
+    """
+
+    vectors: Any
+
+    def __init__(
+        self,
+        method: "OuterRounds",
+        network: Network,
+        local_steps: int,
+        nodes: Sequence[int],
+        transfer: Transfer,
+    ) -> None:
+        self.method = method
+        self.pacers = {i: RoundPacer(method, local_steps, i) for i in nodes}
+        self._network = network
+        self._local_steps = local_steps
+        self._nodes = list(nodes)
+        self._transfer = transfer
+
+    @property
+    def number(self) -> int:
+        """The number of the current round."""
+        return self.pacers[self._nodes[0]].rounds
+
+    def choose_action(self, node: int, has_result: bool | None = None) -> Action:
+        """Return what ``node`` does next. Pass ``has_result`` if several processes must agree."""
+        pacer = self.pacers[node]
+        if not pacer.is_sending:
+            return Action.SEND if pacer.should_send else Action.STEP
+        if pacer.may_apply and (self._transfer.is_done(node) if has_result is None else has_result):
+            return Action.APPLY
+        return Action.WAIT if pacer.must_wait else Action.STEP
+
+    def send(self, buffers: Sequence[Array] = (), weight: Any = 1.0) -> None:
+        """Start the transfer of the steps in ``x``, with one ``weight`` or one for each node.
+
+        Raises:
+            Diverged: An update cannot be compressed, because it is not finite.
+        """
+        x = self.vectors.x
+        frames: list[bytes] = []
+
+        def compress(values: Array) -> Array:
+            if not self.method.gathers_updates:
+                return round_to_bfloat16(values)
+            rows = zip(self._nodes, values.reshape(-1, x.shape[-1]), strict=True)
+            decoded = [self._encode(node, row, frames) for node, row in rows]
+            return decoded[0] if x.ndim == 1 else stack_vectors(decoded)
+
+        weights = np.array([pacer.weight for pacer in self.pacers.values()]) * weight
+        factor: Any = weights.item(0)
+        if x.ndim > 1:
+            factor = load_vector(weights.astype(self._network.dtype)[:, None], get_device(x))
+        values = self.method.make_update(self.vectors, factor, compress)
+        self._start_transfer(values, frames, not (self.method.exact or frames), buffers)
+
+    def apply(self) -> Sequence[Array]:
+        """Take the outer step, which ends the round, and return the mean buffers."""
+        mean, buffers, reports = self._take_result()
+        factor = self.method.normalize_weights(count_reported_steps(reports), self._local_steps)
+        self.method.apply_global_mean(self.vectors, mean if factor == 1 else factor * mean)
+        self._finish(reports)
+        return buffers
+
+    def send_gradient(self, gradient: Array, buffers: Sequence[Array] = ()) -> None:
+        """Start the transfer of a step of the warm-up."""
+        self._start_transfer(gradient, [], False, buffers)
+
+    def apply_gradient(self, step: Callable[[Array], Array]) -> Sequence[Array]:
+        """Like ``apply``, in the warm-up. ``step`` returns the model, given the mean gradient."""
+        mean, buffers, reports = self._take_result()
+        self.vectors.x = self.vectors.anchor = step(mean)
+        self._finish(reports)
+        return buffers
+
+    def _encode(self, node: int, update: Array, frames: list[bytes]) -> Array:
+        """Append an update's frame to ``frames``, and return the update as it is decoded."""
+        compressor, k = self.method.compressor, self.number
+        try:
+            message = compress_message(compressor, update, self._network.seed, "update", node, k)
+        except ConfigError:
+            if is_finite(update):
+                raise
+            raise make_divergence_error(f"the model of node {node}", f"in round {k}") from None
+        n = self._network.topology.n
+        if (node, k) == (0, self.method.warmup_steps) and n * message.nbytes > 2 * update.nbytes:
+            log.warning(
+                "compressor: every node receives all %d updates of %s, which is more traffic than "
+                'an uncompressed all-reduce. Compress more, or use "bf16".',
+                n,
+                compressor,
+            )
+        frames.append(message.encode()[0])
+        return message.dense(get_device(update))
+
+    def _start_transfer(
+        self, values: Array, frames: list[bytes], is_bfloat16: bool, buffers: Sequence[Array]
+    ) -> None:
+        reports = np.zeros((self._network.topology.n, REPORT_FIELDS))
+        reports[self._nodes] = [pacer.start_sending() for pacer in self.pacers.values()]
+        self._transfer.start(Update(self.number, values, frames, is_bfloat16, buffers, reports))
+
+    def _take_result(self) -> tuple[Any, Sequence[Array], NDArray]:
+        mean, buffers, reports = self._transfer.take_result()
+        return load_vector(mean, get_device(self.vectors.x)), buffers, reports
+
+    def _finish(self, reports: NDArray) -> None:
+        for pacer in self.pacers.values():
+            pacer.finish_round(reports)
