@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from unittest.mock import patch
@@ -13,6 +14,7 @@ import torch.distributed as dist
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
+from offbeat.integrations.lightning_loop import install_lightning_loop
 from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, keep_edits
 from offbeat.runtime.distributed.groups import open_host_group
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
@@ -42,13 +44,15 @@ class GossipStrategy(DDPStrategy):
     ``configure_optimizers`` must wrap each optimiser in ``offbeat.DistributedOptimizer``.
     Validation uses the mean model. After ``fit`` the module holds it, and the wrappers are closed.
     A checkpoint is one file, with the mean model as its ``state_dict`` and with every rank's own
-    state, from which ``fit`` resumes.
+    state, from which ``fit`` resumes. With an asynchronous method, each step's batches go to
+    whichever ranks are free.
 
     Args:
+        lock_step: Whether all ranks take the same steps also with an asynchronous method.
         options: Arguments of ``DDPStrategy``, such as ``timeout`` and ``process_group_backend``.
     """
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, *, lock_step: bool = False, **options: Any) -> None:
         import_optional("lightning", "lightning", "a Lightning Trainer's strategy")
         super().__init__(**options)
         if self._ddp_kwargs:
@@ -56,6 +60,7 @@ class GossipStrategy(DDPStrategy):
                 f"GossipStrategy: {', '.join(self._ddp_kwargs)} would configure "
                 "DistributedDataParallel, which it does not use. Leave that out."
             )
+        self._lock_step = lock_step
         self._is_training = False
         self._validation = ExitStack()
         self._mean_hooks: set[str] = set()  # those of MEAN_HOOKS that the user has implemented
@@ -191,15 +196,16 @@ class GossipStrategy(DDPStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         """Stop communicating, because the other ranks may not have failed."""
+        self._patches.close()
         self._hide_mean()
         self._validation.close()
         self._sample = None
         self._is_training = False
 
     def on_train_start(self) -> None:
-        """Open the optimisers again, since a tuner trains several times within one ``fit``."""
+        """Adapt the hooks and the loop to the method."""
         for optimizer in self.optimizers:
-            optimizer._reopen()
+            optimizer._reopen()  # a tuner trains several times within one ``fit``
         self._is_training = True
         self._final_state = None
         self._mean_hooks = self._find_mean_hooks()
@@ -208,6 +214,13 @@ class GossipStrategy(DDPStrategy):
         if self._mean_hooks:
             save = self._saving()(trainer.save_checkpoint)
             self._patches.enter_context(patch.object(trainer, "save_checkpoint", save))
+        if hasattr(plugin := self.precision_plugin, "scaler"):
+            clip = partial(_clip_unscaled, plugin.clip_gradients, plugin.scaler)
+            self._patches.enter_context(patch.object(plugin, "clip_gradients", clip))
+        is_tuning = not any(isinstance(one, _FirstHooks) for one in trainer.callbacks)
+        is_asynchronous = any(optimizer.is_asynchronous for optimizer in self.optimizers)
+        if is_asynchronous and self.world_size > 1 and not (self._lock_step or is_tuning):
+            install_lightning_loop(trainer, self._patches)
 
     def on_train_end(self) -> None:
         """Leave the mean model in the module, and keep this rank's state for later checkpoints."""
@@ -312,6 +325,22 @@ class _FirstHooks(Callback):
     def on_train_end(self, trainer: Trainer, module: LightningModule) -> None:
         if isinstance(trainer.strategy, GossipStrategy):
             trainer.strategy._show_mean("on_train_end")
+
+
+def _clip_unscaled(
+    clip: Callable[..., None],
+    scaler: torch.amp.GradScaler | None,
+    optimizer: torch.optim.Optimizer,
+    clip_val: float = 0.0,
+    *arguments: object,
+    **options: object,
+) -> None:
+    """Clip in mixed precision, which Lightning refuses if ``step`` would unscale the gradients."""
+    optimizer = getattr(optimizer, "_optimizer", optimizer)  # inside a LightningOptimizer
+    if scaler is not None and clip_val > 0:
+        scaler.unscale_(optimizer)
+    with patch.object(optimizer, "_step_supports_amp_scaling", False):
+        clip(optimizer, clip_val, *arguments, **options)
 
 
 def _list_tensors(module: torch.nn.Module) -> list[torch.Tensor]:

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
+from weakref import WeakMethod
 
 import torch
 
@@ -16,6 +17,7 @@ from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
 from offbeat.integrations.mean_model import find_custom_hooks, keep_edits
+from offbeat.integrations.transformers_loop import open_trainer_loop
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import find_optimizer_use
@@ -41,13 +43,15 @@ class GossipTrainer(Trainer):
         trainer = GossipTrainer(model, args, train_dataset=data, algorithm="dsgd", topology="ring")
 
     It evaluates and saves the mean model, which the model holds after ``train``. A checkpoint also
-    has each rank's own state, from which ``train`` resumes.
+    has each rank's own state, from which ``train`` resumes. With an asynchronous method, each
+    step's batches go to whichever ranks are free.
 
     Args:
         arguments: Those of ``Trainer``.
         algorithm: A method that takes an optimiser, as for ``offbeat.DistributedOptimizer``.
         topology: Its graph. Methods that only all-reduce need none.
         local_steps: The number of optimiser steps between two rounds of communication.
+        lock_step: Whether all ranks take the same steps also with an asynchronous method.
         options: Keyword arguments of ``Trainer``.
 
     Raises:
@@ -62,6 +66,7 @@ class GossipTrainer(Trainer):
         algorithm: Gossip | str | Mapping[str, Any],
         topology: TopologyLike | str | Mapping[str, Any] | None = None,
         local_steps: int = 1,
+        lock_step: bool = False,
         **options: Any,
     ) -> None:
         import_optional("transformers", "transformers", "a Trainer")
@@ -80,9 +85,10 @@ class GossipTrainer(Trainer):
         self._wrap_optimizer = partial(
             DistributedOptimizer, algorithm=algorithm, topology=topology, local_steps=local_steps
         )
+        self._lock_step = lock_step
         self._wrapper: DistributedOptimizer | None = None
         self._training = ExitStack()  # closes the wrapper
-        self.callback_handler.callbacks.insert(0, _CloseAtEnd(self._training))
+        self.callback_handler.callbacks.insert(0, _FirstCallback(self._begin, self._training))
 
     def create_accelerator_and_postprocess(self) -> None:
         """Let Accelerate apply mixed precision and compilation to the model, but not DDP."""
@@ -103,9 +109,17 @@ class GossipTrainer(Trainer):
             self.optimizer = self._wrapper = self._training.enter_context(wrapper)
             # With this mark, a later plain Trainer would leave out DDP and train each rank alone.
             self._training.callback(self.model.__dict__.pop, "_is_accelerate_prepared", None)
-            if wrapper._replica.uses_node:
-                self._show_mean_to_callbacks()
         return super()._wrap_model(model, training, **options)
+
+    def _begin(self) -> None:
+        """Adapt the callbacks and the loop to the method, until training ends."""
+        if (wrapper := self._wrapper) is None or not wrapper._is_open:
+            return  # another trainer has reused the callbacks
+        if wrapper._replica.uses_node:
+            self._show_mean_to_callbacks()
+        shares_steps = wrapper.is_asynchronous and self.args.world_size > 1 and not self._lock_step
+        if shares_steps and (loop := open_trainer_loop(self, wrapper)):
+            self._training.enter_context(patch.object(self, "_run_epoch", loop.run_epoch))
 
     def _show_mean_to_callbacks(self) -> None:
         def call_with_mean(send: Callable[..., object], *given: object, **named: object) -> object:
@@ -180,11 +194,16 @@ class GossipTrainer(Trainer):
         self.lr_scheduler.load_state_dict(load(path.with_name("scheduler.pt")))
 
 
-class _CloseAtEnd(TrainerCallback):
-    """Lets the ``on_train_end`` of other callbacks see the mean model."""
+class _FirstCallback(TrainerCallback):
+    """Prepares training, and lets the ``on_train_end`` of other callbacks see the mean model."""
 
-    def __init__(self, training: ExitStack) -> None:
+    def __init__(self, begin: Callable[[], None], training: ExitStack) -> None:
+        self._begin = WeakMethod(begin)  # a deleted trainer must free its memory at once
         self._training = training
+
+    def on_train_begin(self, *arguments: object, **given: object) -> None:
+        if begin := self._begin():
+            begin()
 
     def on_train_end(self, *arguments: object, **given: object) -> None:
         self._training.close()

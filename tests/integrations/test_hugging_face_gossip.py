@@ -301,11 +301,10 @@ def test_the_trainer_refuses_a_method_without_an_optimizer(pool, tmp_path):
 def test_the_accelerate_example_learns_and_resumes_under_torchrun(tmp_path):
     pytest.importorskip("accelerate")
     run = partial(run_example, "accelerate_gossip.py", N, tmp_path)
-    exported = tmp_path / "runs/accelerate-gossip/epoch-10/model.safetensors"
     assert float(run().split()[-1]) > 0.9
-    whole = exported.read_bytes()
-    assert run("runs/accelerate-gossip/epoch-8").count("accuracy") == 2
-    assert exported.read_bytes() == whole
+    resumed = run("runs/accelerate-gossip/epoch-8")
+    assert resumed.count("accuracy") == 2
+    assert float(resumed.split()[-1]) > 0.9
 
 
 def test_the_trainer_example_learns_and_resumes_under_torchrun(tmp_path):

@@ -232,6 +232,17 @@ def test_a_checkpoint_has_the_edits_at_the_end_of_its_epoch(pool, tmp_path):
     np.testing.assert_equal(run()[0][1], run(tmp_path / f"step={STEPS}.ckpt")[0][1])
 
 
+@pytest.mark.parametrize("method", ["allreduce", DILOCO])
+def test_clipping_with_a_loss_scale_equals_clipping_without(method, pool):
+    def fit_clipped(rank, scales):
+        from lightning.pytorch.plugins import MixedPrecision
+
+        plugins = [MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))] if scales else []
+        return fit(make_module(method), rank, gradient_clip_val=0.5, plugins=plugins)
+
+    assert_close(pool.run(fit_clipped, True), pool.run(fit_clipped, False))
+
+
 def fit_with_muon(rank, method, save=None, resume=None):
     return fit(make_module(method, uses_muon=True), rank, save=save, resume=resume)
 

@@ -1,8 +1,11 @@
 """Makes the ranks of a pool look like those of torchrun, and runs examples under the real one."""
 
+import logging
 import os
 import subprocess
 import sys
+import time
+from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
@@ -15,6 +18,24 @@ def pretend_torchrun():
     variables |= {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1"}
     variables |= {"OMP_NUM_THREADS": 1}
     return patch.dict(os.environ, {name: str(value) for name, value in variables.items()})
+
+
+@contextmanager
+def collect_warnings():
+    """Yield the list of what offbeat logs in the block."""
+    messages = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: messages.append(record.getMessage())
+    logging.getLogger("offbeat").addHandler(handler)
+    try:
+        yield messages
+    finally:
+        logging.getLogger("offbeat").removeHandler(handler)
+
+
+def straggle():
+    """Take the time of a batch. Rank 0, which logs and saves, is by far the slowest."""
+    time.sleep(0.15 if dist.get_rank() == 0 else 0.005)
 
 
 def run_example(name, ranks, folder, *arguments):

@@ -1,0 +1,197 @@
+"""What the trainers' loops have in common when ranks take unequal shares of the run's steps."""
+
+import json
+import logging
+import secrets
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+
+from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.integrations.mean_model import gather_objects
+from offbeat.runtime.distributed import collectives, groups
+from offbeat.runtime.distributed.data.feeds import SamplerFeed
+from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
+from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+
+__all__: list[str] = []
+
+log = logging.getLogger("offbeat")
+
+STOP = "should_training_stop"
+# Requests for lock step, which also give its reason:
+COMMUNICATES = "the training step makes a collective call, such as a gather for a metric"
+SETS_RATE = "the training step sets the learning rate. Leave that to the trainer's scheduler"
+LOADER_OPTIONS = (
+    "num_workers",
+    "collate_fn",
+    "pin_memory",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "generator",
+    "prefetch_factor",
+    "persistent_workers",
+)
+
+
+def warn_of_lock_step(owner: str, reason: str) -> None:
+    """Log on the first rank why all take the same number of batches."""
+    if dist.get_rank() == 0:
+        text = "%s: fast ranks wait for slow ones, because %s. Pass lock_step=True to accept that."
+        log.warning(text, owner, reason)
+
+
+def can_share_steps(owner: str, obstacle: str | None) -> bool:
+    """Return whether no rank has an ``obstacle``, and warn if one has. Every rank must call it."""
+    if reason := next(filter(None, gather_objects(obstacle)), None):
+        warn_of_lock_step(owner, reason)
+    return not reason
+
+
+def has_shared_sampler(loader: object) -> bool:
+    """Return whether the user has already made a loader for ``optimizer.batches``."""
+    return isinstance(getattr(loader, "batch_sampler", None), SharedBatchSampler)
+
+
+def copy_loader(loader: DataLoader, sampler: SharedBatchSampler) -> DataLoader:
+    """Return a loader like this one, with another batch sampler."""
+    options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
+    return DataLoader(loader.dataset, batch_sampler=sampler, **options)
+
+
+class SharedSteps:
+    """Trains on a rank's share of each step, and lets the ranks agree on what follows it.
+
+    Ranks pass a step at different times, so a callback that looks at a clock or a loss may decide
+    differently on each. Every rank must create it, and make the same calls of ``agree``.
+
+    Args:
+        owner: The class to name in messages.
+        get_optimizer: Returns the current wrapper.
+        loader: Has a ``SharedBatchSampler``.
+
+    Attributes:
+        is_lock_step: Whether the training step has turned out to need all ranks.
+        values: Numbers that the other ranks can read after the next ``agree``.
+    """
+
+    def __init__(
+        self, owner: str, get_optimizer: Callable[[], DistributedOptimizer], loader: DataLoader
+    ) -> None:
+        self._owner = owner
+        self._get_optimizer = get_optimizer
+        self._loader = loader
+        self.is_lock_step = False
+        self.values: dict[str, float] = {}
+        self._store: Any = groups.open_store(f"offbeat/{gather_objects(secrets.token_hex(8))[0]}")
+        self._keys = [f"rank/{rank}" for rank in range(dist.get_world_size())]
+        self._is_trial = True
+        self._calls = 0
+        self._pending: set[str] = set()
+        self._store.set(self._keys[dist.get_rank()], json.dumps([0, {}]))
+
+    def begin_epoch(self, epoch: int, batches_done: int) -> None:
+        """Move the loader to the trainer's position, and make the next step a trial.
+
+        The loader begins a new pass, so its workers see what a hook has changed in the dataset.
+        """
+        replica = self._get_optimizer()._replica
+        replica.synchronize(checks_model=False)
+        feed = replica.loop.open_feed(self._loader)
+        assert isinstance(feed, SamplerFeed)
+        if not (batches_done and feed.state()["used"]):  # else a checkpoint has the exact position
+            size, step = feed.sampler.num_samples, feed.sampler.batch_size * len(self._keys)
+            feed.restore({"used": [(0, epoch * size + min(batches_done * step, size))]})
+        self._is_trial = True
+
+    def train_share(self, train: Callable[[list[Any]], None], size: int) -> None:
+        """Call ``train`` with each group of ``size`` batches that this rank gets in the next step.
+
+        In a trial each rank gets one group, so that it is safe to see whether ``train`` makes a
+        collective call.
+        """
+        optimizer = self._get_optimizer()
+        is_equal = self._is_trial or self.is_lock_step
+        stepper = optimizer._replica.stepper
+        self._is_trial = is_warmup = stepper.current is not stepper  # which all-reduces gradients
+        for group in optimizer._replica.loop.iterate_step(self._loader, size, is_equal):
+            try:
+                with nullcontext() if is_warmup or self.is_lock_step else self._watching():
+                    train(group)
+            except ConfigError as error:
+                if not is_equal:
+                    error.add_note(f"For equal steps, pass lock_step=True to {self._owner}.")
+                raise
+
+    @contextmanager
+    def _watching(self) -> Iterator[None]:
+        """Request lock step if the block does what needs it."""
+        optimizer = self._get_optimizer()
+        rates = [float(one.get("lr") or 0) for one in optimizer.param_groups]
+        counter = collectives.CollectiveCounter(optimizer._replica.parameters.device)
+        collectives.observe(self._note_collective)
+        try:
+            yield
+        finally:
+            collectives.stop_observing(self._note_collective)
+        if counter.has_advanced():
+            self._pending.add(COMMUNICATES)
+        if rates != [float(one.get("lr") or 0) for one in optimizer.param_groups]:
+            self._pending.add(SETS_RATE)
+
+    def _note_collective(self, group: dist.ProcessGroup) -> None:
+        self._pending.add(COMMUNICATES)
+
+    def agree(self, requests: Iterable[str]) -> set[str]:
+        """Return the requests that all ranks have made by now, and keep the others for later.
+
+        Only a rank with a request waits for the others. One rank's ``STOP`` is enough to stop all
+        a few steps later, and at a stop every rank's requests are granted.
+        """
+        optimizer = self._get_optimizer()
+        self._pending.update(requests, [STOP] if optimizer.should_stop else [])
+        self._calls += 1
+        key = f"requests/{self._calls}"
+        with groups.explaining_lost_store():
+            if self._pending:
+                # Without the rank, a FileStore would take two equal lines for one.
+                self._store.append(key, json.dumps([dist.get_rank(), *self._pending]) + "\n")
+            self._store.set(self._keys[dist.get_rank()], json.dumps([self._calls, self.values]))
+            if not self._pending:
+                return set()
+            self._wait_for_ranks()
+            lines = self._store.get(key).splitlines()
+        votes = Counter(name for line in lines for name in json.loads(line)[1:])
+        granted = {name for name in votes if len(self._keys) in (votes[name], votes[STOP])}
+        self._pending -= granted
+        if STOP in self._pending:
+            optimizer.request_stop()
+        if reasons := granted & {COMMUNICATES, SETS_RATE}:
+            self.is_lock_step = True
+            self._pending -= {COMMUNICATES, SETS_RATE}
+            warn_of_lock_step(self._owner, min(reasons))
+        return granted
+
+    def _read_entries(self) -> list[tuple[int, dict[str, float]]]:
+        with groups.explaining_lost_store():
+            return [json.loads(entry) for entry in self._store.multi_get(self._keys)]
+
+    def _wait_for_ranks(self) -> None:
+        timeout_s = groups.find_timeout(dist.group.WORLD).total_seconds()
+        for _ in groups.poll_until_timeout(timeout_s):
+            self._get_optimizer()._replica.connection.board.raise_failure()
+            if all(calls >= self._calls for calls, _ in self._read_entries()):
+                return
+        raise ComputeError(
+            f"{self._owner}: another rank has not finished its step within {timeout_s:g} s. Look "
+            "for an error in its log, or raise the timeout of the process group."
+        )
+
+    def read_values(self) -> list[dict[str, float]]:
+        """Return the latest ``values`` of each rank, without waiting for any."""
+        return [values for _, values in self._read_entries()]

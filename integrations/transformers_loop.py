@@ -1,0 +1,220 @@
+"""The epoch of a Hugging Face Trainer on ``optimizer.batches``, for asynchronous methods."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
+
+from offbeat.integrations.mean_model import gather_objects
+from offbeat.integrations.shared_steps import (
+    STOP,
+    SharedSteps,
+    can_share_steps,
+    copy_loader,
+    has_shared_sampler,
+)
+from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
+from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+
+if TYPE_CHECKING:
+    from transformers import Trainer
+
+__all__: list[str] = []
+
+OWNER = "GossipTrainer"
+FLAGS = (STOP, "should_epoch_stop", "should_evaluate", "should_save")  # that need all ranks
+METRIC_SCHEDULERS = {"ReduceLROnPlateau", "GreedyLR"}  # an evaluation steps them
+
+
+def open_trainer_loop(trainer: Trainer, wrapper: DistributedOptimizer) -> TrainerLoop | None:
+    """Return the loop, or warn if the trainer needs its own. Every rank must call it."""
+    loader = _share_loader(trainer.callback_handler.train_dataloader, trainer.args.seed)
+    obstacle = None
+    if sum("_run_epoch" in vars(base) for base in type(trainer).__mro__) != 1:
+        obstacle = "a subclass has its own training loop, or transformers is older than 5.3"
+    elif trainer.args.enable_jit_checkpoint:
+        obstacle = "enable_jit_checkpoint saves in the middle of a step"
+    elif loader is None:
+        obstacle = (
+            "the training data is a stream, or has a custom sampler or loader. The ranks can share "
+            "a dataset with a length, in random or sequential order"
+        )
+    if not can_share_steps(OWNER, obstacle):
+        return None
+    assert loader is not None
+    return TrainerLoop(trainer, wrapper, loader)
+
+
+def _share_loader(loader: Any, seed: int) -> DataLoader | None:
+    """Return the equivalent of a loader that Accelerate has sharded, if there is one."""
+    from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
+
+    shard = getattr(loader, "batch_sampler", None)
+    batches: Any = getattr(shard, "batch_sampler", None)
+    sampler: Any = getattr(batches, "sampler", None)
+    seed = gather_objects(getattr(sampler, "initial_seed", seed))[0]
+    if has_shared_sampler(loader):
+        return loader
+    if (
+        not isinstance(shard, BatchSamplerShard)
+        or type(batches) is not BatchSampler
+        or type(sampler) not in (RandomSampler, SeedableRandomSampler, SequentialSampler)
+        or getattr(sampler, "replacement", False)
+        or len(sampler) != len(loader.dataset)
+        or not len(loader)
+    ):
+        return None
+    size = loader.total_batch_size // shard.num_processes
+    shuffle = isinstance(sampler, RandomSampler)
+    shared = SharedBatchSampler(
+        loader.dataset, size, shuffle=shuffle, seed=seed, drop_last=batches.drop_last
+    )
+    return copy_loader(loader, shared) if len(shared) == len(loader) else None
+
+
+class TrainerLoop:
+    """Replaces ``Trainer._run_epoch``. Every rank passes through every ``global_step``."""
+
+    def __init__(self, trainer: Trainer, wrapper: DistributedOptimizer, loader: DataLoader) -> None:
+        self._trainer = trainer
+        self._wrapper = wrapper
+        self._steps = SharedSteps(OWNER, lambda: wrapper, loader)
+        self._counted: dict[str, float] = defaultdict(float)  # the sums in the trainer's state
+        self._logged: dict[str, float] = defaultdict(float)  # the sums at the last log
+        self._loss = math.nan  # of the last log
+        self._grad_norm: torch.Tensor | float = math.nan  # of this rank's last batch
+        self._learning_rate: float | None = None
+
+    def run_epoch(
+        self,
+        *,
+        model: torch.nn.Module,
+        epoch: int,
+        steps_in_epoch: int,
+        trial: object,
+        ignore_keys_for_eval: list[str] | None,
+        start_time: float,
+        resume_from_checkpoint: str | None,
+        epochs_trained: int,
+        steps_trained_in_current_epoch: int,
+        **unused: object,
+    ) -> None:
+        """Train for the rest of an epoch. The ``steps`` of the arguments are batches per rank."""
+        trainer = self._trainer
+        first = 0
+        if epoch == epochs_trained:
+            first = steps_trained_in_current_epoch
+            trainer._load_rng_state(resume_from_checkpoint)
+        self._steps.begin_epoch(epoch, first)
+
+        def finish(event: str) -> None:
+            self._send(event)
+            self._agree()
+            self._log_if_due(start_time)
+            self._agree()
+            trainer._maybe_log_save_evaluate(
+                trainer._tr_loss, None, model, trial, epoch, ignore_keys_for_eval, start_time
+            )
+            self._agree()
+
+        accumulation = trainer.args.gradient_accumulation_steps
+        for done in range(first, steps_in_epoch, accumulation):
+            size = min(accumulation, steps_in_epoch - done)
+            self._send("on_step_begin")
+            # A step is local, so its loss is the mean over this rank's tokens.
+            with patch.object(trainer.args, "average_tokens_across_devices", False):
+                self._steps.train_share(partial(self._train_group, model), size)
+            self._learning_rate = trainer._get_learning_rate()
+            if not METRIC_SCHEDULERS & {one.__name__ for one in type(trainer.lr_scheduler).__mro__}:
+                trainer.lr_scheduler.step()
+            trainer.state.global_step += 1
+            trainer.state.epoch = epoch + (done + size) / steps_in_epoch
+            finish("on_step_end")
+            if trainer.control.should_epoch_stop or trainer.control.should_training_stop:
+                break
+        finish("on_epoch_end")
+
+    def _send(self, event: str) -> None:
+        trainer = self._trainer
+        send = getattr(trainer.callback_handler, event)
+        trainer.control = send(trainer.args, trainer.state, trainer.control)
+
+    def _train_group(self, model: torch.nn.Module, group: list[Any]) -> None:
+        """Take one optimiser step on the accumulated gradients of these batches."""
+        from accelerate.utils import send_to_device
+
+        trainer, args = self._trainer, self._trainer.args
+        group = send_to_device(group, args.device, trainer.accelerator.non_blocking)
+        batches, item_count = trainer.get_batch_samples(iter(group), len(group), args.device)
+        trainer.current_gradient_accumulation_steps = len(batches)
+        losses = []
+        for number, inputs in enumerate(batches, 1):
+            trainer.accelerator.sync_gradients = number == len(batches)
+            losses.append(trainer.training_step(model, inputs, item_count).detach().float())
+            trainer.current_flos += float(trainer.floating_point_ops(inputs))
+            self._record_tokens(inputs)
+            if number < len(batches):
+                self._send("on_substep_end")
+        norm = trainer._clip_grad_norm(model) if args.max_grad_norm > 0 else None
+        self._grad_norm = trainer._get_grad_norm(model, grad_norm=norm)
+        self._send("on_pre_optimizer_step")
+        trainer.optimizer.step()
+        self._send("on_optimizer_step")
+        model.zero_grad()
+        if math.isfinite(loss := float(sum(losses))):
+            self._wrapper.record(train_loss=loss)
+        elif not args.logging_nan_inf_filter:  # in the running sum it would spoil all later logs
+            self._wrapper.record(invalid_losses=1)
+
+    def _record_tokens(self, inputs: object) -> None:
+        trainer = self._trainer
+        if trainer.args.include_num_input_tokens_seen != "no":
+            with (
+                patch.object(trainer.accelerator, "gather", lambda own: own),
+                patch.object(trainer.state, "num_input_tokens_seen", 0),
+            ):
+                trainer._track_num_input_tokens(inputs)
+                self._wrapper.record(input_tokens=trainer.state.num_input_tokens_seen)
+
+    def _agree(self) -> None:
+        """Leave only those flags set which all ranks will act on."""
+        trainer = self._trainer
+        granted = self._steps.agree(name for name in FLAGS if getattr(trainer.control, name))
+        for name in FLAGS:
+            setattr(trainer.control, name, name in granted)
+        if granted:
+            self._update_totals()
+
+    def _update_totals(self) -> None:
+        """Add to the trainer's totals what the ranks have recorded since the last call."""
+        trainer, stats, before = self._trainer, self._wrapper.stats(), self._counted
+        now = defaultdict(float, stats.sums, groups=stats.counts.get("train_loss", 0))
+        trainer.state.num_input_tokens_seen += round(now["input_tokens"] - before["input_tokens"])
+        trainer._total_loss_scalar += (now["train_loss"] - before["train_loss"]) / len(stats.steps)
+        self._counted = now
+
+    def _log_if_due(self, start_time: float) -> None:
+        """Log the mean loss of the batches that any rank has finished since the last log."""
+        trainer = self._trainer
+        step = trainer.state.global_step
+        is_due = trainer.control.should_log and step > trainer._globalstep_last_logged
+        trainer.control.should_log = False
+        if is_due or trainer.args.include_num_input_tokens_seen != "no":
+            self._update_totals()
+        if not is_due:
+            return
+        now, before = self._counted, self._logged
+        if now["invalid_losses"] > before["invalid_losses"]:
+            self._loss = trainer._total_loss_scalar = math.nan
+        elif count := now["groups"] - before["groups"]:
+            self._loss = (now["train_loss"] - before["train_loss"]) / count
+        self._logged = now
+        trainer._globalstep_last_logged = step
+        logs = {"loss": self._loss, "grad_norm": float(self._grad_norm)}
+        trainer.log(logs | {"learning_rate": self._learning_rate}, start_time)
