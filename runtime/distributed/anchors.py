@@ -28,6 +28,7 @@ from offbeat.runtime.gossip.node.method_node import MethodNode
 
 SAMPLED_ENTRIES = 512  # of each parameter
 MAX_HABITUAL_STEPS = 4  # the size of an edit after every step, relative to that step
+NEGLIGIBLE_WEIGHT = 2.0**-60  # not zero, so that there is a mean also if all ranks have it
 ROUNDING = 1e-5  # of a parameter's largest entry: what swapping by arithmetic and back may leave
 
 
@@ -128,8 +129,10 @@ class Anchors:
         self.flagged: set[int] = set()
         self.unequal: set[int] = set()
         self._frozen: set[int] = set()
+        self._sent: set[int] = set()  # those that it flagged in its last update
         if state is not None:
             self.flagged, self.unequal, self._frozen = map(set, state["sets"])
+            self._sent = set(state.get("sent", ()))
             self.detector.restore(state["detector"])
 
     def reset_changed(self, node: MethodNode, optimizers: OptimizerSet) -> bool:
@@ -145,6 +148,12 @@ class Anchors:
             self._frozen = set(optimizers.frozen)
             self._reset(node, changed)
         return is_replaced
+
+    def has_changed(self) -> bool:
+        """Return whether a parameter was edited, frozen or unfrozen since the last step."""
+        trainable = enumerate(self._parameters.trainable.values())
+        frozen = {index for index, p in trainable if not p.requires_grad}
+        return frozen != self._frozen or self.detector.has_changed()
 
     def stop_frozen(self, node: MethodNode) -> None:
         """Remove the momentum that updates from before their freezing have given parameters."""
@@ -164,34 +173,45 @@ class Anchors:
             if (vector := getattr(node, name)) is not None:
                 setattr(node, name, self._parameters.replace_pieces(vector, indices, source))
 
-    def take_flags(self) -> list[bool]:
-        """Return a flag for each parameter, to be summed over the ranks."""
-        flagged, self.flagged = self.flagged, set()
-        return [index in flagged for index in range(len(self._parameters.sizes))]
+    def take_flags(self, nodes: int) -> list[float]:
+        """Return a number for each parameter, to be averaged over the ranks."""
+        self._sent, self.flagged = self.flagged, set()
+        indices = range(len(self._parameters.sizes))
+        return [2.0 * nodes if at in self._sent else float(at in self._frozen) for at in indices]
 
-    def note_flags(self, sums: Collection[float]) -> None:
-        """Take the sums of the ranks' flags."""
-        self.unequal.update(index for index, total in enumerate(sums) if total)
+    def note_flags(self, means: Collection[float], nodes: int) -> None:
+        """Note the parameters that any rank has flagged, or that only some have frozen so far."""
+        totals = (round(mean * nodes) for mean in means)
+        self.unequal.update(index for index, total in enumerate(totals) if total not in (0, nodes))
 
-    def start_averaging(self, node: MethodNode, transport: Transport) -> Callable[[], None]:
-        """Start to give all ranks the same anchors and momenta again. Call the result to finish."""
+    def start_averaging(
+        self, node: MethodNode, transport: Transport, prefers_edits: bool = False
+    ) -> Callable[[], None]:
+        """Start to give all ranks the same anchors and momenta again. Call the result to finish.
+
+        If it ``prefers_edits``, a rank whose script has not reached an edit yet does not dilute it.
+        """
         sizes = self._parameters.sizes
         indices = sorted(self.unequal)
         self.unequal.clear()
+        edited = self._sent | self.flagged
+        weights = [1.0 if index in edited else NEGLIGIBLE_WEIGHT for index in indices]
         started = []
         for name in self.fields.shared if indices else ():
             if (own := getattr(node, name)) is not None:
                 result = copy_to_tensor(own)
                 all_pieces = result.split(sizes)
-                pieces = [all_pieces[index] for index in indices]
-                wait = transport.start_sum(torch.cat(pieces) / len(transport.ranks))
-                started.append((name, own, result, pieces, wait))
+                parts = pieces = [all_pieces[index] for index in indices]
+                if prefers_edits:
+                    parts = [*map(torch.mul, pieces, weights), result.new_tensor(weights)]
+                wait = transport.start_sum(torch.cat(parts) / len(transport.ranks))
+                started.append((name, own, result, pieces, [*map(len, parts)], wait))
 
         def finish() -> None:
-            for name, own, result, pieces, wait in started:
-                means = wait().split([sizes[index] for index in indices])
-                for piece, mean in zip(pieces, means, strict=True):
-                    piece.copy_(mean)
+            for name, own, result, pieces, lengths, wait in started:
+                means = wait().split(lengths)
+                for at, piece in enumerate(pieces):
+                    piece.copy_(means[at] / means[-1][at] if prefers_edits else means[at])
                 setattr(node, name, result if is_tensor(own) else to_numpy(result))
                 if name == "anchor":  # the local progress since then stays
                     node.x = node.anchor + (node.x - own)
@@ -201,4 +221,4 @@ class Anchors:
     def state(self) -> AnchorState:
         """Return the state as plain values and tensors."""
         sets = [sorted(indices) for indices in (self.flagged, self.unequal, self._frozen)]
-        return {"sets": sets, "detector": self.detector.state()}
+        return {"sets": sets, "sent": sorted(self._sent), "detector": self.detector.state()}

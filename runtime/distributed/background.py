@@ -42,6 +42,7 @@ class BackgroundThread:
         self._rank = dist.get_rank()
         self._script = threading.get_ident()
         self._last_call: FrameType | None = None  # in which the script was blocked
+        self._stalled_polls = 0
         self._due_s: dict[str, float] = {}
         self._stopped = threading.Event()
         arguments = weakref.ref(self), self._stopped
@@ -107,12 +108,19 @@ class BackgroundThread:
         )
         if not (is_possible and isinstance(stepper, RoundStepper)):
             return
-        call, self._last_call = self._last_call, find_blocking_call(self._script)
-        if call is None or call is not self._last_call or not connection.lock.acquire(False):
+        # The others also begin a round just after the collective has ended for them. So the stall
+        # must last from one poll to the next, and only a long one is served at full speed.
+        call = find_blocking_call(self._script)
+        if call and not (connection.is_usable and connection.exchanges.find_missed_exchange()):
+            call = None
+        self._stalled_polls = self._stalled_polls + 1 if call and call is self._last_call else 0
+        self._last_call = call
+        if not (self._stalled_polls and connection.lock.acquire(blocking=False)):
             return
         try:
-            while connection.is_usable and (kind := connection.exchanges.find_missed_exchange()):
-                if find_blocking_call(self._script) is not call:
+            for _ in range(self._stalled_polls**2):
+                kind = connection.exchanges.find_missed_exchange()
+                if kind is None or find_blocking_call(self._script) is not call:
                     break
                 if kind != START:
                     connection.warn_once(

@@ -186,7 +186,9 @@ class BatchLoop:
         with connection.transport.waiting_for((), stops_host=False):
             own = (claims.peek(), claims.stop_step) if leads else (0, 0)
         ticket, self._stop_step = connection.ranks.find_island_maxima(*own)
-        if ticket >= end or (ticket // self.nodes >= self._stop_step and not ignores_stop):
+        has_batch = ticket < end and (ignores_stop or ticket // self.nodes < self._stop_step)
+        self._stepper.expect_step(has_batch)
+        if not has_batch:
             return None
         if leads:
             claims.pop()

@@ -17,6 +17,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.gradients import GradientAverager
+from offbeat.runtime.distributed.optimizer_set import list_state_tensors
 from offbeat.runtime.distributed.parameters import LoopParameters, sample_entries
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.transport import Transport
@@ -129,9 +130,7 @@ class ConsistencyCheck:
             return
         source = late.index(min(late))
         tensors = list(map(get_local, self._parameters.trainable.values()))
-        for optimizer in optimizers:
-            states = (optimizer.state.get(p, {}) for p in self._parameters.trainable.values())
-            tensors += [get_local(v) for one in states for v in one.values() if torch.is_tensor(v)]
+        tensors += list_state_tensors(optimizers, self._parameters)
         for tensor in tensors:
             self._transport.broadcast(tensor, source)
         self._averager.looks_for_late_ranks = True

@@ -1,18 +1,29 @@
 """The optimisers that train one model, such as Muon and AdamW, whose calls make up one step."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from statistics import fmean
 from weakref import WeakValueDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
+from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.parameters import LoopParameters
 
 
 def list_parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the ids of the parameters that ``optimizer`` has."""
     return {id(p) for group in optimizer.param_groups for p in group["params"]}
+
+
+def list_state_tensors(optimizers: Iterable[Optimizer], parameters: LoopParameters) -> list[Tensor]:
+    """Return the memory of the optimisers' states, in one order on all ranks."""
+    states = (
+        getattr(one, "state", {}).get(p, {})
+        for one in optimizers
+        for p in parameters.trainable.values()
+    )
+    return [get_local(v) for state in states for v in state.values() if isinstance(v, Tensor)]
 
 
 class OptimizerSet:

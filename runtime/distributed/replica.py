@@ -136,14 +136,18 @@ class Replica:
         if number not in optimizers.in_use:
             optimizers.add(number, optimizer)
         optimizers.update_frozen(optimizer)
-        with self.connection.communicating():
-            if not self._is_in_step:
+        communicating = self.connection.communicating
+        if not self._is_in_step:
+            with communicating():
                 stepper.begin_step()
             self._is_in_step = True
+        # A closure is part of the script, so an asynchronous method's thread stays free during it.
+        with nullcontext() if isinstance(stepper, AsyncDiLoCoStepper) else communicating():
             loss = stepper.step(wrapper, number, closure)
-            if not optimizers.count_call(number):
-                return loss
-            self._is_in_step = False
+        if not optimizers.count_call(number):
+            return loss
+        self._is_in_step = False
+        with communicating():
             optimizers.steps += 1
             stepper.end_step()
         self._writes = self.parameters.count_writes()

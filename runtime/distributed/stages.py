@@ -15,7 +15,7 @@ from offbeat.runtime.distributed.groups import (
     open_host_group,
     warn_of_launch_order,
 )
-from offbeat.runtime.distributed.optimizer_set import list_parameter_ids
+from offbeat.runtime.distributed.optimizer_set import list_parameter_ids, list_state_tensors
 from offbeat.runtime.distributed.ownership import find_ownerships
 from offbeat.runtime.distributed.ranks import (
     Ranks,
@@ -72,6 +72,9 @@ def open_replica(
         for key, one in old.optimizers.in_use.items()
     }
     for old in earlier:
+        has_own_moments = old.can_communicate and not old.setup.averages_gradients
+        if has_own_moments and (setup.averages_gradients or setup.experiment.warmup_rounds):
+            _share_moments(old)
         old.close()
     has_delay = bool(getattr(setup.experiment.algorithm, "max_delay", 0))
     if has_delay and (group is None or _sends_by_gloo(gossip_group, device)):
@@ -86,6 +89,15 @@ def open_replica(
     if optimizer is not None and not earlier:
         _warn_of_plain_state(replica, optimizer)
     return replica
+
+
+def _share_moments(replica: Replica) -> None:
+    """Give all ranks the first one's optimiser states, before they step on one mean gradient."""
+    tensors = list_state_tensors(replica.optimizers.in_use.values(), replica.parameters)
+    shapes = replica.connection.ranks.gather([tensor.shape for tensor in tensors])
+    if all(theirs == shapes[0] for theirs in shapes):  # else the check of the models reports it
+        for tensor in tensors:
+            replica.transport.broadcast(tensor)
 
 
 def _separate_group(group: dist.ProcessGroup, setup: Setup, has_delay: bool) -> dist.ProcessGroup:

@@ -12,7 +12,7 @@ position, and stores DiLoCo's round without a gossip node around it.
 
 import json
 from collections.abc import Mapping
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 import torch
@@ -47,6 +47,7 @@ class AnchorState(TypedDict):
     """The indices of the flagged, unequal and frozen parameters, and the detector."""
 
     sets: list[list[int]]
+    sent: NotRequired[list[int]]  # the flags of the last update; from format 3 on
     detector: DetectorState
 
 

@@ -40,6 +40,7 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         super().__init__(setup, connection, optimizers)
         self._follows_clock = False
         self._requested = 0
+        self._has_edit = False
         self._is_relaying = False
         self._busy_s = 0.0  # the clock without the waits, at the end of the last step
         self._restart_clock()
@@ -84,7 +85,12 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
 
     # -- The script's side -----------------------------------------------------------------------
 
+    def expect_step(self, has_batch: bool) -> None:
+        """Let the round wait for an edit at a meeting, so that all ranks flag it together."""
+        self._has_edit = has_batch and self._has_met and self.anchors.has_changed()
+
     def begin_step(self) -> None:
+        self._has_edit = False
         self._has_met, self._met_state = False, None
         if self._parameters.device.type == "cpu":  # there, the anchors may be reset now
             self._align_island()
@@ -154,7 +160,7 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
 
     def read_request(self) -> int:
         """Return the moves that other ranks need, or 0 while the script may still be in time."""
-        if self.overdue_s < 0:
+        if self.overdue_s < 0 or self._has_edit:
             return 0
         with explaining_lost_store():
             return max(map(int, self._store.multi_get(REQUEST_KEYS)))

@@ -65,6 +65,9 @@ class Stepper(ABC):
     def adopt_initial_weights(self) -> None:
         """Start again, if all ranks have loaded the same weights before any step. All must call."""
 
+    def expect_step(self, has_batch: bool) -> None:
+        """Note whether the script, in a loop with unequal steps, gets a batch now."""
+
     def on_gradient(self, index: int) -> None:
         """Note that a backward pass has reached a parameter."""
 

@@ -71,6 +71,7 @@ class DiLoCoStepper(RoundStepper):
         super().__init__(setup, connection, optimizers)
         self._transport = connection.transport
         self._index = self._transport.index
+        self._nodes = len(self._transport.ranks)
         self._store = dist.PrefixStore(f"rounds/{connection.ranks.members[0]}", connection.store)
         self._network = network = Network(setup.experiment)
         self._device = network.device  # of the round's vectors; None for the host
@@ -110,7 +111,7 @@ class DiLoCoStepper(RoundStepper):
         return self._warmup if self.pacer.is_warming_up else self
 
     def _count_warmup_step(self) -> None:
-        self.pacer.count_warmup_step(len(self._transport.ranks))
+        self.pacer.count_warmup_step(self._nodes)
         if not self.pacer.is_warming_up:
             self._read_parameters()
             self.round.vectors.anchor = self.round.vectors.x
@@ -230,14 +231,16 @@ class DiLoCoStepper(RoundStepper):
     def _open(self) -> None:
         self._connection.exchanges.count_exchange()
         is_averaging = bool(self.anchors.unequal)
-        finish = self.anchors.start_averaging(self.round.vectors, self._transport)
+        finish = self.anchors.start_averaging(
+            self.round.vectors, self._transport, prefers_edits=self._method.is_timed
+        )
         self._finish_opening = partial(self._wait, finish) if is_averaging else finish
 
     def _send(self) -> None:
         assert self._finish_opening is not None
         self._finish_opening()
         self._finish_opening = None
-        self._transfer.flags = np.array(self.anchors.take_flags(), self._network.dtype)
+        self._transfer.flags = np.array(self.anchors.take_flags(self._nodes), self._network.dtype)
         self.round.send(weight=self._optimizers.take_mean_weight() or 1.0)
         self._sends += 1
 
@@ -252,7 +255,7 @@ class DiLoCoStepper(RoundStepper):
         transfer = self._transfer
         if transfer.is_pending:
             self._wait(transfer.wait)
-        self.anchors.note_flags(transfer.mean_flags)
+        self.anchors.note_flags(transfer.mean_flags, self._nodes)
         transfer.mean_flags = transfer.mean_flags[:0]
 
     def _wait(self, wait: Callable[[], None]) -> None:

@@ -244,8 +244,8 @@ class LocalStepGossipStepper(GossipStepper):
         anchors.stop_frozen(self.node.node)
         if anchors.fields.shared:
             transport = self._connection.transport
-            flags = transport.compute_mean(torch.tensor(anchors.take_flags()).float())
-            anchors.note_flags(flags.tolist())
+            flags = transport.compute_mean(torch.tensor(anchors.take_flags(self.node.n)))
+            anchors.note_flags(flags.tolist(), self.node.n)
             anchors.start_averaging(self.node.node, transport)()
         self._follow_model(anchors)
 

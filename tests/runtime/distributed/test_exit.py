@@ -21,10 +21,21 @@ method, topology, ending = sys.argv[1:]
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 
+def train_shares(model, optimizer):
+    loader = torch.randn(5, 2, 1000)
+    for step in range(12):
+        for batch in optimizer.batches(loader):
+            optimizer.zero_grad()
+            model(batch).square().mean().backward()
+            time.sleep(3 * (rank == 2))  # the others reach their end first
+            optimizer.step()
+
 def train():
     model = torch.nn.Linear(1000, 1000)
     inner = None if method == "motef" else torch.optim.SGD(model.parameters(), lr=0.01)
     optimizer = offbeat.DistributedOptimizer(model, inner, method, topology or None)
+    if method == "async-diloco":
+        return train_shares(model, optimizer)
     for step in range(3 if rank == 0 and ending in ("early", "synchronize") else 6):
         if rank == 2 and step >= 4:
             time.sleep(2)  # the others reach their end first
@@ -87,7 +98,15 @@ def launch(folder, launcher, *arguments):
     ],
 )
 def test_ranks_end_cleanly_with_messages_in_flight(launcher, method, topology, ending, tmp_path):
-    codes, outputs = launch(tmp_path, launcher, method, topology, ending)
+    assert_clean_end(*launch(tmp_path, launcher, method, topology, ending))
+
+
+@pytest.mark.parametrize(("launcher", "ending"), [("env", "destroy"), ("torchrun", "return")])
+def test_ranks_that_end_without_close_serve_a_straggler_first(launcher, ending, tmp_path):
+    assert_clean_end(*launch(tmp_path, launcher, "async-diloco", "", ending))
+
+
+def assert_clean_end(codes, outputs):
     assert set(codes) == {0}, outputs
     for output in outputs:
         assert "Error" not in output

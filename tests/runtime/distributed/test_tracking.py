@@ -158,7 +158,7 @@ def resume_heads_by_torch_checkpoint(rank, folder):
     dcp.save(dict(zip("mo", get_state_dict(*parts), strict=True)), checkpoint_id=folder)
     parts = wrap_heads(heads.Heads(), heads.DSGT)
     state = dict(zip("mo", get_state_dict(*parts), strict=True))
-    dcp.load(state, checkpoint_id=folder, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
+    dcp.load(state, checkpoint_id=folder)
     set_state_dict(*parts, model_state_dict=state["m"], optim_state_dict=state["o"])
     train_heads(rank, parts, 5)
     return flatten(parts[0])
