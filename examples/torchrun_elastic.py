@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat
 
@@ -27,8 +27,7 @@ dist.init_process_group("gloo")
 pixels, digits = load_digits(return_X_y=True)
 inputs, labels = torch.tensor(pixels / 16).float(), torch.tensor(digits)
 data = TensorDataset(inputs[:1500], labels[:1500])
-sampler = DistributedSampler(data)
-loader = DataLoader(data, batch_size=16, sampler=sampler)
+loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, batch_size=16))
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
@@ -43,11 +42,11 @@ if args.checkpoint.exists():
     first_epoch = saved["epoch"] + 1
 
 for epoch in range(first_epoch, args.epochs):
-    sampler.set_epoch(epoch)
-    for batch, targets in optimizer.epoch(loader):
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(batch), targets).backward()
-        optimizer.step()
+    for _ in range(len(loader)):
+        for batch, targets in optimizer.batches(loader):
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(batch), targets).backward()
+            optimizer.step()
     state = optimizer.gather_state_dict()
     with optimizer.averaged():
         if dist.get_rank() == 0:

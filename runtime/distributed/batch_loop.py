@@ -287,7 +287,7 @@ class BatchLoop:
                 "algorithm: in a plain loop every rank takes the same number of steps, so the fast "
                 "ranks wait for the slow ones. Iterate over optimizer.batches(loader) instead."
             )
-        if monitor.loop is None or monitor.is_in_batch:
+        if monitor.loop is None or monitor.may_step_alone:
             return
         if monitor.is_out_of_step and monitor.loop == "batches()":
             self._connection.board.fail_on_all_ranks(

@@ -22,7 +22,7 @@ log = logging.getLogger("offbeat")
 
 STOP_BIT = 2**60
 MAX_CLAIM = 16  # tickets at a time
-NEGLIGIBLE = 0.05  # the share of a batch's time that a claim may take, unless it is made in advance
+NEGLIGIBLE = 0.02  # the share of a batch's time that a claim may take, unless it is made in advance
 TIMED_CLAIMS = 5
 
 

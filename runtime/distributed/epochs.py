@@ -191,7 +191,8 @@ class AsyncEpoch(Epoch):
                     return
                 yield from self._iterate_in_lock_step(self._fetch_in_lock_step(1))
                 self._first_ticket += loop.nodes
-            yield from self._iterate_shared()
+            with replica.monitor.in_epoch():
+                yield from self._iterate_shared()
         except GeneratorExit:
             replica.connection.board.post_break([self._number, *self._list_counters()])
             raise
@@ -211,27 +212,33 @@ class AsyncEpoch(Epoch):
         replica.loop.end_sharing()
         self._number = replica.meetings.count
         self._history = history = position.epochs
-        # A script that passes a shorter loader has skipped the used batches itself.
-        is_same_length = abs(history.total - total) < max(history.nodes, replica.loop.nodes)
-        is_same_length |= history.total * replica.loop.nodes == total * history.nodes
-        is_resumed = position.is_resumed and history.taken < history.total and is_same_length
-        self._feed = self._open_feed(is_resumed)
+        self._skipped = self._skip_used_batches()
         position.is_resumed = False
-        if isinstance(self._feed, SamplerFeed) and self._given_length is None:
-            self._skipped = total - self._count_tickets_left(self._feed)
-            is_resumed = not history.extra_batches and self._skipped >= replica.loop.nodes
-        elif is_resumed:
-            self._skipped = history.taken * total // history.total
-        else:
-            self._skipped = max(0, min(history.extra_batches, total - replica.loop.nodes))
-        history.extra_batches = max(0, history.extra_batches - self._skipped)
-        if is_resumed and history.total:
-            self._schedule.steps = (
-                history.scheduled * history.nodes * total // (history.total * replica.loop.nodes)
-            )
         self._first_step = position.step - self._schedule.steps
+        history.extra_batches = max(0, history.extra_batches - self._skipped)
         history.total, history.nodes, history.taken = total, replica.loop.nodes, self._skipped
         replica.meetings.after["epoch"] = self._exchange_reports
+
+    def _skip_used_batches(self) -> int:
+        """Open the feed, and return the batches that a saved run or the last epoch has taken."""
+        history, total, nodes = self._history, self._total, self._replica.loop.nodes
+        # A script that passes a shorter loader has skipped them itself.
+        is_same_length = abs(history.total - total) < max(history.nodes, nodes)
+        is_same_length |= history.total * nodes == total * history.nodes
+        is_open = history.taken < history.total
+        is_resumed = self._position.is_resumed and is_open and is_same_length
+        self._feed = self._open_feed(is_resumed)
+        if isinstance(self._feed, SamplerFeed) and self._given_length is None:
+            skipped = total - self._count_tickets_left(self._feed)
+            is_resumed = is_open and skipped > 0
+        elif is_resumed:
+            skipped = history.taken * total // history.total
+        else:
+            skipped = max(0, min(history.extra_batches, total - nodes))
+        if is_resumed:
+            scale = (total / nodes) / (history.total / history.nodes)
+            self._schedule.steps = int(history.scheduled * scale)
+        return skipped
 
     def _iterate_shared(self) -> Iterator[Any]:
         replica, loop = self._replica, self._replica.loop
@@ -392,6 +399,8 @@ class AsyncEpoch(Epoch):
         loop.end_sharing()
         if self._position.should_stop and history.taken < self._total:
             return
+        if isinstance(self._feed, LoaderFeed) and self._given_length is None:
+            self._position.feeds.remove(self._feed)  # which ends the loader's workers
         if self._is_shared:
             scheduled = self._schedule.steps / (history.steps_per_batch or math.inf)
             history.spare_batches = max(

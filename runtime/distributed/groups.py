@@ -19,6 +19,7 @@ log = logging.getLogger("offbeat")
 # Each group has threads and connections, so this one is made once per default group.
 _host_groups: WeakKeyDictionary[dist.ProcessGroup | None, dist.ProcessGroup] = WeakKeyDictionary()
 _stores: WeakKeyDictionary[dist.ProcessGroup, dist.Store] = WeakKeyDictionary()
+_connections: list[object] = []  # a forked loader would hang if it collected one as garbage
 
 MIN_PAUSE_S = 0.001  # between two reads of the store
 MAX_PAUSE_S = 0.05
@@ -75,11 +76,18 @@ def warn_of_launch_order(group: dist.ProcessGroup, device: torch.device) -> None
 
 
 def connect_by_gloo(group: dist.ProcessGroup, store: dist.Store) -> dist.ProcessGroupGloo:
-    """Return new connections between the ranks of ``group``, which end with the result.
+    """Return new connections between the ranks of ``group``, which last until ``disconnect``.
 
     Unlike ``new_group``, it needs only these ranks. No other call may use the keys of ``store``.
     """
-    return dist.ProcessGroupGloo(store, group.rank(), group.size(), find_timeout(group))
+    gloo = dist.ProcessGroupGloo(store, group.rank(), group.size(), find_timeout(group))
+    _connections.append(gloo)
+    return gloo
+
+
+def disconnect(gloo: object) -> None:
+    """Let the result of ``connect_by_gloo`` end with its last reference."""
+    _connections.remove(gloo)
 
 
 def open_store(prefix: str) -> dist.Store:

@@ -37,8 +37,11 @@ class ScriptMonitor:
 
     _in_batch: ClassVar["weakref.WeakSet[ScriptMonitor]"] = weakref.WeakSet()
 
-    def __init__(self, connection: Connection, device: torch.device, owner: object) -> None:
-        self._owner = owner
+    def __init__(
+        self, connection: Connection, device: torch.device, on_exit: Callable[[], None]
+    ) -> None:
+        self._on_exit = on_exit
+        self._epoch: object = None
         self._connection = connection
         self._board = connection.board
         self._device = device
@@ -48,7 +51,7 @@ class ScriptMonitor:
         self._on_collective: Callable[[], None] = self.refuse_collective
 
     def set_out_of_step(self, is_out_of_step: bool) -> None:
-        """Set that attribute. While it is True, the ``owner`` stays alive for the other ranks."""
+        """Set that attribute. While it is True, ``on_exit`` and its object stay alive."""
         if is_out_of_step and not self.is_out_of_step:
             collectives.observe(self._observe_collective)
             atexit.register(self._wait_at_exit)
@@ -82,6 +85,21 @@ class ScriptMonitor:
                 self._counter = None
                 self._in_batch.discard(self)
 
+    @contextmanager
+    def in_epoch(self) -> Iterator[None]:
+        """Allow steps between the block's batches too, which a prefetching thread may draw."""
+        self._epoch = epoch = object()
+        try:
+            yield
+        finally:
+            if self._epoch is epoch:
+                self._epoch = None
+
+    @property
+    def may_step_alone(self) -> bool:
+        """Whether a step here need not be taken by all ranks."""
+        return self.is_in_batch or (self.loop == "epoch()" and self._epoch is not None)
+
     def allow_collectives(self) -> None:
         """Allow them for the rest of the batch, because all ranks meet in it."""
         self._counter = None
@@ -99,7 +117,7 @@ class ScriptMonitor:
 
     def check_only_model(self) -> None:
         """Raise ConfigError if this model steps in a batch of another one."""
-        if self._in_batch and not self.is_in_batch:
+        if self._in_batch and not self.may_step_alone:
             raise ConfigError(
                 "step(): with an asynchronous method ranks take unequal steps, so no second model "
                 "can be trained in its loop. Put both into one module, and pass it to all wrappers."
@@ -117,6 +135,7 @@ class ScriptMonitor:
 
     def _wait_at_exit(self) -> None:
         """Let the thread take part in the rounds of the ranks that are still at an earlier step."""
+        self._on_exit()
         own = self._board.own
         own.has_ended = True
         self._board.publish()

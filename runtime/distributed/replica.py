@@ -84,7 +84,7 @@ class Replica:
             self.optimizers.after_step = old.optimizers.after_step
             position = old.loop.position
         self.stepper = stepper = _make_stepper(setup, connection, self.optimizers, optimizer)
-        self.monitor = monitor = ScriptMonitor(connection, parameters.device, owner=self)
+        self.monitor = monitor = ScriptMonitor(connection, parameters.device, self._leave)
         self.meetings = Meetings(setup, connection, self.optimizers, stepper, monitor)
         self.loop: BatchLoop = BatchLoop(
             setup, connection, stepper, self.meetings, monitor, position
@@ -142,7 +142,8 @@ class Replica:
                 stepper.begin_step()
             self._is_in_step = True
         # A closure is part of the script, so an asynchronous method's thread stays free during it.
-        with nullcontext() if isinstance(stepper, AsyncDiLoCoStepper) else communicating():
+        frees_thread = closure is not None and isinstance(stepper, AsyncDiLoCoStepper)
+        with nullcontext() if frees_thread else communicating():
             loss = stepper.step(wrapper, number, closure)
         if not optimizers.count_call(number):
             return loss
@@ -258,12 +259,19 @@ class Replica:
             self.synchronize(checks_model=False)
             self.stepper.discard_messages()
             self._finish_training()
+        else:
+            self._leave()
         self.is_closed = True
         self.monitor.end_loop()
         self._cleanup.close()
         with self.connection.lock:
             self.stepper.close()
         self.optimizers.in_use.clear()
+
+    def _leave(self) -> None:
+        """Let the others complete what is in flight, or gloo would hold up the process's exit."""
+        with self.connection.lock:
+            self.stepper.request_last_move()
 
     def _finish_training(self) -> None:
         parameters = self.parameters

@@ -66,6 +66,13 @@ class RunPosition:
                 self._saved[old.name] = old.state()
         while any(one.name == feed.name for one in self.feeds):
             feed.name += "'"
+        if feed.name + "'" in self._saved:
+            log.warning(
+                "loader: the state has several positions for %s, and assigns them in the order of "
+                "first use. To tell loaders apart, give each a SharedBatchSampler with its own "
+                "seed.",
+                feed.name,
+            )
         if feed.name in self._saved:
             feed.restore(self._saved.pop(feed.name))
         elif self._saved and self.is_resumed:

@@ -116,7 +116,7 @@ class LoaderFeed:
                 "or restores a StatefulDataLoader."
             )
             return batches
-        return islice(batches, self._taken, None)
+        return iter(()) if self._taken == self._length else islice(batches, self._taken, None)
 
     def _warn(self, text: str) -> None:
         if text not in self._warnings:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import torch
 
 from offbeat.runtime.distributed.connection import Connection
-from offbeat.runtime.distributed.groups import explaining_lost_store
+from offbeat.runtime.distributed.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.diloco import (
@@ -103,7 +103,7 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         # With equal weights a round needs the steps of slow ranks, so it waits as long as it may.
         share = REQUEST_SHARE if self._method.weights == "steps" else math.inf
         if self.pacer.is_sending and self.pacer.steps >= share * self._setup.local_steps:
-            self._request_last_move()
+            self.request_last_move()
         self._set_deadline()
 
     def _align_island(self, *values: float) -> list[float]:
@@ -148,15 +148,14 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         if self._is_relaying:  # the script does not wait
             wait()
         else:
-            self._request_last_move()
+            self.request_last_move()
             super()._wait(wait)
 
-    def _request_last_move(self) -> None:
+    def request_last_move(self) -> None:
         moves = self._count_moves()
-        if self._follows_clock and moves > self._requested:
+        if self._follows_clock and moves > self._requested and self._next_move != OPEN:
             self._requested = moves
-            with explaining_lost_store():
-                self._store.set(REQUEST_KEYS[moves % len(REQUEST_KEYS)], str(moves))
+            try_to_set(self._store, REQUEST_KEYS[moves % len(REQUEST_KEYS)], str(moves))
 
     def read_request(self) -> int:
         """Return the moves that other ranks need, or 0 while the script may still be in time."""

@@ -38,7 +38,7 @@ def evaluate_closure(closure: Closure | None) -> Any:
 
 
 class Stepper(ABC):
-    """Takes one rank's steps, and its part in the exchanges. Its caller holds the lock.
+    """Takes one rank's steps, and its part in the exchanges. To communicate, it needs the lock.
 
     Attributes:
         anchors: Keeps edits out of the method's outer momentum, if it has one.
@@ -67,6 +67,9 @@ class Stepper(ABC):
 
     def expect_step(self, has_batch: bool) -> None:
         """Note whether the script, in a loop with unequal steps, gets a batch now."""
+
+    def request_last_move(self) -> None:
+        """Ask the other ranks' threads to join the exchange that this one has begun."""
 
     def on_gradient(self, index: int) -> None:
         """Note that a backward pass has reached a parameter."""

@@ -25,7 +25,7 @@ from offbeat.core.state import Tree, dump_state, load_state, move_arrays
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.anchors import Anchors, Fields
 from offbeat.runtime.distributed.connection import Connection
-from offbeat.runtime.distributed.groups import connect_by_gloo
+from offbeat.runtime.distributed.groups import connect_by_gloo, disconnect
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state_dicts import (
@@ -300,4 +300,6 @@ class DiLoCoStepper(RoundStepper):
         self._has_started = False
 
     def close(self) -> None:
+        if self._setup.transfers_on_host:
+            disconnect(self._transport.group)
         del self.round, self._transfer, self._transport

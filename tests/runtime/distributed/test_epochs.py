@@ -1,6 +1,9 @@
 """``optimizer.epoch`` in scripts that count, accumulate, prefetch, leave and resume."""
 
+import os
 import time
+from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 
 import numpy as np
 import pytest
@@ -77,6 +80,51 @@ def prefetch(rank, method):
 @pytest.mark.parametrize("method", METHODS)
 def test_a_prefetchers_last_step_is_scheduled(method, pool):
     assert pool.run(prefetch, method) == [32] * N
+
+
+def prefetch_on_thread(rank):
+    script = Script(40)
+    with ThreadPoolExecutor(1) as thread:
+        for _ in range(2):
+            batches = script.epoch(range(20))
+            following = thread.submit(next, batches, None)
+            while following.result() is not None:
+                following = thread.submit(next, batches, None)
+                script.step()
+    script.finish()
+    return script.steps
+
+
+def test_a_thread_may_draw_the_batches(pool):
+    assert sum(pool.run(prefetch_on_thread)) == 40 * N
+
+
+def use_accelerate(rank):
+    from accelerate import Accelerator
+    from accelerate.data_loader import prepare_data_loader
+
+    os.environ.update(
+        RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(N), MASTER_ADDR="127.0.0.1"
+    )
+    assert Accelerator(cpu=True).num_processes == N
+    script = Script(10)
+    torch.manual_seed(rank)
+    loader = torch.utils.data.DataLoader(range(10 * N), shuffle=True)
+    batches = []
+    for batch in script.epoch(prepare_data_loader(loader, rng_types=["generator"])):
+        batches.append(int(batch))
+        script.step()
+    script.finish()
+    return batches
+
+
+def test_a_shuffled_loader_of_accelerate_begins_a_second_pass_alone(pool):
+    if find_spec("accelerate") is None:
+        pytest.skip("accelerate is not installed")
+    batches = pool.run(use_accelerate)
+    pool.restart()
+    first_pass = [sample for own in batches for sample in own[:10]]
+    assert len(set(first_pass)) == len(first_pass) < sum(map(len, batches)) == 10 * N
 
 
 def run_short_epochs(rank, method):

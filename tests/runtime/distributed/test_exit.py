@@ -29,6 +29,9 @@ def train_shares(model, optimizer):
             model(batch).square().mean().backward()
             time.sleep(3 * (rank == 2))  # the others reach their end first
             optimizer.step()
+        if ending == "raise":
+            assert rank != 1, "a bug in the script"
+            dist.barrier()
 
 def train():
     model = torch.nn.Linear(1000, 1000)
@@ -104,6 +107,12 @@ def test_ranks_end_cleanly_with_messages_in_flight(launcher, method, topology, e
 @pytest.mark.parametrize(("launcher", "ending"), [("env", "destroy"), ("torchrun", "return")])
 def test_ranks_that_end_without_close_serve_a_straggler_first(launcher, ending, tmp_path):
     assert_clean_end(*launch(tmp_path, launcher, "async-diloco", "", ending))
+
+
+def test_an_exception_with_an_update_in_flight_ends_the_job(tmp_path):
+    codes, outputs = launch(tmp_path, "env", "async-diloco", "", "raise")
+    assert codes == [1] * RANKS, outputs
+    assert "a bug in the script" in outputs[1]
 
 
 def assert_clean_end(codes, outputs):
