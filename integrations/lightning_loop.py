@@ -88,9 +88,9 @@ def _has_default_sampler(loader: Any, ranks: int) -> bool:
         is_plain
         and type(loader.batch_sampler) is BatchSampler
         and type(sampler := loader.sampler) is DistributedSampler
+        and len(loader.dataset) >= ranks * loader.batch_size
         and sampler.dataset is loader.dataset
         and sampler.num_replicas == ranks
-        and len(loader.dataset) >= ranks * loader.batch_size
     )
 
 

@@ -202,12 +202,16 @@ class GossipStrategy(DDPStrategy):
         self._sample = None
         self._is_training = False
 
-    def on_train_start(self) -> None:
-        """Adapt the hooks and the loop to the method."""
+    def _reopen(self) -> None:
+        """Open the optimisers again, since a tuner trains several times within one ``fit``."""
         for optimizer in self.optimizers:
-            optimizer._reopen()  # a tuner trains several times within one ``fit``
+            optimizer._reopen()
         self._is_training = True
         self._final_state = None
+
+    def on_train_start(self) -> None:
+        """Adapt the hooks and the loop to the method."""
+        self._reopen()
         self._mean_hooks = self._find_mean_hooks()
         self._patches.close()
         trainer = self.lightning_module.trainer
@@ -277,6 +281,7 @@ class GossipStrategy(DDPStrategy):
         Raises:
             ConfigError: The method cannot continue from another strategy or number of ranks.
         """
+        self._reopen()
         if RANKS_KEY not in checkpoint:
             if any(optimizer._replica.uses_node for optimizer in self.optimizers):
                 raise ConfigError(

@@ -138,6 +138,13 @@ def test_fast_ranks_take_more_batches(settings, pool, tmp_path):
     assert not ranks[0].warnings
 
 
+def test_training_follows_the_run_after_a_search_for_the_rate(pool, tmp_path):
+    search = {"LearningRateFinder": {"num_training_steps": 3, "update_attr": False}}
+    ranks = run(pool, tmp_path, callbacks=search, default_root_dir=tmp_path)
+    assert ranks[0].validated[-2:] == [STEPS, 2 * STEPS]
+    assert len(ranks[0].batches) < len(ranks[1].batches)
+
+
 def test_metrics_cover_all_ranks_also_if_one_never_logs_them(pool, tmp_path):
     def in_step(self, batch, index):
         straggle()
