@@ -15,7 +15,7 @@ import torch.distributed as dist
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
 from offbeat.integrations.lightning_loop import install_lightning_loop
-from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, keep_edits
+from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, show_mean
 from offbeat.runtime.distributed.groups import open_host_group
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.parameters import sample_entries
@@ -127,7 +127,7 @@ class GossipStrategy(DDPStrategy):
         self._hide_mean()  # an earlier hook's edits become part of this rank's state
         if self._is_training and hook in self._mean_hooks:
             averaged = self._averaged(merges_averages)
-            self._hook_scope.enter_context(keep_edits(self.lightning_module, averaged))
+            show_mean(self._hook_scope, self.lightning_module, self.optimizers[0], averaged)
             self._current_hook = hook
 
     def _hide_mean(self) -> None:
@@ -221,6 +221,8 @@ class GossipStrategy(DDPStrategy):
         if hasattr(plugin := self.precision_plugin, "scaler"):
             clip = partial(_clip_unscaled, plugin.clip_gradients, plugin.scaler)
             self._patches.enter_context(patch.object(plugin, "clip_gradients", clip))
+        for optimizer in self.optimizers:
+            optimizer._replica.loop.warns_of_plain_loop = False
         is_tuning = not any(isinstance(one, _FirstHooks) for one in trainer.callbacks)
         is_asynchronous = any(optimizer.is_asynchronous for optimizer in self.optimizers)
         if is_asynchronous and self.world_size > 1 and not (self._lock_step or is_tuning):

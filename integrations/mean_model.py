@@ -1,7 +1,7 @@
 """Shows the mean model to a trainer's hooks, which may export or evaluate it, or edit it."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, TypeVar
 
 import torch
@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.groups import open_host_group
+from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.parameters import compute_checksums, sample_entries
 
 __all__: list[str] = []
@@ -37,8 +38,22 @@ def find_custom_hooks(owners: Iterable[object], names: Iterable[str], package: s
     return set().union(*gather_objects(own))
 
 
+def show_mean(
+    scope: ExitStack,
+    model: nn.Module,
+    optimizer: DistributedOptimizer,
+    averaged: AbstractContextManager[None],
+) -> None:
+    """Enter ``averaged`` until ``scope`` closes, or the hook needs the rank's own model."""
+    replica = optimizer._replica
+    is_outermost = replica.own_parameters is None
+    scope.enter_context(_keep_edits(model, averaged))
+    if is_outermost:
+        replica.leave_averaged = scope.close
+
+
 @contextmanager
-def keep_edits(model: nn.Module, averaged: AbstractContextManager[None]) -> Iterator[None]:
+def _keep_edits(model: nn.Module, averaged: AbstractContextManager[None]) -> Iterator[None]:
     """Run the block within ``averaged``, but keep the tensors that the block has changed."""
     with averaged:
         # Holding the tensors keeps their ids from being used again.

@@ -16,7 +16,7 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
-from offbeat.integrations.mean_model import find_custom_hooks, keep_edits
+from offbeat.integrations.mean_model import find_custom_hooks, show_mean
 from offbeat.integrations.transformers_loop import open_trainer_loop
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.experiment.components import make_part
@@ -116,14 +116,16 @@ class GossipTrainer(Trainer):
         if (wrapper := self._wrapper) is None or not wrapper._is_open:
             return  # another trainer has reused the callbacks
         if wrapper._replica.uses_node:
-            self._show_mean_to_callbacks()
+            self._show_mean_to_callbacks(wrapper)
+        wrapper._replica.loop.warns_of_plain_loop = False
         shares_steps = wrapper.is_asynchronous and self.args.world_size > 1 and not self._lock_step
         if shares_steps and (loop := open_trainer_loop(self, wrapper)):
             self._training.enter_context(patch.object(self, "_run_epoch", loop.run_epoch))
 
-    def _show_mean_to_callbacks(self) -> None:
+    def _show_mean_to_callbacks(self, wrapper: DistributedOptimizer) -> None:
         def call_with_mean(send: Callable[..., object], *given: object, **named: object) -> object:
-            with keep_edits(self.model, self._averaged()):
+            with ExitStack() as scope:
+                show_mean(scope, self.model, wrapper, wrapper.averaged())
                 return send(*given, **named)
 
         handler = self.callback_handler

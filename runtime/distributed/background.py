@@ -66,7 +66,7 @@ class BackgroundThread:
         try:
             if self._monitor.loop:
                 if self._is_due("notices", NOTICE_POLL_S):
-                    self._connection.board.fetch_notices()
+                    self._connection.board.fetch_notices(self._connection.thread_store)
                     self._monitor.check_batch()
             elif self._is_due("stalls", STALL_POLL_S):
                 self._relay_skipped_steps()

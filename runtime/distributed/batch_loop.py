@@ -50,15 +50,17 @@ class BatchLoop:
         self.nodes = len(connection.ranks.members)
         self._status = connection.board.own
         self._recorder = Recorder(self._status)
+        self.warns_of_plain_loop = setup.is_timed  # a trainer gives its own advice
         self._published_s = 0.0
         self._store_numbers = itertools.count()
         self._start_lock_step()
         meetings.before.append(self._publish_all)
         meetings.after["data"] = self._exchange_batches
 
-    def _open_store(self) -> dist.Store:
+    def _open_store(self, for_threads: bool) -> dist.Store:
         """Return unused keys. All ranks must call it equally often."""
-        return dist.PrefixStore(f"loop/{next(self._store_numbers)}", self._connection.store)
+        store = self._connection.thread_store if for_threads else self._connection.store
+        return dist.PrefixStore(f"loop/{next(self._store_numbers)}", store)
 
     # -- A step of the run -----------------------------------------------------------------------
 
@@ -145,7 +147,7 @@ class BatchLoop:
 
     def _start_lock_step(self) -> None:
         ranks = self._connection.all_ranks
-        self._lock_step = LockStepClaims(self._open_store(), dist.get_rank(), ranks)
+        self._lock_step = LockStepClaims(self._open_store(for_threads=True), dist.get_rank(), ranks)
         self.is_last_turn = False
         self._stop_dealing()
 
@@ -162,7 +164,9 @@ class BatchLoop:
         self._monitor.end_loop()
         self._monitor.loop = loop
         index = self._connection.transport.index
-        self._shared = SharedClaims(self._open_store(), index, self.nodes, first_ticket)
+        self._shared = SharedClaims(
+            self._open_store(for_threads=True), index, self.nodes, first_ticket
+        )
         self._stop_dealing()
         with self._connection.communicating():
             self._stepper.adopt_initial_weights()
@@ -242,7 +246,9 @@ class BatchLoop:
         if not (self._monitor.loop and any(is_ahead for _, is_ahead in everyone)):
             return Dealer(ranks)
         index = connection.all_ranks.index(dist.get_rank())
-        return ReservingDealer(self._open_store(), index, ranks, connection.exchanges.timeout_s)
+        return ReservingDealer(
+            self._open_store(for_threads=False), index, ranks, connection.exchanges.timeout_s
+        )
 
     def _stop_dealing(self) -> None:
         for feed in self.position.list_sampler_feeds():
@@ -282,7 +288,7 @@ class BatchLoop:
         self._connection.board.raise_failure()
         monitor.check_only_model()
         is_plain = not (monitor.loop or self.position.is_in_step)
-        if is_plain and self._setup.is_timed and self._stepper.current is self._stepper:
+        if is_plain and self.warns_of_plain_loop and self._stepper.current is self._stepper:
             self._connection.warn_on_first_rank(
                 "algorithm: in a plain loop every rank takes the same number of steps, so the fast "
                 "ranks wait for the slow ones. Iterate over optimizer.batches(loader) instead."

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from statistics import median_low
+from statistics import fmean
 
 import torch.distributed as dist
 
@@ -23,7 +23,7 @@ log = logging.getLogger("offbeat")
 STOP_BIT = 2**60
 MAX_CLAIM = 16  # tickets at a time
 NEGLIGIBLE = 0.02  # the share of a batch's time that a claim may take, unless it is made in advance
-TIMED_CLAIMS = 5
+TIMED_CLAIMS = 32
 
 
 class Claims(ABC):
@@ -42,7 +42,7 @@ class Claims(ABC):
         self._held = deque([first])
         self._thread = ThreadPoolExecutor(1)
         self._pending: Future[range] | None = None
-        self._claims_s: deque[float] = deque([0.0, 0.0], TIMED_CLAIMS)
+        self._claims_s: deque[float] = deque([0.0], TIMED_CLAIMS)
         self._taken_s = time.monotonic()
         self._has_requested_stop = False
         self.stop_step = math.inf
@@ -58,9 +58,11 @@ class Claims(ABC):
         """Use the ticket that ``peek`` returned."""
         self._held.popleft()
         before_s, self._taken_s = self._taken_s, time.monotonic()
-        delay = median_low(self._claims_s) / max(self._taken_s - before_s, 1e-9)  # in batches
-        size = min(MAX_CLAIM, math.ceil(4 * delay))  # half of them outlast two claims
-        if delay > NEGLIGIBLE and self._pending is None and len(self._held) <= size // 2:
+        batch_s = max(self._taken_s - before_s, 1e-9)
+        is_distant = fmean(self._claims_s) > NEGLIGIBLE * batch_s
+        # Half of them outlast the slowest claim, such as one that queues behind a transfer.
+        size = min(MAX_CLAIM, math.ceil(2 * max(self._claims_s) / batch_s))
+        if is_distant and self._pending is None and len(self._held) <= size // 2:
             self._pending = self._thread.submit(self._claim_timed, size)
 
     def request_stop(self) -> None:

@@ -30,6 +30,7 @@ class Connection:
         all_ranks: The ranks of all nodes.
         island: Those that hold this rank's model with it.
         store: Keys that ``all_ranks`` share.
+        thread_store: The same keys, for requests that are made beside the script.
         counts: The "bytes" that this rank has sent in training, among the node's other counters.
         lock: Held while communicating, which the script and the background thread both do.
     """
@@ -40,7 +41,9 @@ class Connection:
         names = dict(ranks.gather_with_islands((dist.get_rank(), secrets.token_hex(8))))
         self.all_ranks = sorted(names)
         self.island = find_island(parameters.module)
-        self.store = open_store(f"offbeat/{names[self.all_ranks[0]]}")
+        prefix = f"offbeat/{names[self.all_ranks[0]]}"
+        self.store = open_store(prefix)
+        self.thread_store = open_store(prefix, for_threads=True)
         self.board = StatusBoard(self.store, self.all_ranks)
         self.exchanges = ExchangeTracker(self.transport, self.store, self.board.raise_failure)
         self.counts: Counter[str] = Counter()

@@ -18,7 +18,7 @@ log = logging.getLogger("offbeat")
 
 # Each group has threads and connections, so this one is made once per default group.
 _host_groups: WeakKeyDictionary[dist.ProcessGroup | None, dist.ProcessGroup] = WeakKeyDictionary()
-_stores: WeakKeyDictionary[dist.ProcessGroup, dist.Store] = WeakKeyDictionary()
+_stores: WeakKeyDictionary[dist.ProcessGroup, dict[bool, dist.Store]] = WeakKeyDictionary()
 _connections: list[object] = []  # a forked loader would hang if it collected one as garbage
 
 MIN_PAUSE_S = 0.001  # between two reads of the store
@@ -90,13 +90,18 @@ def disconnect(gloo: object) -> None:
     _connections.remove(gloo)
 
 
-def open_store(prefix: str) -> dist.Store:
-    """Return a part of the job's store, on a connection that the script's waits do not block."""
+def open_store(prefix: str, for_threads: bool = False) -> dist.Store:
+    """Return a part of the job's store, on a connection that the script's own waits do not block.
+
+    A connection serves one request at a time. So there is a second ``for_threads``, whose round
+    trips would otherwise delay a step's writes.
+    """
     world: Any = dist.group.WORLD
-    if world not in _stores:
+    stores = _stores.setdefault(world, {})
+    if for_threads not in stores:
         store = world.get_group_store()
-        _stores[world] = store.clone() if hasattr(store, "clone") else store  # older torch lacks it
-    return dist.PrefixStore(prefix, _stores[world])
+        stores[for_threads] = store.clone() if hasattr(store, "clone") else store  # older torch
+    return dist.PrefixStore(prefix, stores[for_threads])
 
 
 def try_to_set(store: dist.Store, key: str, value: Any) -> bool:

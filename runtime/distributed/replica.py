@@ -65,6 +65,7 @@ class Replica:
 
     Attributes:
         own_parameters: This rank's parameters, while the model holds the mean.
+        leave_averaged: Ends an ``averaged`` block that a trainer has put around the user's hook.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class Replica:
             setup, connection, stepper, self.meetings, monitor, position
         )
         self.own_parameters: Tensor | None = None
+        self.leave_averaged: Callable[[], None] | None = None
         self.is_closed = False
         self._is_in_step = False
         self._writes = parameters.count_writes()
@@ -170,7 +172,9 @@ class Replica:
     # -- Calls of all ranks ------------------------------------------------------------------------
 
     def check_not_averaged(self, call: str) -> None:
-        """Raise ConfigError inside ``averaged``."""
+        """Raise ConfigError inside the script's own ``averaged``."""
+        if self.leave_averaged is not None:
+            self.leave_averaged()
         if self.own_parameters is not None:
             raise ConfigError(f"{call} was called inside averaged(). Call it outside that block.")
 
@@ -242,7 +246,7 @@ class Replica:
             try:
                 yield
             finally:
-                self.own_parameters = None
+                self.own_parameters = self.leave_averaged = None
                 self._writes += parameters.count_writes() - writes  # those are undone
 
     @property

@@ -79,13 +79,13 @@ class StatusBoard:
         self.failure = ConfigError(text)
         raise self.failure
 
-    def fetch_notices(self) -> None:
-        """Update ``failure`` and ``last_break`` from the store."""
+    def fetch_notices(self, store: dist.Store) -> None:
+        """Update ``failure`` and ``last_break`` through the calling thread's connection."""
         with explaining_lost_store():
-            if self.failure is None and self._store.check([FAILURE_KEY]):
-                self.failure = ConfigError(msgspec.msgpack.decode(self._store.get(FAILURE_KEY)))
-            if self._store.check([BREAK_KEY]):
-                self.last_break = msgspec.msgpack.decode(self._store.get(BREAK_KEY))
+            if self.failure is None and store.check([FAILURE_KEY]):
+                self.failure = ConfigError(msgspec.msgpack.decode(store.get(FAILURE_KEY)))
+            if store.check([BREAK_KEY]):
+                self.last_break = msgspec.msgpack.decode(store.get(BREAK_KEY))
 
     def raise_failure(self) -> None:
         """Raise ``failure``, if there is one."""

@@ -250,6 +250,23 @@ def test_a_callback_sees_the_mean_and_its_edits_last(event, pool, tmp_path):
     assert pool.run(train_with_callback, tmp_path, event, True)[0][1][0] == 7
 
 
+def reload_in_callback(rank, folder):
+    from transformers import TrainerCallback
+
+    class Reload(TrainerCallback):
+        def on_evaluate(self, args, state, control, optimizer, **rest):
+            optimizer.load_state_dict(optimizer.state_dict())
+
+    trainer = make_trainer("dsgd", folder, model := Regressor())
+    trainer.add_callback(Reload())
+    trainer.train()
+    return flatten(model)
+
+
+def test_a_callback_that_sees_the_mean_may_load_the_optimiser(pool, tmp_path):
+    assert_close(pool.run(reload_in_callback, tmp_path)[0], train_dsgd_by_hand()[-1])
+
+
 def resume_on_two_machines(rank, folder, layout):
     from transformers import TrainingArguments
 

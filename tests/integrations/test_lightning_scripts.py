@@ -227,6 +227,19 @@ def test_a_hook_sees_the_mean_and_its_edits_last(hook, pool, tmp_path):
     assert pool.run(fit_with_hook, hook, tmp_path, True)[0][1][0] == 7
 
 
+def reload_in_hook(rank):
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    def reload(trainer, module):
+        trainer.optimizers[0].load_state_dict(trainer.optimizers[0].state_dict())
+
+    return fit(make_module(DILOCO), rank, callbacks=[LambdaCallback(on_train_epoch_end=reload)])
+
+
+def test_a_hook_that_sees_the_mean_may_load_the_optimiser(pool):
+    assert_close(pool.run(reload_in_hook)[0], train_diloco_by_hand()[2 * STEPS])
+
+
 def test_a_checkpoint_has_the_edits_at_the_end_of_its_epoch(pool, tmp_path):
     run = partial(pool.run, fit_with_hook, "on_train_epoch_end", tmp_path, True)
     np.testing.assert_equal(run()[0][1], run(tmp_path / f"step={STEPS}.ckpt")[0][1])

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 
 import torch
+import torch.distributed as dist
 
 from offbeat.runtime.distributed.connection import Connection
 from offbeat.runtime.distributed.groups import explaining_lost_store, try_to_set
@@ -39,6 +40,7 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
     def __init__(self, setup: Setup, connection: Connection, optimizers: OptimizerSet) -> None:
         super().__init__(setup, connection, optimizers)
         self._follows_clock = False
+        self._thread_store = dist.PrefixStore(self._prefix, connection.thread_store)
         self._requested = 0
         self._has_edit = False
         self._is_relaying = False
@@ -162,7 +164,7 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         if self.overdue_s < 0 or self._has_edit:
             return 0
         with explaining_lost_store():
-            return max(map(int, self._store.multi_get(REQUEST_KEYS)))
+            return max(map(int, self._thread_store.multi_get(REQUEST_KEYS)))
 
     def relay_moves(self, requested: int) -> None:
         """Make the moves that ``read_request`` returned, on the background thread."""

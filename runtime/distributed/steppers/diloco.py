@@ -72,7 +72,8 @@ class DiLoCoStepper(RoundStepper):
         self._transport = connection.transport
         self._index = self._transport.index
         self._nodes = len(self._transport.ranks)
-        self._store = dist.PrefixStore(f"rounds/{connection.ranks.members[0]}", connection.store)
+        self._prefix = f"rounds/{connection.ranks.members[0]}"
+        self._store = dist.PrefixStore(self._prefix, connection.store)
         self._network = network = Network(setup.experiment)
         self._device = network.device  # of the round's vectors; None for the host
         if setup.transfers_on_host:

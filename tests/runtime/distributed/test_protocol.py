@@ -168,7 +168,7 @@ class Rank:
         self.optimizers = OptimizerSet(setup.parameters)
         self.optimizers.add(0, self.optimizer)
         ranks = SimpleNamespace(members=[0], find_island_maxima=lambda *values: values)
-        connection = Mock(transport=transport, store=store, ranks=ranks)
+        connection = Mock(transport=transport, store=store, thread_store=store, ranks=ranks)
         self.stepper = async_diloco.AsyncDiLoCoStepper(setup, connection, self.optimizers)
         self.stepper.follow_clock(True)
         self.events = record_events(SimpleNamespace(_replica=self))
