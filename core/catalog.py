@@ -11,6 +11,7 @@ PARTS = {
     "algorithm": {
         "algorithms.gossip.adom": ["adom", "adom-plus"],
         "algorithms.gossip.allreduce": ["allreduce"],
+        "algorithms.gossip.async_allreduce": ["async-allreduce"],
         "algorithms.gossip.async_diloco": ["async-diloco"],
         "algorithms.gossip.cedas": ["cedas"],
         "algorithms.gossip.choco": ["choco"],

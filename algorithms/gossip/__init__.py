@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.base import ALGORITHMS
     from offbeat.algorithms.gossip.adom import adom, adom_plus
     from offbeat.algorithms.gossip.allreduce import allreduce
+    from offbeat.algorithms.gossip.async_allreduce import async_allreduce
     from offbeat.algorithms.gossip.async_diloco import async_diloco
     from offbeat.algorithms.gossip.cedas import cedas
     from offbeat.algorithms.gossip.choco import choco
@@ -40,6 +41,7 @@ __all__ = [
     "adom",
     "adom_plus",
     "allreduce",
+    "async_allreduce",
     "async_diloco",
     "beer",
     "cedas",

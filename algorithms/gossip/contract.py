@@ -226,7 +226,7 @@ class Gossip(ABC):
     _published_in_ask: Sequence[str] = ()  # and nowhere else after the start, and read in ``ask``
     _read_in_tell: Sequence[str] = ()  # and not in ``ask``
     # The runtime has loops of its own for these, which ``runtime.experiment.training`` tells apart.
-    _family: Literal["all-reduce", "outer rounds"] | None = None
+    _family: Literal["all-reduce", "outer rounds", "gradient rounds"] | None = None
 
     def __init__(
         self, channels: Mapping[str, Channel], compressor: str | Compressor = "identity"

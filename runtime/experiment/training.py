@@ -20,6 +20,7 @@ from offbeat.workers.work.contract import Work
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+    from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
 Rule = TypeVar("Rule", Stop, Evaluate)
@@ -137,6 +138,11 @@ def is_all_reduce_sgd(method: object) -> TypeGuard["AllReduceSGD"]:
 def has_outer_rounds(method: object) -> TypeGuard["OuterRounds"]:
     """Return whether a job is one local step, and the runtime decides when a round ends."""
     return getattr(method, "_family", None) == "outer rounds"
+
+
+def has_gradient_rounds(method: object) -> TypeGuard["AsyncAllReduce"]:
+    """Return whether all nodes step on the mean of those gradients that are ready in time."""
+    return getattr(method, "_family", None) == "gradient rounds"
 
 
 def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_steps: int) -> int:

@@ -1,0 +1,228 @@
+"""The round of ``async-allreduce``, without I/O.
+
+    punctual node    | gradient | transfer | gradient | transfer | gradient | transfer |
+    straggler        | gradient                                 | gradient
+    what it sends              zeros                 zeros                 its gradient
+
+The simulator, a live node and a training loop feed it gradients and times, and give it the same
+``Transfer`` as an ``OuterRound``. A node sends as soon as it has a gradient, or at its deadline.
+The means depend only on which gradients each round has, so that is all that a replay needs.
+"""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from offbeat.core.array_types import Array
+from offbeat.core.state import Stateful
+from offbeat.core.tensors import get_namespace
+from offbeat.runtime.gossip.node.deadlines import Deadlines
+from offbeat.runtime.gossip.node.outer_round import Transfer, Update
+from offbeat.runtime.gossip.node.vectors import stack_vectors
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
+
+EARLY_SHARE = 0.75  # of the punctual nodes' step, after which a late node sends, to delay nobody
+MAX_UNSENT = 2  # gradients, with which even a straggler waits
+MAX_BACKOFF = 6  # doublings of the deadline, while rounds have no gradient
+
+
+class Gradient(NamedTuple):
+    """The result of a batch."""
+
+    values: Array  # [d]
+    version: int  # the steps that its model had taken
+    seconds: float  # that it took
+    samples: int = 1  # in any unit that all nodes share; 0 if it must not be used
+
+
+class Report(NamedTuple):
+    """What a node sends along with its sum. The first five are counts."""
+
+    finished: float
+    gradients: float  # those of them that are in the sum
+    stale: float
+    dropped: float
+    samples: float
+    step_s: float
+    transfer_s: float  # of the round before
+
+
+class Contributor(Stateful):
+    """One node's part in the rounds."""
+
+    def __init__(self) -> None:
+        # These attribute names are checkpoint keys.
+        self.unsent: list[Gradient] = []
+        self.was_in_time = True  # for the last round
+        self.last_round = -1  # that had a gradient of it
+        self.last_gap = 1  # the rounds between that one and the one before
+        self.transfer_s = 0.0
+
+
+class GradientRound(Stateful):
+    """The rounds of one node, or of all nodes of the simulator.
+
+    Args:
+        method: The arithmetic.
+        size: The number of nodes in the run.
+        nodes: The indices of those that it holds.
+        transfer: Connects them with all others.
+
+    Attributes:
+        number: The rounds that have ended.
+        version: Those of them that gave a step.
+        held: The sum of the rounds since the last step, which did not have enough gradients.
+        dropped: The gradients of each node that were too old.
+    """
+
+    def __init__(
+        self, method: "AsyncAllReduce", size: int, nodes: Sequence[int], transfer: Transfer
+    ) -> None:
+        self._method = method
+        self._size = size
+        self._transfer = transfer
+        # These attribute names are checkpoint keys.
+        self.contributors = {node: Contributor() for node in nodes}
+        self.deadlines = Deadlines(size, bool(method.usual_delay))
+        self.number = 0
+        self.version = 0
+        self.is_sending = False
+        self.empty_rounds = 0  # in a row
+        self.dropped = [0] * size
+        self._clear_held()
+
+    def _clear_held(self) -> None:
+        self.held: Array | None = None
+        self.held_rounds = self.held_gradients = self.held_stale = self.held_samples = 0
+
+    def add_gradient(self, node: int, gradient: Gradient, has_sent: bool) -> int:
+        """Take a gradient, and return how many rounds must have ended before the node's next.
+
+        If the node ``has_sent`` in the current round, the gradient is part of the next. A node that
+        was late once waits too. If it went on, it would stay out of phase and always be stale.
+        """
+        unsent = self.contributors[node].unsent
+        unsent.append(gradient)
+        own_round = self.number + has_sent
+        if self.deadlines.is_straggler(node):
+            return own_round if len(unsent) >= MAX_UNSENT else 0
+        return own_round + 1 - self._method.usual_delay
+
+    def is_expected(self, node: int, started_s: float | None) -> bool:
+        """Return whether this round waits for ``node``.
+
+        Its current batch ``started_s`` after the last round ended; None if it has no batch.
+        """
+        if self.deadlines.is_straggler(node):
+            return False
+        if self.contributors[node].was_in_time:
+            return True
+        if started_s is None or started_s < 0:
+            return False
+        return bool(self.held_rounds) or started_s < (1 - EARLY_SHARE) * self.deadlines.typical_s
+
+    def find_deadline_s(self, node: int, started_s: float | None) -> float:
+        """Return when ``node`` sends zeros, from the end of the last round. It may be inf."""
+        deadlines = self.deadlines
+        if self.is_expected(node, started_s) or self.empty_rounds:
+            backoff: int = 2 ** min(self.empty_rounds, MAX_BACKOFF)
+            return backoff * (deadlines.ready_s + deadlines.slack_s)
+        return EARLY_SHARE * deadlines.ready_s
+
+    def is_usable(self, gradient: Gradient) -> bool:
+        """Return whether a gradient that is sent now is part of the sum."""
+        return gradient.samples > 0 and self.version - gradient.version <= self._method.max_delay
+
+    def send(
+        self, gradients: Sequence[Sequence[Gradient]], like: Array, buffers: Sequence[Array] = ()
+    ) -> None:
+        """Start the transfer.
+
+        Args:
+            gradients: What ``take_gradients`` returned, for each of its nodes.
+            like: Has the type and device of the values, and their shape: ``[d]`` or ``[nodes, d]``.
+            buffers: Further vectors to average.
+        """
+        reports = np.zeros((self._size, len(Report._fields)))
+        sums = []
+        for (node, contributor), own in zip(self.contributors.items(), gradients, strict=True):
+            used = [one for one in own if self.is_usable(one)]
+            reports[node] = Report(
+                finished=len(own),
+                gradients=len(used),
+                stale=sum(self.version - one.version > self._method.usual_delay for one in used),
+                dropped=sum(one.samples > 0 for one in own) - len(used),
+                samples=sum(one.samples for one in used),
+                step_s=own[-1].seconds if own else 0.0,
+                transfer_s=contributor.transfer_s,
+            )
+            if used:
+                sums.append(self._add_weighted(contributor, used))
+            else:
+                sums.append(get_namespace(like).zeros_like(like if like.ndim == 1 else like[0]))
+        values = sums[0] if like.ndim == 1 else stack_vectors(sums)
+        self._transfer.start(Update(self.number, values, [], False, buffers, reports))
+
+    def take_gradients(self, node: int, count: int | None = None) -> list[Gradient]:
+        """Close this round for ``node``, and return its unsent gradients, at most ``count``."""
+        contributor = self.contributors[node]
+        taken = contributor.unsent[:count]
+        del contributor.unsent[:count]
+        contributor.was_in_time = bool(taken)
+        self.is_sending = True
+        return taken
+
+    def _add_weighted(self, contributor: Contributor, gradients: Sequence[Gradient]) -> Array:
+        factor = 1.0
+        if self._method.weights == "equal":
+            gap = self.number - contributor.last_round
+            # One long stall must not give a single gradient the weight of all that it has missed.
+            contributor.last_gap = min(gap, 2 * contributor.last_gap)
+            contributor.last_round = self.number
+            factor = contributor.last_gap / sum(one.samples for one in gradients)
+        first, *others = gradients
+        total: Any = first.values * (factor * first.samples)
+        for one in others:
+            total += one.values * (factor * one.samples)
+        return total
+
+    def receive(self, transfers_s: Sequence[float]) -> tuple[Array | None, Sequence[Array]]:
+        """End the round, whose result has arrived ``transfers_s`` after each of its nodes sent.
+
+        Returns:
+            The gradient to step on, or None if it must wait for more; and the mean buffers.
+        """
+        mean, buffers, table = self._transfer.take_result()
+        columns = dict(zip(Report._fields, table.T.tolist(), strict=True))
+        for contributor, seconds in zip(self.contributors.values(), transfers_s, strict=True):
+            contributor.transfer_s = seconds
+        self.deadlines.update(columns["step_s"], columns["transfer_s"])
+        self.number += 1
+        self.is_sending = False
+        # The counts have been rounded on the way.
+        self.empty_rounds = 0 if round(sum(columns["finished"])) else self.empty_rounds + 1
+        self.dropped = [
+            old + round(new) for old, new in zip(self.dropped, columns["dropped"], strict=True)
+        ]
+        self.held = mean if self.held is None else self.held + mean
+        self.held_rounds += 1
+        self.held_gradients += round(sum(columns["gradients"]))
+        self.held_stale += round(sum(columns["stale"]))
+        self.held_samples += sum(map(round, columns["samples"]))
+        if self._method.is_enough(self.held_gradients, self.held_stale, self._size):
+            return self.take_held(), buffers
+        return None, buffers
+
+    def take_held(self) -> Array | None:
+        """Return the mean of the held gradients, if any. At a run's end they may be few."""
+        mean = None
+        if self.held is not None and self.held_gradients:
+            is_equal = self._method.weights == "equal"
+            divisor = self.held_rounds if is_equal else self.held_samples / self._size
+            mean = self.held if divisor == 1 else self.held / divisor
+            self.version += 1
+        self._clear_held()
+        return mean
