@@ -54,6 +54,7 @@ from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
 from offbeat.runtime.formats.corrections import describe_replay, describe_resume, find_corrections
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
+from offbeat.runtime.gossip.gradient_rounds import GradientRoundsLoop
 from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
 from offbeat.runtime.gossip.replayed import (
     Inputs,
@@ -503,7 +504,7 @@ def _replay(folder: Path, objects: Objects) -> Result:
     if not checkpoint.has_checkpoint(folder / "checkpoint"):
         raise ConfigError(f"{folder}: has not started; there is nothing to replay")
     on_ranks = uses_process_group(experiment.engine)
-    if on_ranks and not experiment.has_outer_rounds:
+    if on_ranks and not experiment.has_unequal_jobs:
         raise ConfigError(
             f"{folder}: a run over torch.distributed cannot be replayed. Its result does not "
             "depend on timing: run it again to get the same model, or simulate it with engine = "
@@ -524,7 +525,7 @@ def _replay(folder: Path, objects: Objects) -> Result:
     engine = loop(experiment, None, None, Trace(rows, state["records"]["events"], timers))
     if engine.lifecycle is not None:
         engine.lifecycle.replay(path)
-    if isinstance(engine, OuterRoundsLoop):
+    if isinstance(engine, OuterRoundsLoop | GradientRoundsLoop):
         engine.replay(rows, read_trace_events(path))
     if "schedule_ends" in state:
         engine.length.ends = [RunEnd(*end) for end in state["schedule_ends"]]

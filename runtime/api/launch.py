@@ -26,6 +26,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
 from offbeat.runtime.gossip.backend import GossipBackend
 from offbeat.runtime.gossip.driver import GossipDriver
+from offbeat.runtime.gossip.gradient_rounds import GradientRoundsLoop
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
 from offbeat.runtime.gossip.replayed import RecordedClock
@@ -120,8 +121,7 @@ def _build_loop(
     if isinstance(experiment.algorithm, Gossip):
         if experiment.asynchronous:
             return build_asynchronous_loop(experiment, records, backend, **hooks)
-        loop_class = OuterRoundsLoop if experiment.has_outer_rounds else SynchronousLoop
-        return loop_class(experiment, records, backend, **hooks)
+        return _choose_round_loop(experiment)(experiment, records, backend, **hooks)
     has_links = experiment.fleet.links is not None
     if experiment.real and backend is not None:
         live_class = LinkedLiveScheduler if has_links else LiveScheduler
@@ -130,10 +130,16 @@ def _build_loop(
     return ServerLoop(experiment, virtual_class(experiment, backend), records, **hooks)
 
 
+def _choose_round_loop(experiment: Experiment) -> type[SynchronousLoop]:
+    if experiment.has_gradient_rounds:
+        return GradientRoundsLoop
+    return OuterRoundsLoop if experiment.has_outer_rounds else SynchronousLoop
+
+
 def _build_replay(experiment: Experiment, records: Records, trace: Trace) -> Loop:
     if not isinstance(experiment.algorithm, Gossip):
         return ServerLoop(experiment, ReplayScheduler(experiment, trace), records)
-    loop_class = OuterRoundsLoop if experiment.has_outer_rounds else SynchronousLoop
+    loop_class = _choose_round_loop(experiment)
     replay = (AsynchronousLoop if experiment.asynchronous else loop_class)(experiment, records)
     replay.timing.clock = RecordedClock(trace.rows)
     return replay

@@ -75,6 +75,16 @@ class ExperimentFields:
         return training.has_outer_rounds(self.algorithm)
 
     @property
+    def has_gradient_rounds(self) -> bool:
+        """Whether a round has only the gradients that are ready in time."""
+        return training.has_gradient_rounds(self.algorithm)
+
+    @property
+    def has_unequal_jobs(self) -> bool:
+        """Whether the nodes may finish different numbers of jobs in a round."""
+        return training.has_unequal_jobs(self.algorithm)
+
+    @property
     def warmup_rounds(self) -> int:
         """The first rounds, which are one step on the mean gradient each."""
         return self.algorithm.warmup_steps if training.has_outer_rounds(self.algorithm) else 0
@@ -82,7 +92,7 @@ class ExperimentFields:
     @property
     def has_uneven_rounds(self) -> bool:
         """Whether the gradients so far do not follow from the number of rounds."""
-        return self.balance is not None or self.has_outer_rounds
+        return self.balance is not None or self.has_unequal_jobs
 
     @property
     def round_steps(self) -> int:
@@ -93,14 +103,15 @@ class ExperimentFields:
     def mean_clip(self) -> "MeanClip | None":
         """The clipping and weight decay of the mean gradient, in a run without an optimiser."""
         method = self.algorithm
-        if not training.is_all_reduce_sgd(method):
+        if not (training.is_all_reduce_sgd(method) or training.has_gradient_rounds(method)):
             return None
         if self.optimizer is not None or method.optimizer_use != "mean":
             return None
         work: Any = self.given_work
         optional = guarded(self.task).optional_parts
-        if optional and self.weight_decay and as_work(work).is_plain_gradient:
-            # Only the mean shows whether any node has used a parameter.
+        # Only the mean shows whether any node has used a parameter, and a late node's model is old.
+        decays_mean = optional or self.has_gradient_rounds
+        if decays_mean and self.weight_decay and as_work(work).is_plain_gradient:
             return method.make_mean_clip(math.inf, self.weight_decay, optional)
         norm = find_gradient_clip(work)
         if norm is None or work.warmup or work.total is not None:
@@ -143,7 +154,7 @@ class ExperimentFields:
     @property
     def schedule_follows_run(self) -> bool:
         """Whether the schedule needs the run's progress, as one in epochs does."""
-        return self.scheduler is not None and (self.scheduler.follows_run or self.has_outer_rounds)
+        return self.scheduler is not None and (self.scheduler.follows_run or self.has_unequal_jobs)
 
     def bind_method_schedule(self) -> ScheduledRates | None:
         """Return the schedule of the method's steps; None if there is none.

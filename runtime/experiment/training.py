@@ -145,6 +145,11 @@ def has_gradient_rounds(method: object) -> TypeGuard["AsyncAllReduce"]:
     return getattr(method, "_family", None) == "gradient rounds"
 
 
+def has_unequal_jobs(method: object) -> bool:
+    """Return whether the nodes may finish different numbers of jobs in a round."""
+    return has_outer_rounds(method) or has_gradient_rounds(method)
+
+
 def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_steps: int) -> int:
     """Return about how many gradients one server step or one round of gossip takes."""
     if isinstance(method, Gossip):

@@ -17,6 +17,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.method_costs import find_compute_factor
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import SAMPLES
+from offbeat.runtime.gossip.node.shared_model import DROPPED
 from offbeat.runtime.run.job_lifecycle import JobLifecycle
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
@@ -81,7 +82,8 @@ class GossipLoop(Loop):
         return np.array([counts.get(SAMPLES.format(i), 0) for i in range(self.n)])
 
     def facts(self) -> dict[str, Any]:
-        return {key: self.counts()[key] for key in COUNTS}
+        keys = (*COUNTS, DROPPED) if self.experiment.has_gradient_rounds else COUNTS
+        return {key: self.counts()[key] for key in keys}
 
     def _measure(self) -> dict[str, float]:
         models = self.models()  # first, because querying live nodes also records arrivals

@@ -20,7 +20,7 @@ from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.experiment.components import make_fleet, make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.sizes import check_run_memory
-from offbeat.runtime.experiment.training import has_outer_rounds
+from offbeat.runtime.experiment.training import has_unequal_jobs
 from offbeat.runtime.gossip.node.network import RoundGraph
 from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
@@ -145,7 +145,7 @@ def find_obstacle(job: CellJob) -> str | None:
         return "the settings are invalid"
     if not isinstance(method, Gossip) or not method.synchronous:
         return "the method is not synchronous gossip or all-reduce"
-    if has_outer_rounds(method):
+    if has_unequal_jobs(method):
         return "the method's rounds have several jobs"
     if table.get("mode") == "asynchronous":
         return "the nodes are asynchronous"

@@ -9,15 +9,16 @@ The simulator, a live node and a training loop feed it gradients and times, and 
 The means depend only on which gradients each round has, so that is all that a replay needs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from offbeat.core.array_types import Array
 from offbeat.core.state import Stateful
-from offbeat.core.tensors import get_namespace
+from offbeat.core.tensors import get_device, get_namespace
 from offbeat.runtime.gossip.node.deadlines import Deadlines
+from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.outer_round import Transfer, Update
 from offbeat.runtime.gossip.node.vectors import stack_vectors
 
@@ -61,6 +62,10 @@ class Contributor(Stateful):
         self.last_gap = 1  # the rounds between that one and the one before
         self.transfer_s = 0.0
 
+    def restore(self, state: Mapping[str, Any]) -> None:
+        super().restore(state)
+        self.unsent = [Gradient(*one) for one in self.unsent]
+
 
 class GradientRound(Stateful):
     """The rounds of one node, or of all nodes of the simulator.
@@ -74,6 +79,7 @@ class GradientRound(Stateful):
     Attributes:
         number: The rounds that have ended.
         version: Those of them that gave a step.
+        finished: The gradients of all nodes in them, whether or not they were used.
         held: The sum of the rounds since the last step, which did not have enough gradients.
         dropped: The gradients of each node that were too old.
     """
@@ -89,10 +95,18 @@ class GradientRound(Stateful):
         self.deadlines = Deadlines(size, bool(method.usual_delay))
         self.number = 0
         self.version = 0
+        self.finished = 0
         self.is_sending = False
         self.empty_rounds = 0  # in a row
         self.dropped = [0] * size
         self._clear_held()
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        contributors = self.contributors
+        super().restore({**state, "contributors": None})  # it cannot fill a dictionary's objects
+        self.contributors = contributors
+        for node, saved in state["contributors"]["dict"]:
+            contributors[node].restore(saved["state"])
 
     def _clear_held(self) -> None:
         self.held: Array | None = None
@@ -148,8 +162,10 @@ class GradientRound(Stateful):
         """
         reports = np.zeros((self._size, len(Report._fields)))
         sums = []
+        device = get_device(like)  # restored gradients are on the host
         for (node, contributor), own in zip(self.contributors.items(), gradients, strict=True):
-            used = [one for one in own if self.is_usable(one)]
+            usable = filter(self.is_usable, own)
+            used = [one._replace(values=load_vector(one.values, device)) for one in usable]
             reports[node] = Report(
                 finished=len(own),
                 gradients=len(used),
@@ -203,11 +219,13 @@ class GradientRound(Stateful):
         self.number += 1
         self.is_sending = False
         # The counts have been rounded on the way.
-        self.empty_rounds = 0 if round(sum(columns["finished"])) else self.empty_rounds + 1
+        finished = round(sum(columns["finished"]))
+        self.finished += finished
+        self.empty_rounds = 0 if finished else self.empty_rounds + 1
         self.dropped = [
             old + round(new) for old, new in zip(self.dropped, columns["dropped"], strict=True)
         ]
-        self.held = mean if self.held is None else self.held + mean
+        self.held = mean if self.held is None else load_vector(self.held, get_device(mean)) + mean
         self.held_rounds += 1
         self.held_gradients += round(sum(columns["gradients"]))
         self.held_stale += round(sum(columns["stale"]))

@@ -1,0 +1,188 @@
+"""The simulator that feeds a ``GradientRound``, in which a job may last several rounds.
+
+A job is computed when it starts, together with the others that start at the same stage of a round.
+Its trace row has the round in which it started and the one in which it was sent.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple, Unpack
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.array_types import Array
+from offbeat.core.errors import make_divergence_error
+from offbeat.core.tensors import to_numpy
+from offbeat.runtime.compute.backend import ComputeBackend
+from offbeat.runtime.experiment.engines import LoopHooks
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.node.gradient_round import Gradient, GradientRound
+from offbeat.runtime.gossip.node.shared_model import DROPPED, SharedModel
+from offbeat.runtime.gossip.outer_rounds import SCHEDULE_EVENT, SimulatedTransfer
+from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.run.records import Records, get_column
+from offbeat.workers.tasks.torch.buffers import BUFFERS
+from offbeat.workers.work.batching import update_jobs
+
+
+class RunningJob(NamedTuple):
+    """A job that has started, with the results that count once it has ended."""
+
+    round: int
+    version: int
+    start_s: float
+    end_s: float
+    values: Array
+    buffers: NDArray | None
+
+
+class GradientRoundsLoop(SynchronousLoop):
+    """A ``SynchronousLoop`` that does not wait for late nodes. It takes the same arguments."""
+
+    # These attribute names are checkpoint keys.
+    _STATE = (*SynchronousLoop._STATE, "rounds", "jobs", "running", "next_start", "job_buffers")
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        records: Records,
+        backend: ComputeBackend | None = None,
+        initial: NDArray | None = None,
+        **hooks: Unpack[LoopHooks],
+    ) -> None:
+        super().__init__(experiment, records, backend, initial, **hooks)
+        self._transfer = SimulatedTransfer(self)
+        self._model = SharedModel(self.network, self.node)
+        self.rounds = GradientRound(self.method, self.n, range(self.n), self._transfer)
+        self.jobs = [1] * self.n  # each node's current or next job; as always, 0 is reserved
+        self.running: dict[int, RunningJob] = {}
+        self.next_start = [0] * self.n  # the round from which each node may start a job
+        self.job_buffers: dict[int, NDArray] = {}  # to be sent with a node's gradient
+        self._rows: list[tuple[float, ...]] = []  # of the trace, in this round
+        self._total: float | None = None  # where the schedule ends, if there is one
+        self._recorded_totals: Mapping[int, float] = {}
+        # In a replay, by node and job: the rounds in which it started and in which it was sent.
+        self._started_in: dict[tuple[int, int], int] | None = None
+        self._sent_in: dict[tuple[int, int], int] = {}
+
+    def replay(self, trace: NDArray, events: Iterable[Mapping[str, Any]]) -> None:
+        """Take each round's members from a trace, and the schedule's end from its ``events``."""
+        names = "worker", "job", "read_step", "step"
+        nodes, numbers, started, sent = (get_column(trace, n).astype(int).tolist() for n in names)
+        jobs = list(zip(nodes, numbers, strict=True))
+        self._started_in = dict(zip(jobs, started, strict=True))
+        self._sent_in = dict(zip(jobs, sent, strict=True))
+        ends = (event for event in events if event.get("event") == SCHEDULE_EVENT)
+        self._recorded_totals = {end["round"]: end["total"] or np.inf for end in ends}
+
+    def counts(self) -> dict[str, int]:
+        return super().counts() | {DROPPED: sum(self.rounds.dropped)}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        super().restore(state)
+        self.running = {i: RunningJob(*job) for i, job in self.running.items()}
+
+    def _measure_staleness(self) -> dict[str, float]:
+        return self.records.staleness()
+
+    # -- Rounds ----------------------------------------------------------------------------------
+
+    def _advance(self) -> bool:
+        rounds = self.rounds
+        if self._recorded_totals:
+            self._total = self._recorded_totals.get(self.round, self._total)
+        elif self.lifecycle.tells_progress:
+            self._total = self.length.plan_round(self.round, self.time_s, rounds.finished).total
+        self._start_jobs(dict(enumerate(self.end_s.tolist())))
+        sent_s = self.clock.end_s = np.array([self._find_send_time(i) for i in range(self.n)])
+        self._run_jobs(sent_s)
+        rounds.send([rounds.take_gradients(i) for i in range(self.n)], self.node.x)
+        buffers = self._average_buffers()
+        arrival_s = self._transfer._arrival_s
+        self._run_jobs(arrival_s)
+        mean, _ = rounds.receive((arrival_s - sent_s).tolist())
+        self.arithmetic.set_buffers(buffers)
+        if mean is not None:
+            self._model.step(mean, rounds.finished, self._total)
+        self.timer.add_step(None)
+        if self._rows:
+            self.records.block(np.array(sorted(self._rows), float))
+            self._rows = []
+        self.round += 1
+        return True
+
+    def _find_send_time(self, i: int) -> float:
+        """Return when node ``i`` has a gradient, or its deadline if that is earlier."""
+        began_s: float = self.end_s.item(i)
+        job = self.running.get(i)
+        if job is None or self.rounds.contributors[i].unsent:
+            return began_s
+        deadline_s = began_s + self.rounds.find_deadline_s(i, job.start_s - began_s)
+        return max(began_s, min(job.end_s, deadline_s))
+
+    def _average_buffers(self) -> NDArray | None:
+        """Return the mean buffers. A node without a gradient sends the last mean."""
+        if not (floats := self.network.mixed_buffers):
+            return None
+        rows = enumerate(self.worker_state[BUFFERS][:, :floats])
+        sent = np.array([self.job_buffers.pop(i, row) for i, row in rows], self.network.dtype)
+        return sent.mean(axis=0)
+
+    # -- Jobs ------------------------------------------------------------------------------------
+
+    def _run_jobs(self, until_s: NDArray) -> None:
+        """End and start the jobs of each node up to its time in ``until_s [n]``."""
+        while ended := [i for i in sorted(self.running) if self._has_ended(i, until_s.item(i))]:
+            self._start_jobs({i: max(self._end_job(i), self.end_s.item(i)) for i in ended})
+
+    def _has_ended(self, i: int, now_s: float) -> bool:
+        end_s = self.running[i].end_s
+        is_sending = self.rounds.is_sending
+        # If the mean arrives at the same instant, the node's next job gets the new model.
+        has_ended = end_s < now_s if is_sending else end_s <= now_s
+        if self._started_in is None:
+            return has_ended
+        if self._sent_in.get((i, self.jobs[i])) != self.round + is_sending:
+            return False
+        is_followed = self._started_in.get((i, self.jobs[i] + 1)) == self.round
+        return has_ended or is_followed or not is_sending or self.experiment.real
+
+    def _may_start(self, i: int) -> bool:
+        if i in self.running:
+            return False
+        recorded = (self._started_in or {}).get((i, self.jobs[i]))
+        return self.round >= (self.next_start[i] if recorded is None else recorded)
+
+    def _start_jobs(self, times_s: Mapping[int, float]) -> None:
+        """Start a job at each of these nodes that is free to, at its time."""
+        if not (nodes := [i for i in times_s if self._may_start(i)]):
+            return
+        draws = np.array([self.network.find_first_draw(self.jobs[i]) for i in nodes])
+        state = {name: rows[nodes] for name, rows in self.worker_state.items()}
+        x: Any = self._model.find_point()[: len(nodes)]  # all rows are equal
+        job = np.array(nodes), draws, np.ones(len(nodes), np.int64), state
+        losses, gradients = update_jobs(self.work, self.task, x, *job)
+        if not (finite := np.isfinite(to_numpy(losses))).all():
+            what = f"the gradient or loss of node {nodes[finite.argmin()]}"
+            raise make_divergence_error(what, f"in round {self.round} ({self.time_s:.6g} s)")
+        for row, i in enumerate(nodes):
+            end_s = float(self.timing.clock.finish(i, self.jobs[i], times_s[i], 1))
+            buffers = state[BUFFERS][row] if BUFFERS in state else None
+            self.running[i] = RunningJob(
+                self.round, self.rounds.version, times_s[i], end_s, gradients[row], buffers
+            )
+
+    def _end_job(self, i: int) -> float:
+        """Give the round the gradient of node ``i``, and return when its job ended."""
+        job = self.running.pop(i)
+        has_sent = self.rounds.is_sending
+        gradient = Gradient(job.values, job.version, max(job.end_s - job.start_s, 0.0))
+        self.next_start[i] = self.rounds.add_gradient(i, gradient, has_sent)
+        if job.buffers is not None:
+            floats = self.network.mixed_buffers
+            self.job_buffers[i] = job.buffers[:floats]
+            self.worker_state[BUFFERS][i, floats:] = job.buffers[floats:]
+        sent_in = self.round + has_sent
+        self._rows.append((job.end_s, i, self.jobs[i], job.round, sent_in, job.start_s, job.end_s))
+        self.jobs[i] += 1
+        return job.end_s
