@@ -16,6 +16,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
 from offbeat.integrations.lightning_loop import install_lightning_loop
 from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, show_mean
+from offbeat.integrations.shared_steps import move_clipping_to_mean
 from offbeat.runtime.distributed.groups import open_host_group
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.parameters import sample_entries
@@ -221,6 +222,9 @@ class GossipStrategy(DDPStrategy):
         if hasattr(plugin := self.precision_plugin, "scaler"):
             clip = partial(_clip_unscaled, plugin.clip_gradients, plugin.scaler)
             self._patches.enter_context(patch.object(plugin, "clip_gradients", clip))
+        by_norm = trainer.gradient_clip_algorithm in (None, "norm") and len(self.optimizers) == 1
+        if by_norm and move_clipping_to_mean(self.optimizers[0], trainer.gradient_clip_val):
+            self._patches.enter_context(patch.object(plugin, "clip_grad_by_norm", lambda *_: None))
         for optimizer in self.optimizers:
             optimizer._replica.loop.warns_of_plain_loop = False
         is_tuning = not any(isinstance(one, _FirstHooks) for one in trainer.callbacks)

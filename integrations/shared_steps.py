@@ -17,6 +17,7 @@ from offbeat.runtime.distributed import collectives, groups
 from offbeat.runtime.distributed.data.feeds import SamplerFeed
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 
 __all__: list[str] = []
 
@@ -51,6 +52,15 @@ def can_share_steps(owner: str, obstacle: str | None) -> bool:
     if reason := next(filter(None, gather_objects(obstacle)), None):
         warn_of_lock_step(owner, reason)
     return not reason
+
+
+def move_clipping_to_mean(optimizer: DistributedOptimizer, max_norm: float | None) -> bool:
+    """Let "async-allreduce" clip in the trainer's place, and return whether it does."""
+    stepper = optimizer._replica.stepper
+    if not (isinstance(stepper, AsyncAllReduceStepper) and max_norm and max_norm > 0):
+        return False
+    stepper.steps.max_grad_norm = stepper.steps.max_grad_norm or max_norm
+    return True
 
 
 def has_shared_sampler(loader: object) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
@@ -17,6 +18,7 @@ from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
 from offbeat.integrations.mean_model import find_custom_hooks, show_mean
+from offbeat.integrations.shared_steps import move_clipping_to_mean
 from offbeat.integrations.transformers_loop import open_trainer_loop
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.experiment.components import make_part
@@ -117,6 +119,15 @@ class GossipTrainer(Trainer):
             return  # another trainer has reused the callbacks
         if wrapper._replica.uses_node:
             self._show_mean_to_callbacks(wrapper)
+        if move_clipping_to_mean(wrapper, self.args.max_grad_norm):
+            clip = self.accelerator.clip_grad_norm_
+
+            def measure_norm(parameters: object, *_: object) -> object:
+                return clip(parameters, math.inf)
+
+            self._training.enter_context(
+                patch.object(self.accelerator, "clip_grad_norm_", measure_norm)
+            )
         wrapper._replica.loop.warns_of_plain_loop = False
         shares_steps = wrapper.is_asynchronous and self.args.world_size > 1 and not self._lock_step
         if shares_steps and (loop := open_trainer_loop(self, wrapper)):
@@ -149,6 +160,8 @@ class GossipTrainer(Trainer):
 
     def evaluation_loop(self, *arguments: Any, **options: Any) -> EvalLoopOutput:
         """Evaluate or predict with the mean model."""
+        if self._wrapper is not None:
+            self._wrapper._replica.finish_pending_steps()
         if hasattr(self.optimizer, "eval"):
             self.optimizer.eval()  # a schedule-free one moves the weights, which must not be undone
         with self._averaged():

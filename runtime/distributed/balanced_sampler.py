@@ -86,10 +86,10 @@ class BalancedBatchSampler(Sampler[list[int]]):
     def _attach(self) -> None:
         """Follow the steps of the model, which a new DistributedOptimizer may have taken over."""
         replica = self._replica = self._replica.find_latest()
-        if replica.setup.experiment.has_outer_rounds:
+        if replica.setup.experiment.has_outer_rounds or replica.setup.has_late_gradients:
             raise ConfigError(
                 "BalancedBatchSampler: this method takes whole batches. Use a plain sampler; with "
-                "optimizer.batches(loader), async-diloco gives slow ranks fewer steps instead."
+                "optimizer.batches(loader), an asynchronous method gives slow ranks fewer instead."
             )
         replica.transport.counts_stream_waits = True
         replica.optimizers.after_step["sampler"] = self._after_step

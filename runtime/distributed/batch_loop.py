@@ -195,7 +195,7 @@ class BatchLoop:
         if not has_batch:
             return None
         if leads:
-            claims.pop()
+            claims.pop(self._stepper.claims_ahead)
         return int(ticket)
 
     # -- Data ------------------------------------------------------------------------------------
@@ -269,7 +269,9 @@ class BatchLoop:
     def fetch(self, feed: Feed, slot: int) -> list[Any]:
         """Return a list of this rank's batch in a node's slot; empty if the loader has no more."""
         island = self._connection.island
-        return feed.fetch(slot * len(island) + island.index(dist.get_rank()))
+        batch = feed.fetch(slot * len(island) + island.index(dist.get_rank()))
+        self._stepper.count_samples(feed.last_samples)
+        return batch
 
     def restore(self, state: str) -> None:
         """Continue from a saved position, after a meeting."""

@@ -169,7 +169,7 @@ def _select_entry(
 ) -> tuple[dict[str, Any], Entry]:
     """Return the plain optimiser's state, and this rank's entry or the nearest thing to it."""
     plain, entries = state_dicts.split_entries(state_dict)
-    if not entries and not replica.uses_node:  # a checkpoint of DDP has all that is needed
+    if not entries and replica.setup.holds_one_model:  # a checkpoint of DDP has all that is needed
         return plain, state_dicts.add_position({"settings": settings, "steps": 0, "bytes": 0})
     if not entries:
         raise ConfigError(
@@ -194,7 +194,7 @@ def _select_entry(
 def _has_shared_anchor(replica: Replica) -> bool:
     """Return whether any rank's state will do for another, because the method only all-reduces."""
     method = replica.setup.experiment.algorithm
-    return is_all_reduce_sgd(method) or has_outer_rounds(method)
+    return is_all_reduce_sgd(method) or has_outer_rounds(method) or replica.setup.holds_one_model
 
 
 def _check_same_checkpoint(replica: Replica, steps: list[int], size: int, indices: list) -> None:
@@ -207,7 +207,7 @@ def _check_same_checkpoint(replica: Replica, steps: list[int], size: int, indice
         )
         if not _has_shared_anchor(replica):
             raise ConfigError(text)
-        if not replica.setup.averages_gradients:
+        if not (replica.setup.averages_gradients or replica.setup.holds_one_model):
             replica.connection.warn_once(
                 "%s It continues with that node's local steps and moments.", text
             )

@@ -54,12 +54,12 @@ class Claims(ABC):
             self._held.extend(pending.result() if pending else self._claim_timed(1))
         return self._held[0]
 
-    def pop(self) -> None:
+    def pop(self, claims_ahead: bool = True) -> None:
         """Use the ticket that ``peek`` returned."""
         self._held.popleft()
         before_s, self._taken_s = self._taken_s, time.monotonic()
         batch_s = max(self._taken_s - before_s, 1e-9)
-        is_distant = fmean(self._claims_s) > NEGLIGIBLE * batch_s
+        is_distant = claims_ahead and fmean(self._claims_s) > NEGLIGIBLE * batch_s
         # Half of them outlast the slowest claim, such as one that queues behind a transfer.
         size = min(MAX_CLAIM, math.ceil(2 * max(self._claims_s) / batch_s))
         if is_distant and self._pending is None and len(self._held) <= size // 2:

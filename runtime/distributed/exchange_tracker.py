@@ -102,13 +102,16 @@ class ExchangeTracker:
         """Return what each node has published, without waiting for any."""
         return [position.speed for position in self._read_positions().values()]
 
-    def wait_for_all(self, exchange_idly: Callable[[str], None]) -> int:
+    def wait_for_all(
+        self, exchange_idly: Callable[[str], None], on_poll: Callable[[], None]
+    ) -> int:
         """Wait until all ranks have called this, and take part in their exchanges until then.
 
         A blocking collective must follow, so that no rank moves on while another reads positions.
 
         Args:
             exchange_idly: Makes one exchange of the given kind.
+            on_poll: Called from time to time during the wait.
 
         Returns:
             The number of those exchanges.
@@ -119,7 +122,7 @@ class ExchangeTracker:
         self._position = self._position._replace(meetings=self._position.meetings + 1)
         self._publish()
         count = 0
-        while (kind := self._wait_for_exchange()) is not None:
+        while (kind := self._wait_for_exchange(on_poll)) is not None:
             exchange_idly(kind)
             count += 1
             if count == MANY_IDLE_EXCHANGES:
@@ -127,13 +130,14 @@ class ExchangeTracker:
                 log.warning(text, dist.get_rank(), count, ADVICE)
         return count
 
-    def _wait_for_exchange(self) -> str | None:
+    def _wait_for_exchange(self, on_poll: Callable[[], None]) -> str | None:
         """Return the kind of the next exchange once a rank has begun it, or None once all wait."""
         own = self._position
         problem = f"the other ranks did not arrive within {self.timeout_s:.0f} s"
         with self._transport.waiting_for(None):
             for _ in poll_until_timeout(self.timeout_s):
                 self._raise_failure()
+                on_poll()
                 positions = self._read_positions()
                 if ended := [rank for rank, one in positions.items() if one.kind == ENDED]:
                     problem = f"ranks {ended} have ended, while rank {dist.get_rank()} waits"

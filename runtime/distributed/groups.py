@@ -80,7 +80,12 @@ def connect_by_gloo(group: dist.ProcessGroup, store: dist.Store) -> dist.Process
 
     Unlike ``new_group``, it needs only these ranks. No other call may use the keys of ``store``.
     """
-    gloo = dist.ProcessGroupGloo(store, group.rank(), group.size(), find_timeout(group))
+    return connect_ranks(dist.get_process_group_ranks(group), store, find_timeout(group))
+
+
+def connect_ranks(ranks: list[int], store: dist.Store, timeout: timedelta) -> dist.ProcessGroupGloo:
+    """Like ``connect_by_gloo``, for ranks that need not be a process group."""
+    gloo = dist.ProcessGroupGloo(store, ranks.index(dist.get_rank()), len(ranks), timeout)
     _connections.append(gloo)
     return gloo
 

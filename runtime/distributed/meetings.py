@@ -129,7 +129,8 @@ class Meetings:
             for function in self.before:
                 function()
             stepper.settle()
-            idle = connection.exchanges.wait_for_all(stepper.join_exchange)
+            idle = connection.exchanges.wait_for_all(stepper.join_exchange, stepper.poll_meeting)
+            stepper.finish_meeting()
             own = Arrival(reason, self._optimizers.steps - self._steps, idle, make_note())
             with connection.transport.waiting_for(None):
                 arrivals = connection.ranks.gather(own)

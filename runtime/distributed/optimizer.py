@@ -48,7 +48,8 @@ class DistributedOptimizer(Optimizer):
     learning-rate scheduler may be created on either.
 
     With "allreduce", gradients are averaged during the backward pass, exactly as with
-    DistributedDataParallel. With other methods they stay local, and ``step`` communicates.
+    DistributedDataParallel. With other methods they stay local, and ``step`` communicates. With
+    "async-allreduce" it applies every mean gradient that has arrived: on a slow rank, several.
 
     A new wrapper takes the model over from earlier ones, starting from the ranks' mean. Wrap each
     of a model's optimisers with the same settings, and they share their communication.
@@ -58,8 +59,8 @@ class DistributedOptimizer(Optimizer):
             subgroup, the ranks of that subgroup are one node.
         optimizer: Takes the local steps; with "motef", on the tracked gradient and without its own
             momentum. None leaves the step to the method.
-        algorithm: "async-diloco", or a synchronous gossip or all-reduce method, as a spec string or
-            a ``Gossip``.
+        algorithm: "async-allreduce", "async-diloco", or a synchronous gossip or all-reduce method,
+            as a spec string or a ``Gossip``.
         topology: The graph, in any form that ``offbeat.run`` takes. Methods that only all-reduce
             need none.
         local_steps: The number of steps between two rounds of communication; with "async-diloco",
@@ -294,6 +295,7 @@ class DistributedOptimizer(Optimizer):
             raise ConfigError(
                 "add_param_group: the method has one learning rate. Pass an optimizer."
             )
+        self._replica.finish_pending_steps()
         self.optimizer.add_param_group(param_group)
         try:
             check_optimized_parameters(self.optimizer, self._replica.parameters)
@@ -349,6 +351,8 @@ class DistributedOptimizer(Optimizer):
         if replica.optimizers.in_use.keys() == {self._number}:
             replica.close(communicates)
             replica.loop.position.feeds.clear()  # which ends the loaders' workers
+        elif communicates and self._number in replica.optimizers.in_use:
+            replica.finish_pending_steps()
         replica.optimizers.remove(self._number)
 
     def __enter__(self) -> Self:
@@ -378,8 +382,7 @@ class DistributedOptimizer(Optimizer):
 
         Each rank saves its own, after the same step. Only with "allreduce" and a wrapped optimiser
         do all ranks have the same. It does not communicate, except that "async-diloco" waits for
-        its transfer, and after unequal steps for the other ranks.
-        After ``close`` it is the plain state.
+        its transfer, and after unequal steps all ranks meet. After ``close`` it is the plain state.
         """
         if not self._is_open:
             return self._inner.state_dict()

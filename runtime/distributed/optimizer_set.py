@@ -87,17 +87,22 @@ class OptimizerSet:
     def update_frozen(self, optimizer: Optimizer) -> None:
         """Note which of its parameters are frozen. A GAN freezes the others during this step."""
         if self.frozen or not all(p.requires_grad for p in self._trainable):
-            own = self._find_indices(optimizer)
+            own = self.find_indices(optimizer)
             self.frozen -= own
             self.frozen |= {index for index in own if not self._trainable[index].requires_grad}
 
     def find_foreign(self) -> set[int]:
         """Return the parameters that have gradients, but are in none of the optimisers."""
-        return self.with_gradient.difference(*map(self._find_indices, self.in_use.values()))
+        return self.with_gradient.difference(*map(self.find_indices, self.in_use.values()))
 
-    def _find_indices(self, optimizer: Optimizer) -> set[int]:
+    def find_indices(self, optimizer: Optimizer) -> set[int]:
+        """Return the trainable parameters that ``optimizer`` has."""
         own = list_parameter_ids(optimizer)
         return {index for index, p in enumerate(self._trainable) if id(p) in own}
+
+    def list_waiting(self, number: int) -> list[Optimizer]:
+        """Return the other optimisers that have yet to step, while that of ``number`` does."""
+        return [one for key, one in self.in_use.items() if key not in {number, *self._stepped}]
 
     def count_call(self, number: int) -> bool:
         """Record that an optimiser has stepped, and return whether that ends the model's step."""

@@ -70,6 +70,7 @@ class LoopParameters(ParameterVector):
         self.dtype = reduce(torch.promote_types, self.dtypes, torch.float32)
         self._is_rounded = set(self.dtypes) != {self.dtype}
         self._preserved: dict[tuple[int, torch.Size], Tensor] = {}
+        self._ignored_writes = 0
         self._ids = set(map(id, named.values()))
 
     def parameters(self) -> list[Tensor]:
@@ -110,7 +111,16 @@ class LoopParameters(ParameterVector):
 
     def count_writes(self) -> int:
         """Return how often the parameters have been written to, except through ``.data``."""
-        return sum(p._version for p in self.trainable.values())
+        return sum(p._version for p in self.trainable.values()) - self._ignored_writes
+
+    @contextmanager
+    def ignoring_writes(self) -> Iterator[None]:
+        """Leave the block's writes out of ``count_writes``."""
+        before = self.count_writes()
+        try:
+            yield
+        finally:
+            self._ignored_writes += self.count_writes() - before
 
     def list_state(self) -> list[Tensor]:
         """Return the memory of all parameters and buffers."""

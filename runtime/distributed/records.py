@@ -25,6 +25,8 @@ class RunStats(NamedTuple):
         seconds_waited: How long each has waited for others.
         sums: For each name, the sum of all its values.
         counts: For each name, their number.
+        late: With "async-allreduce", each rank's gradients that have joined a later step.
+        dropped: Those that were older than its ``max_delay``.
     """
 
     means: dict[str, float]
@@ -32,12 +34,16 @@ class RunStats(NamedTuple):
     seconds_waited: list[float]
     sums: dict[str, float]
     counts: dict[str, int]
+    late: list[int]
+    dropped: list[int]
 
 
 def summarize_statuses(statuses: Collection[Status]) -> RunStats:
     """Combine what the ranks have published."""
     steps = [one.steps for one in statuses]
-    stats = RunStats({}, steps, [one.seconds_waited for one in statuses], {}, {})
+    waited_s = [one.seconds_waited for one in statuses]
+    late, dropped = [one.late for one in statuses], [one.dropped for one in statuses]
+    stats = RunStats({}, steps, waited_s, {}, {}, late, dropped)
     for name in sorted({name for one in statuses for name in one.records}):
         rows = [one.records[name] for one in statuses if name in one.records]
         recent_sum, recent_count, total, count = map(sum, zip(*rows, strict=True))

@@ -27,6 +27,7 @@ from offbeat.runtime.distributed.run_position import RunPosition
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
+from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 from offbeat.runtime.distributed.steppers.async_diloco import AsyncDiLoCoStepper
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper
 from offbeat.runtime.distributed.steppers.diloco import DiLoCoStepper
@@ -39,9 +40,15 @@ from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_
 
 
 def _make_stepper(
-    setup: Setup, connection: Connection, optimizers: OptimizerSet, optimizer: Optimizer | None
+    setup: Setup,
+    connection: Connection,
+    optimizers: OptimizerSet,
+    optimizer: Optimizer | None,
+    position: RunPosition,
 ) -> Stepper:
     method = setup.experiment.algorithm
+    if setup.has_late_gradients:
+        return AsyncAllReduceStepper(setup, connection, optimizers, position)
     if setup.averages_gradients:
         return AllReduceStepper(setup, connection, optimizers)
     if setup.takes_gradients:
@@ -84,7 +91,9 @@ class Replica:
             old._successor = self
             self.optimizers.after_step = old.optimizers.after_step
             position = old.loop.position
-        self.stepper = stepper = _make_stepper(setup, connection, self.optimizers, optimizer)
+        self.stepper = stepper = _make_stepper(
+            setup, connection, self.optimizers, optimizer, position
+        )
         self.monitor = monitor = ScriptMonitor(connection, parameters.device, self._leave)
         self.meetings = Meetings(setup, connection, self.optimizers, stepper, monitor)
         self.loop: BatchLoop = BatchLoop(
@@ -109,8 +118,10 @@ class Replica:
 
     @property
     def uses_node(self) -> bool:
-        """Whether the method has a model and a state of its own on each rank."""
-        return not (self.setup.averages_gradients and self.setup.has_optimizer)
+        """Whether each rank has a state of its own, beyond what DDP would save."""
+        setup = self.setup
+        is_plain = setup.averages_gradients and setup.experiment.algorithm.exact
+        return not (is_plain and setup.has_optimizer)
 
     def find_latest(self) -> "Replica":
         """Return the replica that has the model now."""
@@ -144,7 +155,7 @@ class Replica:
                 stepper.begin_step()
             self._is_in_step = True
         # A closure is part of the script, so an asynchronous method's thread stays free during it.
-        frees_thread = closure is not None and isinstance(stepper, AsyncDiLoCoStepper)
+        frees_thread = closure is not None and self.setup.is_timed and stepper is self.stepper
         with nullcontext() if frees_thread else communicating():
             loss = stepper.step(wrapper, number, closure)
         if not optimizers.count_call(number):
@@ -192,6 +203,11 @@ class Replica:
             self.stepper.current.check_model()
         return notes
 
+    def finish_pending_steps(self) -> None:
+        """Bring replicas of one model to the same step, before all ranks change an optimiser."""
+        if self.setup.has_late_gradients and self.monitor.is_out_of_step:
+            self.synchronize()
+
     def read_model(self) -> Tensor:
         """Return a copy of this node's own model, also inside ``averaged``."""
         self.parameters.reshard()
@@ -215,7 +231,7 @@ class Replica:
         tensors = [*filter(torch.is_floating_point, parameters.list_buffers()), *frozen]
         if not parameters.have_their_shapes():
             tensors += map(get_local, parameters.trainable.values())
-        elif self.uses_node:
+        elif not self.setup.holds_one_model:
             parameters.write(self.transport.compute_mean(self.read_model()))
         if tensors:
             dtype = (
@@ -242,12 +258,11 @@ class Replica:
         with lock, parameters.preserved(frozen) as own, parameters.keeping_gradients():
             self._load_mean(frozen)
             self.own_parameters = own
-            writes = parameters.count_writes()
             try:
-                yield
+                with parameters.ignoring_writes():  # they are undone
+                    yield
             finally:
                 self.own_parameters = self.leave_averaged = None
-                self._writes += parameters.count_writes() - writes  # those are undone
 
     @property
     def can_communicate(self) -> bool:
@@ -281,7 +296,7 @@ class Replica:
         parameters = self.parameters
         first, *others = self.connection.ranks.gather(parameters.count_writes() != self._writes)
         if first and not any(others):  # as before DDP, only rank 0 has loaded weights
-            if others and self.uses_node and self.optimizers.steps:
+            if others and self.optimizers.steps and not self.setup.holds_one_model:
                 self.connection.warn_on_first_rank(
                     "only the first rank has written to the model since the last step, so all "
                     "continue with its weights, and not with the mean. To get the mean, swap or "

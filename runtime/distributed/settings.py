@@ -23,6 +23,7 @@ from offbeat.runtime.experiment.training import (
     STEPPED_BY_METHOD,
     adapt_to_optimizer,
     find_optimizer_use,
+    has_gradient_rounds,
     has_outer_rounds,
     is_all_reduce_sgd,
 )
@@ -58,6 +59,16 @@ class Setup(NamedTuple):
         return is_all_reduce_sgd(method) and method.is_plain_sgd and method.optimizer_use == "mean"
 
     @property
+    def has_late_gradients(self) -> bool:
+        """Whether the method is "async-allreduce"."""
+        return has_gradient_rounds(self.experiment.algorithm)
+
+    @property
+    def holds_one_model(self) -> bool:
+        """Whether the user's optimiser takes the same steps on all ranks."""
+        return self.has_optimizer and (self.averages_gradients or self.has_late_gradients)
+
+    @property
     def has_optimizer(self) -> bool:
         """Whether the user has given one. Otherwise the method makes its own step."""
         return self.settings["optimizer"] is not None
@@ -77,7 +88,7 @@ class Setup(NamedTuple):
     def is_timed(self) -> bool:
         """Whether ranks may take unequal numbers of steps, and communicate at different ones."""
         method = self.experiment.algorithm
-        return has_outer_rounds(method) and method.is_timed
+        return self.has_late_gradients or (has_outer_rounds(method) and method.is_timed)
 
     @property
     def is_asynchronous(self) -> bool:
@@ -135,6 +146,11 @@ def make_method(
             f"algorithm: {name} needs {' or '.join(method.compatible_work)} instead of the "
             "gradients of a training loop. Use offbeat.run for it."
         )
+    if has_gradient_rounds(method) and (optimizer is None or isinstance(optimizer, LBFGS)):
+        raise ConfigError(
+            f"optimizer: {name} needs a torch optimiser that steps on one gradient, such as AdamW. "
+            'Pass one, or use "allreduce".'
+        )
     if optimizer is None:
         if local_steps > 1 or method.compatible_work:
             raise ConfigError(
@@ -178,11 +194,12 @@ def check_local_optimizer(optimizer: Optimizer, method: Gossip, island: list[int
         )
     groups = [value for value in vars(optimizer).values() if isinstance(value, dist.ProcessGroup)]
     ranks = {rank for group in groups for rank in dist.get_process_group_ranks(group)}
-    if method.optimizer_use != "mean" and not ranks.issubset(island):
+    steps_together = method.optimizer_use == "mean" and not has_gradient_rounds(method)
+    if not steps_together and not ranks.issubset(island):
         raise ConfigError(
             f"optimizer: {name} communicates between the ranks {sorted(ranks)}, and needs the same "
-            f"gradient on all of them, which {get_method_name(method)} does not give. Pass a plain "
-            'optimiser, or use "allreduce".'
+            f"gradient on all of them at once, which {get_method_name(method)} does not give. Pass "
+            'a plain optimiser, or use "allreduce".'
         )
 
 

@@ -72,12 +72,13 @@ def open_replica(
         for key, one in old.optimizers.in_use.items()
     }
     for old in earlier:
-        has_own_moments = old.can_communicate and not old.setup.averages_gradients
-        if has_own_moments and (setup.averages_gradients or setup.experiment.warmup_rounds):
+        has_own_moments = old.can_communicate and not old.setup.holds_one_model
+        if has_own_moments and (setup.holds_one_model or setup.experiment.warmup_rounds):
             _share_moments(old)
         old.close()
     has_delay = bool(getattr(setup.experiment.algorithm, "max_delay", 0))
-    if has_delay and (group is None or _sends_by_gloo(gossip_group, device)):
+    may_use_host = group is None or _sends_by_gloo(gossip_group, device)
+    if setup.has_late_gradients or (has_delay and may_use_host):
         setup = setup._replace(transfers_on_host=True)
     ranks = Ranks(_separate_group(gossip_group, setup, has_delay), device, island_groups)
     replica = Replica(setup, ranks, optimizer, earlier)
@@ -119,7 +120,8 @@ def _sends_by_gloo(group: dist.ProcessGroup, device: torch.device) -> bool:
 def _shares_steps(old: Replica, new: Replica) -> bool:
     """Return whether the optimisers of ``old`` may go on stepping, beside that of ``new``."""
     before, now = old.setup.settings, new.setup.settings
-    calls_optimizer = any(one.uses_node and one.setup.takes_gradients for one in (old, new))
+    setups = old.setup, new.setup
+    calls_optimizer = any(one.takes_gradients and not one.holds_one_model for one in setups)
     return not calls_optimizer and all(before[key] == now[key] for key in SHARED_SETTINGS)
 
 

@@ -64,6 +64,7 @@ class Entry(TypedDict, total=False):
     optimizer: Mapping[int, object] | None
     node: StoredTree
     anchors: AnchorState | None
+    errors: Any  # of a quantised all-reduce
     unwritten: list[int]
     parameters: Tensor
     buffers: dict[str, Tensor]

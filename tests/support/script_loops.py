@@ -31,7 +31,7 @@ def train(model, optimizers, steps):
 
 def wrap(model, method=DILOCO, inner=None, **options):
     inner = inner or torch.optim.AdamW(model.parameters(), lr=0.01)
-    steps = 1 if method == "allreduce" else LOCAL_STEPS
+    steps = 1 if method.startswith(("allreduce", "async-allreduce")) else LOCAL_STEPS
     return offbeat.DistributedOptimizer(model, inner, method, local_steps=steps, **options)
 
 

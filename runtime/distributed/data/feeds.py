@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
-from torch.utils.data import IterableDataset
+from torch.utils.data import BatchSampler, IterableDataset
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.data.dealers import Dealer
@@ -57,6 +57,16 @@ class LoaderFeed:
         """Whether a new pass would have another order, which the script has asked for."""
         has_new_epoch = getattr(self.sampler, "epoch", None) != self._epoch
         return has_new_epoch or hasattr(self.sampler, "generator")
+
+    @property
+    def last_samples(self) -> int | None:
+        """The size of the last batch, if the loader is a ``DataLoader`` with a ``batch_size``."""
+        batches = getattr(self.loader, "batch_sampler", None)
+        if type(batches) is not BatchSampler:
+            return None
+        if self._is_stream or self._taken != self._length or batches.drop_last:
+            return batches.batch_size
+        return len(self.sampler) % batches.batch_size or batches.batch_size
 
     def restart(self) -> None:
         """Take the next batch from a new pass."""
@@ -141,6 +151,7 @@ class SamplerFeed:
         name: Identifies it in a state dict.
         dealer: None until ``deal`` is called.
         slots: How many the run has used since then.
+        last_samples: The size of the last batch.
     """
 
     def __init__(self, loader: Iterable[Any], sampler: SharedBatchSampler) -> None:
@@ -153,6 +164,7 @@ class SamplerFeed:
         self.sampler = sampler
         order = f"seed {sampler.seed}" if sampler.shuffle else "no shuffling"
         self.name = f"a SharedBatchSampler of {sampler.num_samples} samples with {order}"
+        self.last_samples = 0
         self.restore({"used": []})
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -202,6 +214,7 @@ class SamplerFeed:
                 batch = next(self._batches)
                 self._loaded[self._requested.popleft()] = batch
         self._own.append((wanted, wanted + 1))
+        self.last_samples = self.plan.count_samples(wanted)
         batch = self._loaded.pop(wanted)
         self._loaded = {key: one for key, one in self._loaded.items() if dealer.holds(key)}
         return [batch]

@@ -187,6 +187,11 @@ class BatchPlan:
             return index * size
         return whole * size + (index - whole) * (epoch.samples - whole * size) // (count - whole)
 
+    def count_samples(self, batch: int) -> int:
+        """Return the size of a batch."""
+        epoch = self.find_epoch(batch)
+        return self._find_start(epoch, batch + 1) - self._find_start(epoch, batch)
+
     def list_samples(self, batch: int) -> list[int]:
         """Return the indices of a batch's samples."""
         epoch = self.find_epoch(batch)

@@ -43,10 +43,12 @@ class Stepper(ABC):
     Attributes:
         anchors: Keeps edits out of the method's outer momentum, if it has one.
         overlaps: Whether transfers on the connection's group run during the next steps.
+        claims_ahead: Whether a rank may claim batches before it is free to take them.
     """
 
     anchors: Anchors | None = None
     overlaps = False
+    claims_ahead = True
 
     def __init__(self, setup: Setup, connection: Connection, optimizers: OptimizerSet) -> None:
         self._setup = setup
@@ -68,8 +70,11 @@ class Stepper(ABC):
     def expect_step(self, has_batch: bool) -> None:
         """Note whether the script, in a loop with unequal steps, gets a batch now."""
 
+    def count_samples(self, samples: int | None) -> None:
+        """Note the size of a batch that the script gets; None if the loader does not show it."""
+
     def request_last_move(self) -> None:
-        """Ask the other ranks' threads to join the exchange that this one has begun."""
+        """Ask the other ranks' threads to join the exchange that this one has started."""
 
     def on_gradient(self, index: int) -> None:
         """Note that a backward pass has reached a parameter."""
@@ -95,6 +100,12 @@ class Stepper(ABC):
     @abstractmethod
     def join_exchange(self, kind: str) -> None:
         """Take part in an exchange of the other ranks without a batch, while waiting for them."""
+
+    def poll_meeting(self) -> None:
+        """Use the time while waiting for the other ranks."""
+
+    def finish_meeting(self) -> None:
+        """Reach the same round as the other ranks, which have all arrived."""
 
     def check_model(self) -> None:
         """Raise ConfigError if ranks that should hold one model do not. All must call it."""

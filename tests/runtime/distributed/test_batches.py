@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 import offbeat
 
 ASYNC = "async-diloco"
+LATE = "async-allreduce"
 
 
 def make_loader(samples, size=3, workers=0, ranks=N, **options):
@@ -74,6 +75,7 @@ class Script:
 # -- Any script ----------------------------------------------------------------------------------
 
 METHODS = [ASYNC] * 3 + [f"{ASYNC}(compressor='topk(9)', warmup_steps=2)", "allreduce", DILOCO]
+METHODS += [LATE, LATE, f"{LATE}(compressor=int8, overlap=true)", f"{LATE}(weights=equal)"]
 EVENTS = {"": 20, "all-reduce": 3, "averaged": 2, "one evaluates": 2, "stop": 2, "stage": 1}
 MAX_STEPS = 30
 
@@ -243,7 +245,7 @@ def test_a_late_rank_does_not_dilute_weights_that_are_loaded_between_steps(pool)
     pool.run(load_between_steps)
 
 
-def train_islands(rank, is_sharded):
+def train_islands(rank, is_sharded, method):
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
@@ -252,7 +254,7 @@ def train_islands(rank, is_sharded):
     model = (
         fully_shard(model, mesh=mesh) if is_sharded else DDP(model, process_group=mesh.get_group())
     )
-    script = Script(loader=make_loader(100, workers=1), model=model)
+    script = Script(method, make_loader(100, workers=1), model)
     for step in range(1, 200):
         script.run_until(step)
         if step % 10 == 0 and rank == step // 10 % N:
@@ -271,8 +273,11 @@ def train_islands(rank, is_sharded):
 
 @pytest.mark.wide
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_the_ranks_of_a_subgroup_keep_one_model_and_take_different_samples(is_sharded, pool):
-    found = pool.run(train_islands, is_sharded)
+@pytest.mark.parametrize("method", [ASYNC, LATE, f"{LATE}(overlap=true, max_grad_norm=0.1)"])
+def test_the_ranks_of_a_subgroup_keep_one_model_and_take_different_samples(
+    method, is_sharded, pool
+):
+    found = pool.run(train_islands, is_sharded, method)
     np.testing.assert_equal(found[::2], found[1::2])
     assert found[0][0] == found[2][0] == (found[0][1] + found[2][1]) / 2 < 199
 
@@ -293,12 +298,12 @@ def record_numbers(rank, method):
     with pytest.raises(offbeat.ConfigError, match="loss is not a single number"):
         script.optimizer.record(loss=torch.ones(2))
     script.optimizer.close()
-    assert "offbeat" not in {one.name for one in set(threading.enumerate()) - threads}
+    assert "offbeat" not in str(set(threading.enumerate()) - threads)
     return values, script.optimizer.stats()
 
 
 @pytest.mark.each(2)
-@pytest.mark.parametrize("method", [ASYNC, "allreduce"])
+@pytest.mark.parametrize("method", [ASYNC, LATE, "allreduce"])
 def test_any_rank_reads_the_mean_over_all_batches_and_each_ranks_steps(method, pool):
     values, stats = zip(*pool.run(record_numbers, method), strict=True)
     for one in stats:
@@ -329,21 +334,22 @@ def stop_epoch_by_signal(rank, method, workers):
 
 @pytest.mark.each(4)
 @pytest.mark.parametrize(
-    ("method", "workers"), [(ASYNC, 0), (ASYNC, 2), (f"{ASYNC}(warmup_steps=30)", 0), (DILOCO, 1)]
+    ("method", "workers"),
+    [(ASYNC, 0), (ASYNC, 2), (f"{ASYNC}(warmup_steps=30)", 0), (DILOCO, 1), (LATE, 1)],
 )
 def test_one_ranks_signal_stops_an_epoch_which_then_resumes(method, workers, pool):
     assert pool.run(stop_epoch_by_signal, method, workers) == [(1, 50, 50)] * N
 
 
-def save_on_first_rank(rank, following):
-    script = Script(loader=make_loader(120)).run_until(4)
+def save_on_first_rank(rank, following, method):
+    script = Script(method, make_loader(120)).run_until(4)
     batches = list(script.batches)
     with collect_warnings() as warnings:
         state = save_and_load(script.optimizer.state_dict()) if rank == 0 else None
     assert ("gather_state_dict" in str(warnings)) == (rank == 0)
     {"barrier": dist.barrier, "step": lambda: script.run_until(6), "close": bool}[following]()
     script.optimizer.close()
-    resumed = Script(loader=make_loader(120))
+    resumed = Script(method, make_loader(120))
     resumed.batches = batches
     resumed.optimizer.load_state_dict(gather(state)[0])
     resumed.run_until(10).optimizer.close()
@@ -352,8 +358,9 @@ def save_on_first_rank(rank, following):
 
 @pytest.mark.each(3)
 @pytest.mark.parametrize("following", ["barrier", "step", "close"])
-def test_rank_0_may_save_alone_as_under_ddp(following, pool):
-    pool.run(save_on_first_rank, following)
+@pytest.mark.parametrize("method", [ASYNC, f"{LATE}(compressor=int4)"])
+def test_rank_0_may_save_alone_as_under_ddp(method, following, pool):
+    pool.run(save_on_first_rank, following, method)
 
 
 class Stream(IterableDataset):
@@ -395,7 +402,7 @@ MISTAKES = {
 }
 
 
-def make_mistake(rank, mistake):
+def make_mistake(rank, mistake, method):
     from torch.distributed import _functional_collectives as functional
 
     group = dist.new_group()
@@ -405,7 +412,7 @@ def make_mistake(rank, mistake):
         "other ranks": make_loader(50, ranks=2),
         "wrapped loader": iter(make_loader(50)),
     }
-    script = Script(loader=loaders.get(mistake, range(9)))
+    script = Script(method, loaders.get(mistake, range(9)))
     optimizer = script.optimizer
     inside = {
         "all-reduce inside": lambda: all_reduce(torch.ones(1)),
@@ -437,7 +444,8 @@ def make_mistake(rank, mistake):
 
 @pytest.mark.each(len(MISTAKES))
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_of_one_rank_is_an_error_on_all(mistake, pool):
-    texts = pool.run(make_mistake, mistake)
+@pytest.mark.parametrize("method", [ASYNC, LATE])
+def test_a_mistake_of_one_rank_is_an_error_on_all(method, mistake, pool):
+    texts = pool.run(make_mistake, mistake, method)
     pool.restart()
     assert all(MISTAKES[mistake] in text for text in texts), texts
