@@ -90,6 +90,7 @@ PARTS = {
         "algorithms.compression.dithering": ["natural-dithering", "qsgd", "terngrad"],
         "algorithms.compression.halves": ["bf16", "fp16"],
         "algorithms.compression.identity": ["identity"],
+        "algorithms.compression.integers": ["int4", "int8"],
         "algorithms.compression.kashin": ["kashin"],
         "algorithms.compression.layerwise": ["layerwise"],
         "algorithms.compression.natural": ["natural"],

@@ -5,6 +5,8 @@
 All nodes hold the same model, as under torch's DistributedDataParallel. A run's ``optimizer`` is
 applied to the mean gradient, so Adam gives the iterates of Adam on the whole batch. If the work is
 local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo without a server.
+
+With a compressor, g is the mean of ``compression.partition``, whose errors are fed back.
 """
 
 from collections.abc import Sequence
@@ -13,6 +15,7 @@ from typing import NamedTuple
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
+from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.gossip.contract import Gossip, Node
 from offbeat.core.errors import ConfigError
 from offbeat.core.missing_gradients import add_weight_decay
@@ -50,12 +53,41 @@ class AllReduceSGD(Gossip):
     optimizer_use: OptimizerUse = "mean"
     mean_clip: MeanClip | None = None  # set by a run that clips and has no optimiser
 
-    def __init__(self, lr: float, momentum: float, nesterov: bool, scheme: Scheme) -> None:
-        super().__init__({})
+    def __init__(
+        self,
+        lr: float,
+        momentum: float,
+        nesterov: bool,
+        scheme: Scheme,
+        compressor: str | Compressor = "identity",
+    ) -> None:
+        super().__init__({}, compressor)
         self.lr = lr
         self.momentum = momentum
         self.nesterov = nesterov
         self.allreduce_scheme = scheme
+        if self.adds_by_parts:
+            self._check_compressor()
+
+    def _check_compressor(self) -> None:
+        from offbeat.algorithms.compression.partition import can_partition
+
+        if not can_partition(self.compressor):
+            raise ConfigError(
+                f"compressor: an all-reduce cannot add gradients of {self.compressor}. Use "
+                '"int8", "int4" or "bf16"; or a method that takes any compressor, such as '
+                '"async-diloco" or "choco".'
+            )
+        if self.allreduce_scheme != "ring":
+            raise ConfigError(
+                f"scheme: with {self.compressor}, each node sends directly to all others, so "
+                f'"{self.allreduce_scheme}" does not apply. Leave scheme out.'
+            )
+
+    @property
+    def adds_by_parts(self) -> bool:
+        """Whether its all-reduce is that of ``compression.partition``."""
+        return not self.exact
 
     @property
     def is_plain_sgd(self) -> bool:
@@ -121,7 +153,11 @@ class AllReduceAdam(AllReduceSGD):
 
 @ALGORITHMS.register("allreduce")
 def allreduce(
-    lr: Positive = 0.1, momentum: Fraction = 0.0, nesterov: bool = False, scheme: Scheme = "ring"
+    lr: Positive = 0.1,
+    momentum: Fraction = 0.0,
+    nesterov: bool = False,
+    scheme: Scheme = "ring",
+    compressor: str | Compressor | None = None,
 ) -> AllReduceSGD:
     """Synchronous SGD with an all-reduce of the gradients, as in DistributedDataParallel.
 
@@ -131,7 +167,9 @@ def allreduce(
         nesterov: Use Nesterov's form of momentum instead of the heavy ball.
         scheme: How the mean is computed. "ring" needs the least bandwidth per node, "tree" has
             few steps for any number of nodes, and "halving" has both for 2^k nodes.
+        compressor: "bf16", "int8" or "int4", with error feedback. They send 2, 3.9 or 7.7 times
+            fewer bytes than float32, at any number of nodes.
     """
     if nesterov and not momentum:
         raise ConfigError("allreduce: nesterov=true has no effect without momentum. Set both.")
-    return AllReduceSGD(lr, momentum, nesterov, scheme)
+    return AllReduceSGD(lr, momentum, nesterov, scheme, compressor or "identity")

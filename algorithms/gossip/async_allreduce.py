@@ -20,7 +20,7 @@ With ``overlap`` it waits only for the round before, and computes at x_k + 2 (x_
 from typing import Literal
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.compression.contract import Compressor, made
+from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.gossip.allreduce import AllReduceSGD
 from offbeat.core.array_types import ArrayT
 from offbeat.core.errors import ConfigError
@@ -48,8 +48,7 @@ class AsyncAllReduce(AllReduceSGD):
         overlap: bool,
         max_grad_norm: float | None,
     ) -> None:
-        super().__init__(lr, momentum, False, "ring")
-        self.compressor = made(compressor)
+        super().__init__(lr, momentum, False, "ring", compressor)
         self.weights = weights
         self.max_delay = max_delay
         self.usual_delay = int(overlap)  # the age of a punctual gradient

@@ -15,7 +15,7 @@ that noise again. The mean is
 
 A plain mean would not be equal, since more steps make a longer update. Dividing by them is the
 normalisation of FedNova. With a compressor C, a node sends C(v + e) in place of its weighted update
-v, and keeps the error e <- v + e - C(v + e).
+v, and keeps the error e <- v + e - C(v + e). With int8 and int4, the all-reduce does that itself.
 
 The method combines known parts, and follows no one paper. As in ``dylu``, slow nodes take fewer
 steps, but there is no server and nobody waits for a transfer. As in ``eager-diloco`` and CO2, the
@@ -32,6 +32,7 @@ from pydantic import Field
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.compression.halves import BF16
+from offbeat.algorithms.compression.integers import Integers
 from offbeat.algorithms.gossip.allreduce import AllReduceSGD
 from offbeat.algorithms.gossip.contract import Gossip, Node
 from offbeat.core.errors import ConfigError
@@ -80,6 +81,11 @@ class OuterRounds(Gossip):
                 f"compressor: updates of {self.compressor} cannot be summed on their way, so they "
                 'are passed round a ring. Use allreduce="ring", or compressor="bf16".'
             )
+        if self.adds_by_parts and self.allreduce_scheme != "ring":
+            raise ConfigError(
+                f"allreduce: with {self.compressor}, each node sends directly to all others, so "
+                f'"{self.allreduce_scheme}" does not apply. Use allreduce="ring".'
+            )
 
     @property
     def is_timed(self) -> bool:
@@ -87,9 +93,17 @@ class OuterRounds(Gossip):
         return self.max_delay > 0 and self.step_counts is None
 
     @property
+    def adds_by_parts(self) -> bool:
+        """Whether its all-reduce is that of ``compression.partition``.
+
+        bfloat16 is summed on its way instead, as in the stored runs that must stay reproducible.
+        """
+        return type(self.compressor) is Integers
+
+    @property
     def gathers_updates(self) -> bool:
-        """Whether every node needs each compressed update. Those in bfloat16 are all-reduced."""
-        return not self.exact and type(self.compressor) is not BF16
+        """Whether every node needs each compressed update, because they cannot be all-reduced."""
+        return not self.exact and type(self.compressor) not in (BF16, Integers)
 
     def check(self, n: int) -> None:
         counts = self.step_counts
@@ -103,7 +117,7 @@ class OuterRounds(Gossip):
         self.outer.init(node)
         node.anchor = node.x
         node.sent = None
-        node.error = None if self.exact else 0 * node.x
+        node.error = None if self.exact or self.adds_by_parts else 0 * node.x
 
     def ask(self, node: Node) -> NDArray:
         """Return the model, from which the next local step starts."""
@@ -173,8 +187,9 @@ def async_diloco(
             same influence, for nodes with different data.
         max_delay: A node whose mean is late keeps training for at most this many times the local
             steps, and then waits.
-        compressor: Compresses the updates, with error feedback. "bf16" halves the all-reduce. With
-            any other, such as "topk(0.05)", every node receives all n updates.
+        compressor: Compresses the updates, with error feedback. "bf16", "int8" and "int4" shrink
+            the all-reduce 2, 3.9 and 7.7 times. With any other, such as "topk(0.05)", every node
+            receives all n updates.
         warmup_steps: The first steps, which average their gradients as DistributedDataParallel
             does. Each counts as a round.
         allreduce: The scheme of the all-reduce: "ring", "tree" or "halving".

@@ -2,14 +2,16 @@
 
 So clipping and ``GradScaler`` see the mean gradient, and all ranks decide alike. The parameters are
 divided into buckets, from the last to the first. A bucket's all-reduce starts once it and all
-buckets before it have their gradients, which gives every rank the same order.
+buckets before it have their gradients, which gives every rank the same order. With a compressor
+that is its first half, and the second halves start when the pass has ended.
 
 A rank whose backward pass did not reach the model, or failed, is *late*: it averages only in
 ``step()``, after the others may have clipped the mean. It then takes their gradient.
 """
 
 import weakref
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,9 +20,11 @@ import torch
 from torch import Tensor
 from torch.autograd import Variable
 
+from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.errors import ComputeError
 from offbeat.core.parameter_vector import get_dense, get_local
 from offbeat.runtime.distributed.parameters import LoopParameters
+from offbeat.runtime.distributed.partitioned import PartitionedMean
 from offbeat.runtime.distributed.ranks import Ranks
 from offbeat.runtime.distributed.transport import PendingSum, Transport
 
@@ -46,6 +50,32 @@ class Bucket(NamedTuple):
     dtype: torch.dtype
 
 
+class CompressedBucket:
+    """A bucket whose ``count`` gradient entries are being averaged by parts, in ``dtype``.
+
+    Its flags are summed exactly. Calling it waits, and returns the bucket with the results.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        mean: PartitionedMean,
+        bucket: Tensor,
+        count: int,
+        dtype: torch.dtype,
+    ) -> None:
+        self._bucket = bucket
+        self._count = count
+        self.mean = mean.start(bucket[:count].to(dtype))
+        self._flags = transport.start_sum(bucket[count:]) if len(bucket) > count else None
+
+    def __call__(self) -> Tensor:
+        self._bucket[: self._count].copy_(self.mean())
+        if self._flags is not None:
+            self._flags()
+        return self._bucket
+
+
 class GradientAverager:
     """Replaces the parameters' gradients by their mean over the ranks.
 
@@ -55,6 +85,8 @@ class GradientAverager:
         ranks: The same ranks.
         on_start: Called before each averaging. It returns this rank's weight, or None if all are
             equal.
+        compressor: Compresses the gradients, with error feedback; None sends them exactly.
+        counts: Receives the "bytes" of compressed gradients.
 
     Attributes:
         is_averaged: Whether a backward pass has left means, which the optimiser has not applied.
@@ -69,13 +101,21 @@ class GradientAverager:
         transport: Transport,
         ranks: Ranks,
         on_start: Callable[[], float | None],
+        compressor: Compressor | None,
+        counts: Counter[str],
     ) -> None:
         self._parameters = parameters
         self._trainable = list(parameters.trainable.values())
         self._transport = transport
         self._ranks = ranks
         self._on_start = on_start
+        self._counts = counts
         self._buckets = _divide_into_buckets(parameters)
+        self._by_parts: dict[int, PartitionedMean] = {}  # by bucket
+        if compressor is not None:
+            for number, bucket in enumerate(self._buckets):
+                if any(sizes := [parameters.sizes[index] for index in bucket.indices]):
+                    self._by_parts[number] = PartitionedMean(transport, compressor, sizes)
         self._is_enabled = True
         self._has_failed_alone = False
         self._overlaps: bool | None = None  # None until a pass has shown that it is safe
@@ -89,7 +129,7 @@ class GradientAverager:
         self._ready: set[int] = set()  # the parameters that its backward pass has reached
         self._callback: weakref.ref[Callable[[], None]] | None = None  # lives as long as that pass
         self._weight: float | None = None
-        self._sums: list[PendingSum] = []  # of the buckets that have started
+        self._sums: list[PendingSum | CompressedBucket] = []  # of the buckets that have started
         self._means: dict[int, Tensor] = {}  # views of those buckets, by parameter
         self._layouts: dict[int, int | None] = {}  # sparse dimensions; None without a gradient
 
@@ -173,7 +213,9 @@ class GradientAverager:
         # New memory each time, because the previous means are gradients that the user may hold.
         bucket = torch.empty(sum(sizes) + flag_count, dtype=dtype, device=self._parameters.device)
         *pieces, flags = bucket.split([*sizes, flag_count])
-        divisor = len(self._transport.ranks) / (self._weight or 1)
+        by_parts = self._by_parts.get(len(self._sums))
+        n, weight = len(self._transport.ranks), self._weight or 1
+        divisor = (n if by_parts is None else 1) / weight
         for index, piece in zip(indices, pieces, strict=True):
             share = self._means[index] = piece.view(self._parameters.shapes[index])
             gradient = self._trainable[index].grad
@@ -184,8 +226,13 @@ class GradientAverager:
                 torch.div(get_dense(gradient), divisor, out=share)
                 self._layouts[index] = gradient.sparse_dim() if gradient.is_sparse else 0
         if totals:
-            self._write_flags(flags, 1 / divisor, *totals)
-        self._sums.append(self._transport.start_sum(bucket))
+            self._write_flags(flags, 1 / (n / weight), *totals)
+        if by_parts is None:
+            self._sums.append(self._transport.start_sum(bucket))
+        else:
+            wide = self._parameters.dtype
+            self._sums.append(CompressedBucket(self._transport, by_parts, bucket, sum(sizes), wide))
+            self._counts["bytes"] += by_parts.last_bytes
         return flags
 
     def _write_flags(self, flags: Tensor, weight: float, is_late: bool, is_user: bool) -> None:
@@ -208,6 +255,10 @@ class GradientAverager:
         sums = self._sums
         self._sums = []
         self._ready.clear()
+        for one in sums:
+            if isinstance(one, CompressedBucket):
+                with self._transport.waiting_for(None, stops_host=False):
+                    one.mean.start_gathering()
         buckets = [wait() for wait in sums]
         if self._weight is not None:
             for bucket in (*buckets[:-1], buckets[-1][: -len(flags)]):
@@ -232,7 +283,7 @@ class GradientAverager:
                 if not users:
                     continue
                 layout = round(rows[SPARSE_DIMS][index] / users)
-            _set_gradient(self._trainable[index], self._means[index], layout)
+            set_gradient(self._trainable[index], self._means[index], layout)
         self._means.clear()
         self.is_averaged = True
         self._served = set()
@@ -273,7 +324,7 @@ class GradientAverager:
                     layout = p.grad.sparse_dim() if p.grad is not None and p.grad.is_sparse else 0
                     p.grad = None
                     if exists:
-                        _set_gradient(p, piece.to(p.dtype), layout)
+                        set_gradient(p, piece.to(p.dtype), layout)
                 return True
         return False
 
@@ -287,6 +338,17 @@ class GradientAverager:
         for p in self._trainable:
             p.grad = None
         self._sum_remaining(is_user=False)
+
+    # -- The compressor's errors -----------------------------------------------------------------
+
+    def dump_errors(self) -> list[dict[str, Tensor]]:
+        """Return this rank's errors for each compressed bucket."""
+        return [mean.state() for mean in self._by_parts.values()]
+
+    def load_errors(self, errors: Sequence[Mapping[str, Tensor]]) -> None:
+        """Load what ``dump_errors`` returned. An empty list clears them."""
+        for number, mean in enumerate(self._by_parts.values()):
+            mean.restore(errors[number] if number < len(errors) else None)
 
 
 def _divide_into_buckets(parameters: LoopParameters) -> list[Bucket]:
@@ -306,7 +368,7 @@ def _divide_into_buckets(parameters: LoopParameters) -> list[Bucket]:
     return [*full, *(bucket for bucket in filling.values() if bucket.indices), last]
 
 
-def _set_gradient(p: Tensor, mean: Tensor, sparse_dims: int) -> None:
+def set_gradient(p: Tensor, mean: Tensor, sparse_dims: int) -> None:
     """Make ``mean`` the gradient of ``p``, in the layout that its optimiser expects."""
     if sparse_dims:
         p.grad = mean.to_sparse(sparse_dims)

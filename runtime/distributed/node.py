@@ -14,6 +14,7 @@ from offbeat.algorithms.compression.contract import decode
 from offbeat.core.array_types import Array
 from offbeat.core.state import dump_state, load_state
 from offbeat.core.tensors import to_numpy
+from offbeat.runtime.distributed.partitioned import PartitionedMean
 from offbeat.runtime.distributed.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.transport import Exchange, Transport, WireItem
 from offbeat.runtime.gossip.node.effects import Effect, Send
@@ -37,6 +38,10 @@ class DistributedNode(SynchronousNode):
         super().__init__(network, transport.index)
         self.tolerates_failures = False
         self._in_flight: dict[tuple[int, str], Exchange] = {}  # by round and part, as posted
+        self._by_parts: PartitionedMean | None = None  # unless a transfer has it
+        if network.partition is not None and not network.report_fields:
+            sizes = network.partition.sizes
+            self._by_parts = PartitionedMean(transport, self.method.compressor, sizes)
         self.is_contribution_mean = False
         """Whether the caller's gradients, which the method all-reduces, are means already."""
 
@@ -86,14 +91,21 @@ class DistributedNode(SynchronousNode):
         return DecodedItem(to_numpy(item) if is_array else item.to(self.device), whole=True)
 
     def _start_all_reduce(self, vectors: Sequence[Array]) -> Sequence[Effect]:
+        self._apply_means(*(vectors if self.is_contribution_mean else self._average(vectors)))
+        return [self._finish_round()]
+
+    def _average(self, vectors: Sequence[Array]) -> list[Array]:
         schedule = self.network.all_reduce
         assert schedule is not None
-        if not self.is_contribution_mean:
-            nbytes = sum(vector.nbytes for vector in vectors)
-            self.counts.update(self._transport.count_all_reduce(nbytes, schedule.messages))
-            vectors = [self._transport.compute_mean(vector) for vector in vectors]
-        self._apply_means(*vectors)
-        return [self._finish_round()]
+        means: list[Array] = []
+        if self._by_parts is not None:
+            gradient, *vectors = vectors
+            mean = self._by_parts.start(gradient)()
+            means.append(to_numpy(mean) if self.device is None else mean)
+            self.counts["bytes"] += self._by_parts.last_bytes
+        nbytes = sum(vector.nbytes for vector in vectors)
+        self.counts.update(self._transport.count_all_reduce(nbytes, schedule.messages))
+        return means + [self._transport.compute_mean(vector) for vector in vectors]
 
     def _unacknowledged(self) -> list[Send]:
         return []  # the backend loses nothing
@@ -109,10 +121,14 @@ class DistributedNode(SynchronousNode):
         if self._in_flight:
             sending = {key: dict(exchange.outgoing) for key, exchange in self._in_flight.items()}
             state["in_flight"] = dump_state(sending)
+        if self._by_parts is not None:
+            state["errors"] = dump_state(self._by_parts.state())
         return state
 
     def _restore_node(self, state: dict[str, Any]) -> None:
         super()._restore_node(state)
+        if self._by_parts is not None:
+            self._by_parts.restore(load_state(None, state["errors"]))
         if "in_flight" in state:
             for (k, kind), outgoing in load_state(None, state["in_flight"]).items():
                 self._post(k, kind, outgoing)
@@ -135,10 +151,8 @@ class DistributedOuterNode(DistributedNode, OuterNode):
         self._transfer.wait()
 
     def _node_state(self) -> dict[str, Any]:
-        """A transfer cannot be repeated, since other ranks may have applied it. So it waits."""
-        self._transfer.wait()
-        return super()._node_state() | {"means": dump_state(self._transfer.means)}
+        return super()._node_state() | self._transfer.state()
 
     def _restore_node(self, state: dict[str, Any]) -> None:
         super()._restore_node(state)
-        self._transfer.means = load_state(None, state["means"])
+        self._transfer.restore(state)

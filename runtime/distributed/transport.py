@@ -16,7 +16,9 @@ On NCCL, waiting for a transfer stops only the GPU's stream. The host stops at i
 
 import atexit
 import logging
+import secrets
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
@@ -31,6 +33,7 @@ from torch import Tensor
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ComputeError
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
+from offbeat.runtime.distributed.groups import connect_by_gloo, disconnect
 
 log = logging.getLogger("offbeat")
 
@@ -64,13 +67,38 @@ def measure_item(item: WireItem) -> Size:
     return Size() if item is None else Size(isinstance(item, bytes), len(item))
 
 
+class ThreadRequest:
+    """A ``function`` that runs on a thread of its own, with the methods of a backend's request."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._error: Exception | None = None
+        self._thread = threading.Thread(target=self._run, args=(function,), daemon=True)
+        self._thread.start()
+
+    def _run(self, function: Callable[[], None]) -> None:
+        try:
+            function()
+        except Exception as error:
+            self._error = error
+
+    def is_completed(self) -> bool:
+        """Return whether the function has ended."""
+        return not self._thread.is_alive()
+
+    def wait(self) -> None:
+        """Wait for the function, and raise its error if it has failed."""
+        self._thread.join()
+        if self._error is not None:
+            raise self._error
+
+
 class Exchange:
     """A batch of transfers that has been posted, with the memory that they use."""
 
     def __init__(self, key: Hashable, outgoing: Mapping[int, Sequence[WireItem]]) -> None:
         self.key = key
         self.outgoing = outgoing
-        self.requests: list[dist.Work] = []
+        self.requests: Sequence[dist.Work | ThreadRequest] = []
         self.operations: list[dist.P2POp] = []
         self.oversized: list[tuple[int, WireItem]] = []  # receivers and items for the second batch
         self.incoming: dict[int, list[Tensor]] = {}  # by sender
@@ -83,7 +111,8 @@ _unfinished: dict["weakref.ref[Transport]", list[Exchange]] = {}
 _wire_devices: set[torch.device] = set()
 
 
-def _wait_for_stream(device: torch.device) -> None:
+def wait_for_stream(device: torch.device) -> None:
+    """Return once a GPU has ended the work that this thread has given it."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
 
@@ -105,7 +134,7 @@ def _drain_at_exit() -> None:
         for exchanges in _unfinished.values():
             _drain(exchanges)
         for device in _wire_devices:  # also finished exchanges may still be queued there
-            _wait_for_stream(device)
+            wait_for_stream(device)
     _unfinished.clear()
 
 
@@ -129,7 +158,7 @@ class Transport:
         device: The model's device.
         dtype: The type of its vectors.
         host_backend: Other connections between the same ranks, which it then uses. They serve only
-            sums and gathers.
+            sums, gathers and all-to-alls.
 
     Attributes:
         waited_s: The time for which the host has waited for other ranks.
@@ -149,6 +178,8 @@ class Transport:
         self.ranks = dist.get_process_group_ranks(group)
         self.device = torch.device("cpu") if host_backend else choose_wire_device(group, device)
         self._dtype = dtype
+        self._host_backend = host_backend
+        self._side: Transport | None = None
         self._sent_capacities: dict[Hashable, Size] = {}  # by key, neighbour and place
         self._received_capacities: dict[Hashable, Size] = {}
         self.gather_capacity = 0  # the bytes per node of the next ``PendingGather``
@@ -268,8 +299,46 @@ class Transport:
         self._posted.append(exchange)
         return exchange
 
+    def start_all_to_all(
+        self, target: Tensor, source: Tensor, received: list[int], sent: list[int]
+    ) -> dist.Work:
+        """Start to exchange pieces of these lengths. The caller keeps both tensors alive."""
+        if self._host_backend is not None:  # torch's function needs a whole process group
+            return self._host_backend.alltoall_base(target, source, received, sent)
+        return dist.all_to_all_single(target, source, received, sent, self.group, async_op=True)
+
+    def open_for_threads(self) -> "Transport":
+        """Return a transport on gloo connections that no script uses. All ranks must call it.
+
+        A thread's collectives on a shared group would have no fixed order among the script's.
+        """
+        if self._host_backend is not None:
+            return self
+        if self._side is None:
+            name = torch.tensor([secrets.randbits(62)])
+            self.broadcast(name)
+            store = dist.PrefixStore(f"offbeat/threads/{name.item()}", self.group.get_group_store())
+            with self.waiting_for(None):
+                gloo = connect_by_gloo(self.group, store)
+            self._side = type(self)(self.group, self.device, self._dtype, gloo)
+        return self._side
+
+    def close_for_threads(self) -> None:
+        """Release the connections that ``open_for_threads`` has made."""
+        if self._side is not None:
+            disconnect(self._side.group)
+            self._side = None
+
+    def start_thread(self, function: Callable[[], None]) -> Exchange:
+        """Run a ``function`` that makes collectives. No other may start until it is finished."""
+        assert self._host_backend is not None
+        exchange = Exchange(self.group, {})
+        exchange.requests = [ThreadRequest(function)]
+        self._posted.append(exchange)
+        return exchange
+
     def finish_collective(self, exchange: Exchange) -> None:
-        """Wait for what ``start_collective`` returned."""
+        """Wait for what ``start_collective`` or ``start_thread`` returned."""
         self._posted.remove(exchange)
         with self.waiting_for(None, stops_host=False):
             exchange.requests[0].wait()
@@ -310,7 +379,7 @@ class Transport:
         others = [j for j in range(len(self.ranks)) if j != self.index] if nodes is None else nodes
         ranks = sorted({self.ranks[j] for j in others})
         if stops_host or self.counts_stream_waits:
-            _wait_for_stream(self.device)
+            wait_for_stream(self.device)
         outer, before_s = self.waiting, self.waited_s  # blocks may be nested
         began_s = time.monotonic()
         self.waiting = began_s, ranks
@@ -318,7 +387,7 @@ class Transport:
             with use_device(self.device):
                 yield
             if self.counts_stream_waits:
-                _wait_for_stream(self.device)
+                wait_for_stream(self.device)
         except RuntimeError as error:  # gloo's errors have no class of their own
             if self.device.type != "cpu" and not isinstance(error, dist.DistError):
                 raise  # a GPU reports the error of an earlier kernel at any later call

@@ -5,6 +5,9 @@ and its link is free. So a ring goes at the bandwidth of its slowest link, but p
 latency only each time that a piece crosses it. A tree sends whole models, for which both ends wait,
 as in MPI. The segments of a large vector follow one another on each link. Equal links give the
 times in ``topologies.all_reduce``.
+
+An all-reduce by parts sends each piece straight to the node that needs it. So it pays a latency
+twice: 2 (a + (n - 1) M / (n B)).
 """
 
 import math
@@ -39,15 +42,22 @@ class AllReduceTiming:
         fleet: Specifies the links.
         seed: The run's seed, for jitter.
         shared: The state of the links that messages share, if the fleet has any.
+        is_direct: Whether the nodes add by parts, instead of following the steps.
     """
 
     def __init__(
-        self, schedule: AllReduceSchedule, fleet: Fleet, seed: int, shared: Layers | None
+        self,
+        schedule: AllReduceSchedule,
+        fleet: Fleet,
+        seed: int,
+        shared: Layers | None,
+        is_direct: bool = False,
     ) -> None:
         self._schedule = schedule
         self._fleet = fleet
         self._seed = seed
         self._shared = shared
+        self._is_direct = is_direct
         self._routes = lru_cache(maxsize=None)(self._find_routes)
 
     def compute_end_times(
@@ -66,6 +76,9 @@ class AllReduceTiming:
         if not (fleet.links or fleet.latency_s or fleet.bandwidth or fleet.jitter_s):
             return np.full_like(start_s, start_s.max())
         generator = rng(self._seed, "all-reduce jitter", 0, round_)
+        if self._is_direct:
+            added_s = self._send_to_all(start_s, nbytes / schedule.n, generator)
+            return self._send_to_all(added_s, nbytes / schedule.n, generator)
         is_blocking = schedule.scheme == "tree"
         segments = schedule.count_segments(nbytes)
         ready_s = np.tile(start_s, (segments, 1))  # when each node may go on with each segment
@@ -88,6 +101,20 @@ class AllReduceTiming:
         end_s: NDArray = ready_s.max(axis=0)
         return end_s
 
+    def _send_to_all(
+        self, start_s: NDArray, nbytes: float, generator: np.random.Generator
+    ) -> NDArray:
+        """Return when each node has sent ``nbytes`` to all others, and has received theirs."""
+        nodes = np.arange(len(start_s))
+        sent_s = received_s = start_s
+        for shift in range(1, len(nodes)):
+            routes = self._routes(shift if self._fleet.links else 1)
+            jitter_s = generator.exponential(routes.jitter_s) if routes.jitter_s.any() else 0.0
+            sent_s = self._transmit(sent_s, nodes, routes, nbytes)
+            arrival_s = np.roll(sent_s + routes.latency_s + jitter_s, shift)
+            received_s = np.maximum(received_s, arrival_s)
+        return np.maximum(sent_s, received_s)
+
     def _transmit(
         self, time_s: NDArray, src: NDArray, routes: StepRoutes, nbytes: float
     ) -> NDArray:
@@ -101,6 +128,8 @@ class AllReduceTiming:
     def _find_routes(self, step: int) -> StepRoutes:
         fleet = self._fleet
         src, dst, _, _ = self._schedule.list_transfers(step)
+        if self._is_direct:  # the step is the distance to the receiver
+            dst = (src + step) % len(src)
         if fleet.links is None:
             common = Route(fleet.latency_s, fleet.bandwidth or math.inf, fleet.jitter_s)
             routes = [common] * len(src)

@@ -31,7 +31,10 @@ SCHEDULE_EVENT = "schedule"  # in a trace: from a "round" on, the ranks expected
 
 
 class SimulatedTransfer:
-    """The simulator's ``Transfer``: it averages at once, and charges the loop's clock and bytes."""
+    """The simulator's ``Transfer``: it averages at once, and charges the loop's clock and bytes.
+
+    The errors of an all-reduce by parts are those of the loop, which saves them in its checkpoints.
+    """
 
     _result: Result
     _arrival_s: NDArray  # at each node
@@ -43,11 +46,15 @@ class SimulatedTransfer:
         """Compute the mean of all nodes' updates, and when each node has it."""
         loop, network = self._loop, self._loop.network
         assert network.all_reduce is not None
-        mean: Array = update.values.mean(0)
+        reducer = loop.arithmetic.reducer if network.is_partitioned(update.round) else None
+        values = update.values
+        mean: Array = values.mean(0) if reducer is None else reducer.average_all(values)
         extra_bytes = sum(network.reduced_sizes[1:]) * network.dtype.itemsize
         is_gathered = bool(update.frames)
         if is_gathered:
             nbytes = sum(map(len, update.frames)) + loop.n * extra_bytes
+        elif reducer is not None:
+            nbytes = reducer.partition.nbytes + extra_bytes
         elif update.is_bfloat16:
             if not is_finite(mean):
                 raise make_divergence_error("a node's model", f"in round {update.round}")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.partition import PartReducer
 from offbeat.algorithms.gossip import NeighbourChannel, Points
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import get_namespace, is_finite, to_numpy
@@ -66,6 +67,7 @@ class RoundArithmetic:
         node: All nodes as one, whose vectors are ``[n, d]``.
         separate: Replaces ``node`` if a custom method must be called one node at a time.
         reach: The number of receivers ``[n]`` of each node's messages, if replicas are global.
+        reducer: Has the errors of all nodes, if the all-reduce adds by parts.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class RoundArithmetic:
         x = np.repeat(network.start[None], self.n, axis=0) if initial is None else np.array(initial)
         self.node = StackedNodes(load_vector(x, device), wires, initial is None)
         self.separate = SeparateNodes(method, self.node) if needs_separate_nodes(network) else None
+        self.reducer = None if network.partition is None else PartReducer(network.partition, None)
         self._steps = np.full(self.n, work.steps)
         self._is_plain_gradient = work.is_plain_gradient
         self._all = np.arange(self.n)
@@ -172,7 +175,8 @@ class RoundArithmetic:
         if values is None:
             return False
         self.set_buffers(self.average_buffers())
-        means = get_namespace(values).tile(values.mean(0), (self.n, 1))
+        mean = values.mean(0) if self.reducer is None else self.reducer.average_all(values)
+        means = get_namespace(values).tile(mean, (self.n, 1))
         if self.separate is None:
             self.method.apply_global_mean(self.node, means)
         else:

@@ -50,7 +50,7 @@ class RoundTimer:
             traffic = self.clock.traffic
             shared = traffic.layers if traffic and fleet.links and fleet.links.capacity else None
             self._all_reduce_timing = AllReduceTiming(
-                network.all_reduce, fleet, experiment.seed, shared
+                network.all_reduce, fleet, experiment.seed, shared, network.partition is not None
             )
 
     def find_outage(self, k: int) -> RoundOutage | None:
@@ -133,7 +133,8 @@ class RoundTimer:
         handling_s = (1 if is_gathered else 2) * all_nodes_s / self.n
         begin_s = start_s.max()
         faster_s = np.clip(end_s - begin_s, 0, handling_s)
-        return np.maximum(end_s, begin_s + handling_s) + faster_s / schedule.count_segments(nbytes)
+        segments = schedule.count_segments(nbytes) if self.network.partition is None else 1
+        return np.maximum(end_s, begin_s + handling_s) + faster_s / segments
 
     def add_step(self, present: NDArray | None) -> None:
         """Delay the end of the round by the method's step and by encoding the next messages."""

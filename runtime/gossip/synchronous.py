@@ -157,7 +157,9 @@ class SynchronousLoop(VirtualGossipLoop):
         """Advance the clocks and the counters by the all-reduce that ends this round."""
         schedule = self.network.all_reduce
         assert schedule is not None
-        nbytes = (self.task.dim + self.network.mixed_buffers) * self.network.dtype.itemsize
+        partition, itemsize = self.network.partition, self.network.dtype.itemsize
+        nbytes = self.task.dim * itemsize if partition is None else partition.nbytes
+        nbytes += self.network.mixed_buffers * itemsize
         self.bytes += 2 * (self.n - 1) * nbytes
         self.messages += schedule.messages
         self.timer.add_all_reduce(self.round, nbytes)
@@ -226,6 +228,8 @@ class SynchronousLoop(VirtualGossipLoop):
         state = super().state() | self.arithmetic.dump_custom_state()
         if "separate_nodes" in state:  # they are saved instead of the stacked node
             del state["loop"]["node"]
+        if self.arithmetic.reducer is not None:
+            state["errors"] = self.arithmetic.reducer.state()
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -234,3 +238,5 @@ class SynchronousLoop(VirtualGossipLoop):
         super().restore(state)
         self.arithmetic.worker_state = self.worker_state  # the checkpoint's has replaced it
         self.arithmetic.load_custom_state(state)
+        if self.arithmetic.reducer is not None:
+            self.arithmetic.reducer.restore(state["errors"])

@@ -19,6 +19,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
 from offbeat.runtime.distributed.steppers.gossip import GradientGossipStepper
+from offbeat.runtime.experiment.training import is_all_reduce_sgd
 
 
 class AllReduceStepper(Stepper):
@@ -27,7 +28,13 @@ class AllReduceStepper(Stepper):
     def __init__(self, setup: Setup, connection: Connection, optimizers: OptimizerSet) -> None:
         super().__init__(setup, connection, optimizers)
         shared = setup.parameters, connection.transport, connection.ranks
-        self._averager = GradientAverager(*shared, self._start_averaging)
+        method = setup.experiment.algorithm  # a DiLoCo's warm-up is not compressed
+        self._compressor = (
+            method.compressor if is_all_reduce_sgd(method) and not method.exact else None
+        )
+        self._averager = GradientAverager(
+            *shared, self._start_averaging, self._compressor, connection.counts
+        )
         self._consistency = ConsistencyCheck(*shared, self._averager, setup.has_optimizer)
         self._own_step = None  # applies the mean if the user has no optimiser
         if not setup.has_optimizer:
@@ -44,9 +51,10 @@ class AllReduceStepper(Stepper):
         connection = self._connection
         connection.exchanges.count_exchange()
         self._consistency.count_all_reduce()
-        sizes = zip(self._parameters.sizes, self._parameters.dtypes, strict=True)
-        nbytes = sum(size * dtype.itemsize for size, dtype in sizes)
-        connection.counts.update(connection.transport.count_all_reduce(nbytes))
+        if self._compressor is None:
+            sizes = zip(self._parameters.sizes, self._parameters.dtypes, strict=True)
+            nbytes = sum(size * dtype.itemsize for size, dtype in sizes)
+            connection.counts.update(connection.transport.count_all_reduce(nbytes))
         return self._optimizers.get_weight()
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
@@ -67,6 +75,8 @@ class AllReduceStepper(Stepper):
                 optimizer.step()
             else:
                 self._own_step.finish_round([self._parameters.read_gradient()])
+        else:  # the errors of all buckets have the scale that GradScaler now gives up
+            self._averager.load_errors([])
         return loss
 
     def end_step(self) -> None:
@@ -102,13 +112,18 @@ class AllReduceStepper(Stepper):
         self._consistency.check_now(list(self._optimizers.in_use.values()))
 
     def state(self) -> Entry:
-        return {} if self._own_step is None else self._own_step.state()
+        entry: Entry = {} if self._own_step is None else self._own_step.state()
+        if self._compressor is not None:
+            entry["errors"] = self._averager.dump_errors()
+        return entry
 
     def restore(self, state: Entry) -> None:
+        self._averager.load_errors(state.get("errors", []))
         if self._own_step is not None:
             self._own_step.restore(state)
 
     def close(self) -> None:
+        self._averager.load_errors([])
         self._own_step = None
 
 

@@ -277,7 +277,7 @@ class DiLoCoStepper(RoundStepper):
         tree = {
             "vectors": {name: dump_state(one) for name, one in self.round.vectors.fields().items()},
             "pacer": self.pacer.state(),
-            "means": dump_state(self._transfer.means),
+            **self._transfer.state(),
             "unread_steps": self._unread_steps,
         }
         return tree, self.anchors.state()
@@ -295,7 +295,7 @@ class DiLoCoStepper(RoundStepper):
         vars(self.round.vectors).update(vectors)
         if tree["pacer"] is not None:
             self.pacer.restore(tree["pacer"])
-        self._transfer.means = load_state(None, tree["means"])
+        self._transfer.restore(tree)
         self._unread_steps = tree["unread_steps"]
         self.anchors = Anchors(self._parameters, FIELDS, state["anchors"])
         self._has_started = False
@@ -303,4 +303,5 @@ class DiLoCoStepper(RoundStepper):
     def close(self) -> None:
         if self._setup.transfers_on_host:
             disconnect(self._transport.group)
+        self._transport.close_for_threads()
         del self.round, self._transfer, self._transport

@@ -22,7 +22,11 @@ from offbeat.core.tensors import get_device
 from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.training import has_outer_rounds
+from offbeat.runtime.experiment.training import (
+    has_gradient_rounds,
+    has_outer_rounds,
+    is_all_reduce_sgd,
+)
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.gossip.node.parts import divide_message
@@ -41,7 +45,10 @@ from offbeat.workers.work.steps import LocalSteps
 if TYPE_CHECKING:
     import torch
 
+    from offbeat.algorithms.compression.partition import Partition
+
 CACHED_ROUNDS = 64
+GRADIENT_REPORT_FIELDS = 7  # those of ``gradient_round.Report``
 MAX_PADDING = 4  # a padded neighbour table may have this many entries per message or node
 
 
@@ -193,6 +200,7 @@ class Network:
         topology: The part of the run's graph that the method uses.
         all_reduce: The schedule of the method's all-reduce, if it has one.
         reduced_sizes: The lengths of the vectors in it: the model, and any buffers and reports.
+        report_fields: The numbers that each node reports in it.
         bfloat16_from: The round from which it sends the model in bfloat16; inf for never.
         parts: The parts of a synchronous round's message.
         is_builtin: Whether the method is ours. A custom one is given NumPy arrays.
@@ -218,9 +226,15 @@ class Network:
         )
         self.reduced_sizes = [task.dim, *([self.mixed_buffers] if self.mixed_buffers else [])]
         self.bfloat16_from = math.inf
+        self.report_fields = 0
         if has_outer_rounds(outer := experiment.algorithm):
-            self.reduced_sizes.append(topology.n * REPORT_FIELDS)
-            self.bfloat16_from = math.inf if outer.exact else outer.warmup_steps
+            self.report_fields = REPORT_FIELDS
+            if not (outer.exact or outer.adds_by_parts):
+                self.bfloat16_from = outer.warmup_steps
+        elif has_gradient_rounds(experiment.algorithm):
+            self.report_fields = GRADIENT_REPORT_FIELDS
+        if self.report_fields:
+            self.reduced_sizes.append(topology.n * self.report_fields)
 
         # The experiment's own algorithm is copied before anything in it is replaced.
         algorithm = experiment.algorithm
@@ -329,6 +343,27 @@ class Network:
         ):
             return None
         return get_device(task.load(np.zeros(1, np.float32)))
+
+    @cached_property
+    def partition(self) -> "Partition | None":
+        """How the all-reduce divides and compresses the model, if it adds by parts."""
+        method = self.experiment.algorithm
+        if not (
+            is_all_reduce_sgd(method) or has_outer_rounds(method) or has_gradient_rounds(method)
+        ):
+            return None
+        if not method.adds_by_parts:
+            return None
+        from offbeat.algorithms.compression.partition import Partition
+
+        task = self.experiment.task
+        sizes = [math.prod(shape) for shape in find_tensor_shapes(task)]
+        sizes = sizes if sum(sizes) == task.dim else [task.dim]  # a task need not list its tensors
+        return Partition(method.compressor, sizes, self.dtype, self.topology.n)
+
+    def is_partitioned(self, k: int) -> bool:
+        """Return whether round ``k`` uses ``partition``. A warm-up is not compressed."""
+        return self.partition is not None and k >= self.experiment.warmup_rounds
 
     def release_start(self) -> None:
         """Free the initial model. It is built again if it is needed."""

@@ -4,7 +4,7 @@ A job is one local step, and ``pacing`` decides how many a round has. The mean i
 two jobs, and ends the round. So, as with every all-reduce, nothing travels between two rounds.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from offbeat.core.array_types import Array
@@ -17,6 +17,7 @@ from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node.outer_round import Action, OuterRound, Result, Transfer, Update
+from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
@@ -29,7 +30,9 @@ RUN_STEPS = "run steps"  # a node's counter of the steps of all nodes, for a pee
 class MessageTransfer:
     """The ``Transfer`` of a live node: an all-reduce or an all-gather by the node's messages."""
 
-    def __init__(self, node: GossipNode, all_reduce: AllReduceProtocol) -> None:
+    def __init__(
+        self, node: GossipNode, all_reduce: AllReduceProtocol | PartitionedProtocol
+    ) -> None:
         network = node.network
         self._node = node
         self._all_reduce = all_reduce
@@ -37,7 +40,7 @@ class MessageTransfer:
         self._outbox: list[Send] = []
 
     @property
-    def _protocol(self) -> AllGatherProtocol | AllReduceProtocol:
+    def _protocol(self) -> AllGatherProtocol | AllReduceProtocol | PartitionedProtocol:
         return self.all_gather if self.all_gather.is_active else self._all_reduce
 
     def start(self, update: Update) -> None:
@@ -62,10 +65,19 @@ class MessageTransfer:
 
     def take_result(self) -> Result:
         """Return the result, and end the transfer."""
+        fields = self._node.network.report_fields
         if not self.all_gather.is_active:
-            return Result.from_means(self._all_reduce.take_means())
+            return Result.from_means(self._all_reduce.take_means(), fields)
         self._all_reduce.sent.clear()  # all nodes have finished the warm-up
-        return Result.from_means(self.all_gather.take_means(self._node.device))
+        return Result.from_means(self.all_gather.take_means(self._node.device), fields)
+
+    def state(self) -> dict[str, Any]:
+        """Return what the node does not save itself. Its all-reduce has the errors."""
+        return {"all_gather": self.all_gather.state()}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load what ``state`` returned."""
+        self.all_gather.restore(state["all_gather"])
 
 
 class OuterNode(SynchronousNode):
@@ -193,8 +205,8 @@ class OuterNode(SynchronousNode):
     _STATE = (*SynchronousNode._STATE, "pacer")
 
     def _node_state(self) -> dict[str, Any]:
-        return super()._node_state() | {"all_gather": self._messages.all_gather.state()}
+        return super()._node_state() | self._messages.state()
 
     def _restore_node(self, state: dict[str, Any]) -> None:
         super()._restore_node(state)
-        self._messages.all_gather.restore(state["all_gather"])
+        self._messages.restore(state)

@@ -42,11 +42,11 @@ class Update(NamedTuple):
     """What the nodes of one process contribute to a round."""
 
     round: int
-    values: Array  # [d], or [nodes, d], as the receivers decode them
+    values: Array  # [d], or [nodes, d]; already rounded, unless the transfer adds by parts
     frames: list[bytes]  # of each node, if the compressed values cannot be summed on their way
     is_bfloat16: bool
     buffers: Sequence[Array]
-    reports: NDArray  # [n, REPORT_FIELDS], with zeros for the nodes of other processes
+    reports: NDArray  # [n, fields], with zeros for the nodes of other processes
 
     def list_extras(self, dtype: np.dtype) -> list[Array]:
         """Return the small vectors that are averaged along with the values."""
@@ -61,10 +61,10 @@ class Result(NamedTuple):
     reports: NDArray
 
     @classmethod
-    def from_means(cls, means: Sequence[Array]) -> "Result":
+    def from_means(cls, means: Sequence[Array], report_fields: int) -> "Result":
         """Return it, given the means of the values and of ``Update.list_extras``."""
         mean, *buffers, table = means
-        shares = to_numpy(table).reshape(-1, REPORT_FIELDS)
+        shares = to_numpy(table).reshape(-1, report_fields)
         return cls(mean, buffers, len(shares) * shares)  # a saved one may be of other nodes
 
 
@@ -149,7 +149,8 @@ class OuterRound:
         if x.ndim > 1:
             factor = load_vector(weights.astype(self._network.dtype)[:, None], get_device(x))
         values = self.method.make_update(self.vectors, factor, compress)
-        self._start_transfer(values, frames, not (self.method.exact or frames), buffers)
+        is_bfloat16 = not (self.method.exact or self.method.adds_by_parts or frames)
+        self._start_transfer(values, frames, is_bfloat16, buffers)
 
     def apply(self) -> Sequence[Array]:
         """Take the outer step, which ends the round, and return the mean buffers."""
@@ -183,7 +184,7 @@ class OuterRound:
         if (node, k) == (0, self.method.warmup_steps) and n * message.nbytes > 2 * update.nbytes:
             log.warning(
                 "compressor: every node receives all %d updates of %s, which is more traffic than "
-                'an uncompressed all-reduce. Compress more, or use "bf16".',
+                'an uncompressed all-reduce. Compress more, or use "int8".',
                 n,
                 compressor,
             )

@@ -34,6 +34,7 @@ from offbeat.runtime.gossip.node.items import (
 )
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode
+from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
 from offbeat.runtime.gossip.node.vectors import Vectors, copy_vector
 from offbeat.workers.tasks.torch.buffers import BUFFERS
@@ -88,8 +89,10 @@ class SynchronousNode(GossipNode):
         self._is_two_way = not network.topology.directed and not (
             self.method.pushes and network.loss
         )
-        self._all_reduce: AllReduceProtocol | None = None
-        if network.all_reduce is not None:
+        self._all_reduce: AllReduceProtocol | PartitionedProtocol | None = None
+        if network.partition is not None:
+            self._all_reduce = PartitionedProtocol(network, i)
+        elif network.all_reduce is not None:
             sizes = network.reduced_sizes
             segments = network.all_reduce.count_segments(sum(sizes) * network.dtype.itemsize)
             segments = segments if network.is_pipelined else 1

@@ -48,6 +48,8 @@ TABLE = {
     "statistical": ["statistical"],
     "layerwise": ["layerwise(topk(0.3))", "layerwise(qsgd(2))"],
     "absmax": ["absmax(block=7)", "absmax(4, 5)"],
+    "int8": ["int8"],
+    "int4": ["int4"],
     "bf16": ["bf16"],
     "fp16": ["fp16"],
     "contractive": ["contractive(qsgd(2))", "contractive(natural)"],

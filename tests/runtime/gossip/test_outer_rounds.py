@@ -158,7 +158,7 @@ def make_nodes(compressor):
     return settings, [make_node(settings, i) for i in range(4)]
 
 
-@pytest.mark.parametrize("compressor", ["identity", "topk(5)", "bf16"])
+@pytest.mark.parametrize("compressor", ["identity", "topk(5)", "bf16", "int4"])
 def test_live_nodes_tolerate_lost_repeated_and_reordered_messages_and_restarts(compressor):
     settings, nodes = make_nodes(compressor)
     generator = random.Random(0)

@@ -1,0 +1,31 @@
+"""Integers of 8 or 4 bits, with one scale for each block of 128 entries.
+
+An all-reduce adds them by parts, as ``partition`` describes, so they save as much at any number of
+nodes. As a single message they are ``absmax`` with blocks of that size, and have its alpha.
+"""
+
+from offbeat.algorithms.compression.absmax import Absmax
+from offbeat.algorithms.compression.contract import COMPRESSORS, PURE
+
+__all__ = ["int4", "int8"]
+
+BLOCK = 128
+
+
+class Integers(Absmax):
+    """The ``Absmax`` that an all-reduce adds by parts."""
+
+    capabilities = PURE
+    compresses_on_device = True
+
+
+@COMPRESSORS.register("int8")
+def int8() -> Integers:
+    """Quantise blocks to 8 bits. An all-reduce of float32 sends 3.9 times fewer bytes."""
+    return Integers(8, BLOCK)
+
+
+@COMPRESSORS.register("int4")
+def int4() -> Integers:
+    """Quantise blocks to 4 bits. An all-reduce of float32 sends 7.7 times fewer bytes."""
+    return Integers(4, BLOCK)

@@ -1,0 +1,143 @@
+"""One live node's part in the all-reduce of ``compression.partition``, without sockets.
+
+In round k it sends every other node that node's part, with the number 2 k, and then the mean of its
+own part, with the number 2 k + 1. Only the first vector is compressed.
+
+A message may come early, twice or out of order. None is acknowledged: a node's mean shows that it
+has all parts, and its next part shows that it has all means.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from offbeat.algorithms.compression.partition import Partition, PartReducer
+from offbeat.core.array_types import Array
+from offbeat.core.errors import PeerError
+from offbeat.core.state import Stateful
+from offbeat.core.tensors import to_numpy
+from offbeat.runtime.gossip.node.all_reduce import MAX_EARLY_ROUNDS, PIECES
+from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.gossip.node.items import Item, load_vector
+from offbeat.runtime.gossip.node.network import Network
+
+Messages = dict[int, dict[int, list[bytes]]]  # by number and the other node, with all vectors
+
+
+class PartitionedProtocol(Stateful):
+    """Takes the place of node ``i``'s ``AllReduceProtocol``, whose methods it has."""
+
+    # These attribute names are checkpoint keys.
+    _STATE = ("round", "is_active", "received", "sent", "errors")
+
+    def __init__(self, network: Network, i: int) -> None:
+        assert network.partition is not None
+        self._network = network
+        self._n = n = network.topology.n
+        self._i = i
+        self._exact = [
+            PartReducer(Partition(None, [size], network.dtype, n), i)
+            for size in network.reduced_sizes
+        ]
+        self.partners = set(range(n)) - {i}
+        self.errors = PartReducer(network.partition, i)
+        self.round = -1  # the current or the last one
+        self.is_active = False
+        self.received: Messages = {}  # with its own
+        self.sent: Messages = {}  # not known to have arrived
+
+    def _list_reducers(self, round_: int) -> list[PartReducer]:
+        is_compressed = self._network.is_partitioned(round_)
+        return [self.errors, *self._exact[1:]] if is_compressed else self._exact
+
+    def _has_all(self, number: int) -> bool:
+        return len(self.received.get(number, ())) == self._n
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has the means of all parts."""
+        return not self.is_active or self._has_all(2 * self.round + 1)
+
+    def start(self, round_: int, vectors: Sequence[Array]) -> list[Send]:
+        """Begin the all-reduce that ends round ``round_``, and return the messages to send."""
+        self.round = round_
+        self.is_active = True
+        messages: dict[int, list[bytes]] = {j: [] for j in range(self._n)}
+        for reducer, vector in zip(self._list_reducers(round_), vectors, strict=True):
+            data = to_numpy(reducer.encode(vector))
+            for j, part in enumerate(reducer.partition.parts):
+                messages[j].append(data[part].tobytes())
+        return self._send(2 * round_, messages)
+
+    def receive(self, sender: int, number: int, items: Sequence[Item]) -> bool:
+        """Store a message, and return whether it is new.
+
+        Raises:
+            PeerError: It is too early, or its items are invalid.
+        """
+        round_, is_mean = divmod(number, 2)
+        if number < 0 or sender not in self.partners:
+            raise PeerError(f"node {sender} sends no part with the number {number} to this one")
+        is_used = round_ < self.round + (not self.is_active) or (
+            not is_mean and number + 1 in self.sent
+        )
+        if is_used or sender in self.received.get(number, ()):
+            return False
+        if len({stored // 2 for stored in self.received} | {round_}) > MAX_EARLY_ROUNDS:
+            raise PeerError(f"node {sender} is too far ahead, in the all-reduce of round {round_}")
+        owner = sender if is_mean else self._i
+        sizes = [one.partition.part_bytes[owner] for one in self._list_reducers(round_)]
+        parts = [item or b"" for item in items if not isinstance(item, np.ndarray)]
+        if len(parts) != len(items) or [*map(len, parts)] != sizes:
+            raise PeerError(f"the parts of an all-reduce from node {sender} are not {sizes} bytes")
+        self.received.setdefault(number, {})[sender] = parts
+        return True
+
+    def advance(self) -> list[Send]:
+        """Average its own part if all nodes have sent it, and return the messages to send."""
+        number = 2 * self.round
+        if not self._has_all(number):
+            return []
+        means = [to_numpy(one.average_part(data)).tobytes() for one, data in self._take(number)]
+        return self._send(number + 1, dict.fromkeys(range(self._n), means))
+
+    def take_means(self) -> list[Array]:
+        """End the complete all-reduce, and return the means. The first is on the nodes' device."""
+        self.is_active = False
+        (first, model), *others = self._take(2 * self.round + 1)
+        mean = first.decode(load_vector(model, self._network.device))
+        return [mean, *(reducer.decode(data) for reducer, data in others)]
+
+    def _take(self, number: int) -> list[tuple[PartReducer, Array]]:
+        """Remove all nodes' messages ``number``, and return each vector's bytes in their order."""
+        by_sender = self.received.pop(number)
+        self.sent = {key: messages for key, messages in self.sent.items() if key >= number}
+        by_vector = zip(*(by_sender[j] for j in range(self._n)), strict=True)
+        joined = [np.frombuffer(bytearray().join(parts), np.uint8) for parts in by_vector]
+        return list(zip(self._list_reducers(self.round), joined, strict=True))
+
+    def _send(self, number: int, messages: dict[int, list[bytes]]) -> list[Send]:
+        self.received.setdefault(number, {})[self._i] = messages.pop(self._i)
+        self.sent[number] = messages
+        return self._make_messages(number)
+
+    def _make_messages(self, number: int) -> list[Send]:
+        sends = []
+        for shift in range(1, self._n):  # so that all nodes send to different ones at a time
+            j = (self._i + shift) % self._n
+            parts = self.sent[number][j]
+            items: list[Item] = [part or None for part in parts]
+            sends.append(Send(j, PIECES, number, items, nbytes=sum(map(len, parts))))
+        return sends
+
+    def count_transfers(self, sends: Sequence[Send]) -> int:
+        """Return how many messages ``sends`` count as."""
+        return len(sends)
+
+    def has_pieces_before(self, round_: int) -> bool:
+        """Return whether another node has begun an all-reduce in a round before ``round_``."""
+        return any(number < 2 * round_ for number in self.received)
+
+    def list_unacknowledged(self) -> list[Send]:
+        """Return the sent messages that may not have arrived."""
+        return [send for number in self.sent for send in self._make_messages(number)]
