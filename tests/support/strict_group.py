@@ -304,6 +304,20 @@ class StrictGroup(dist.ProcessGroup):
             "gather", buffers, lambda x, *ys: self.gloo.gather([list(ys)] if ys else [], [x], opts)
         )
 
+    def alltoall_base(self, target, source, received, sent, opts=None):
+        buffers = self.make_buffer(target, receives=True), self.make_buffer(source, receives=False)
+
+        def run():
+            offered = torch.empty(self.size(), dtype=torch.int64)
+            self.gloo.alltoall_base(offered, torch.tensor(sent), [], []).wait()
+            if offered.tolist() != list(received):
+                raise Violation(f"the ranks send {offered.tolist()} entries, not {received}")
+            self.gloo.alltoall_base(buffers[0].copy, buffers[1].copy, received, sent).wait()
+
+        return self.enqueue(run, list(buffers))
+
+    all_to_all_single = alltoall_base  # its name in later versions of torch
+
     def barrier(self, opts=None):
         return self.enqueue(lambda: self.gloo.barrier().wait(), [])
 

@@ -1,0 +1,253 @@
+"""The all-reduce by parts on real ranks: alone, in a training loop, and on the torch engine."""
+
+from contextlib import ExitStack
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from gossip_ranks import N, flatten, make_problem, save_and_load
+from outer_reference import LOCAL_STEPS, LR
+from quantised_reference import (
+    CASES,
+    PlainMean,
+    assert_resumed_run_is_exact,
+    train_allreduce,
+    train_diloco,
+)
+from strict_group import open_strict_group, simulate_cuda
+from torch import nn
+
+import offbeat
+from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.runtime.distributed import gradients
+from offbeat.runtime.distributed.partitioned import PartitionedMean
+from offbeat.runtime.distributed.transport import Transport
+
+GPU = "cuda:1"
+PLACES = ["host", "GPU with NCCL's rules", "GPU with gloo"]
+OVERLAPPED = f"async-diloco(compressor=int4, step_counts={[[2, 2]] * N})"
+
+
+def open_place(stack, place):
+    """Return the device and the group."""
+    if place == "host":
+        return "cpu", None
+    stack.enter_context(simulate_cuda())
+    return GPU, stack.enter_context(open_strict_group("cuda")) if "NCCL" in place else None
+
+
+def average_vectors(rank, place, compressor, sizes):
+    steps = torch.randn(3, N, sum(sizes), generator=torch.Generator().manual_seed(0))
+    plain = PlainMean(compressor, sizes)
+    expected = [rows.mean(0) if compressor == "identity" else plain(rows) for rows in steps]
+    with ExitStack() as stack:
+        device, group = open_place(stack, place)
+        transport = Transport(group or dist.group.WORLD, torch.device(device), torch.float32)
+        transport = transport.open_for_threads() if "gloo" in place else transport
+        state = {}
+        for step, rows in enumerate(steps):
+            mean = PartitionedMean(transport, COMPRESSORS.parse(compressor), sizes)
+            mean.restore(state)
+            found, headers = mean.average(rows[rank].to(device), bytes([rank]) * step)
+            state = mean.state()
+            assert headers == [bytes([j]) * step for j in range(N)]
+            assert found.device == torch.device(device)
+            np.testing.assert_allclose(found.cpu().numpy(), expected[step], rtol=0, atol=1e-6)
+
+
+@pytest.mark.each(4)
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(
+    ("compressor", "sizes"),
+    [("int4", [130, 7, 900]), ("int8", [3]), ("identity", [5]), ("bf16", [9])],
+)
+def test_all_ranks_get_the_plain_mean_and_all_headers(place, compressor, sizes, pool):
+    pool.run(average_vectors, place, compressor, sizes)
+
+
+@pytest.mark.wide
+def test_millions_of_parameters(pool):
+    pool.run(average_vectors, "host", "int4", [2_000_003, 10, 1_000_000])
+
+
+class Loop:
+    def __init__(self, rank, method, device="cpu", group=None, dtype=torch.float64):
+        model, inputs, targets = make_problem()
+        self.model = model.to(device, dtype)
+        self.batch = inputs[rank].to(device, dtype), targets[rank].to(device, dtype)
+        inner = torch.optim.AdamW(model.parameters(), lr=LR)
+        steps = LOCAL_STEPS if "diloco" in method else 1
+        with patch.object(gradients, "BUCKET_BYTES", 40):
+            self.optimizer = offbeat.DistributedOptimizer(
+                model, inner, method, local_steps=steps, group=group
+            )
+
+    def compute_loss(self):
+        self.optimizer.zero_grad()
+        return nn.functional.mse_loss(self.model(self.batch[0]), self.batch[1])
+
+    def run(self, steps):
+        for _ in range(steps):
+            self.compute_loss().backward()
+            self.optimizer.step()
+        return (
+            nn.utils.parameters_to_vector(self.model.parameters()).detach().cpu().double().numpy()
+        )
+
+    def save(self):
+        return save_and_load([self.model.state_dict(), self.optimizer.state_dict()])
+
+    def load(self, saved):
+        self.model.load_state_dict(saved[0])
+        self.optimizer.load_state_dict(saved[1])
+
+
+def train_and_resume(rank, method, place):
+    with ExitStack() as stack:
+        arguments = rank, method, *open_place(stack, place)
+        loop = Loop(*arguments)
+        loop.run(7)
+        saved = loop.save()
+        whole = loop.run(9)
+        loop = Loop(*arguments)
+        loop.load(saved)
+        np.testing.assert_array_equal(loop.run(9), whole)
+        return whole
+
+
+LOOPS = {
+    "allreduce(compressor=int4)": lambda: train_allreduce("int4", 16),
+    "diloco(allreduce=ring, momentum=0.5, compressor=int8, warmup_steps=4)": lambda: train_diloco(
+        "int8", 7, [[4, 0]] * N, 4
+    ),
+    OVERLAPPED: lambda: train_diloco("int4", 4, [[2, 2]] * N),
+    "allreduce(compressor=bf16)": lambda: train_allreduce("bf16", 16),
+}
+
+
+@pytest.mark.each(4)
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("method", LOOPS)
+def test_a_loop_equals_the_plain_one_and_resumes_bitwise(method, place, pool):
+    models = np.array(pool.run(train_and_resume, method, place))
+    np.testing.assert_allclose(models.mean(0), LOOPS[method](), rtol=0, atol=1e-10)
+    assert method == OVERLAPPED or (models == models[0]).all()
+
+
+def resume_on_two_ranks(rank, method):
+    loop = Loop(rank, method)
+    loop.run(7)
+    saved = loop.save()
+    pair, _ = dist.new_subgroups(2)
+    loop = Loop(rank, method, group=pair)
+    loop.load(saved)
+    before = loop.compute_loss().item()
+    loop.run(9)
+    return loop.compute_loss().item() - before
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("method", [*list(LOOPS)[:2], "async-diloco(compressor=int4)"])
+def test_a_state_loads_on_fewer_ranks(method, pool):
+    assert sum(pool.run(resume_on_two_ranks, method)) < 0
+
+
+def save_alone(rank, passes_group):
+    loop = Loop(rank, OVERLAPPED, group=dist.group.WORLD if passes_group else None)
+    for _ in range(8):
+        loop.run(1)
+        if rank == 0:
+            loop.optimizer.state_dict()
+        dist.barrier()
+    loop.optimizer.close()
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("passes_group", [False, True])
+def test_a_transfer_ends_while_the_other_scripts_wait_in_a_collective(passes_group, pool):
+    pool.run(save_alone, passes_group)
+
+
+def train_by_the_clock(rank):
+    loop = Loop(rank, "async-diloco(compressor=int4)")
+    before = loop.compute_loss().item()
+    loader = range(60)
+    for _ in loader:
+        for _ in loop.optimizer.batches(loader):
+            loop.run(1)
+    loop.optimizer.synchronize()
+    anchor = loop.optimizer._replica.stepper.round.vectors.anchor
+    loop.optimizer.close()
+    return anchor, before, loop.compute_loss().item()
+
+
+@pytest.mark.wide
+def test_timed_rounds_keep_one_anchor(pool):
+    anchors, before, after = map(np.array, zip(*pool.run(train_by_the_clock), strict=True))
+    assert (anchors == anchors[0]).all()
+    assert after.sum() < 0.9 * before.sum()
+
+
+def overflow_once(rank):
+    loop = Loop(rank, "allreduce(compressor=int4)")
+    scaler = torch.amp.GradScaler("cpu", 2.0**20, backoff_factor=2.0**-10)
+    hook = loop.model[2].bias.register_hook(lambda g: g * torch.inf if rank == 1 else g)
+    for _ in range(4):
+        scaler.scale(loop.compute_loss()).backward()
+        scaler.step(loop.optimizer)
+        scaler.update()
+        hook.remove()
+    return flatten(loop.model)
+
+
+def test_an_overflow_in_one_bucket_of_one_rank_leaves_no_trace(pool):
+    expected = [train_allreduce("int4", 3)] * N
+    np.testing.assert_allclose(pool.run(overflow_once), expected, rtol=0, atol=1e-10)
+
+
+def freeze_a_layer(rank, method, dtype):
+    loop = Loop(rank, method, dtype=dtype)
+    before = loop.run(8)
+    loop.model[2].requires_grad_(False)
+    return loop.run(12) - before
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("method", list(LOOPS)[:2])
+def test_the_errors_do_not_move_a_frozen_layer(method, dtype, pool):
+    changes = np.array(pool.run(freeze_a_layer, method, dtype))
+    assert (changes == changes[0]).all()
+    assert changes[0, :-14].any()
+    assert not changes[0, -14:].any()
+
+
+def count_traffic(rank):
+    with simulate_cuda() as device, open_strict_group("cuda") as group:
+        model = nn.Linear(256, 128).to(GPU)
+        optimizer = offbeat.DistributedOptimizer(
+            model, None, "allreduce(compressor=int8)", group=group
+        )
+        inputs = torch.ones(256, device=GPU)
+        device.synchronizations = device.stream_waits = 0
+        model(inputs).sum().backward()
+        optimizer.step()
+        assert device.synchronizations == device.stream_waits == 0
+        return optimizer.bytes_sent
+
+
+@pytest.mark.wide
+def test_a_step_counts_its_bytes_and_never_waits_for_the_gpu(pool):
+    assert sum(pool.run(count_traffic)) == 2 * (N - 1) * 257 * 130
+
+
+def run_on_torch_engine(rank, method, folder):
+    assert_resumed_run_is_exact(method, folder, "4 real", engine="torch")
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("method", CASES)
+def test_the_torch_engine_equals_a_plain_loop(method, pool, tmp_path):
+    pool.run(run_on_torch_engine, method, tmp_path)

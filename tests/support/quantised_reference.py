@@ -1,0 +1,109 @@
+"""The compressed all-reduce in plain PyTorch, tensor by tensor, and training loops that use it."""
+
+import numpy as np
+import torch
+from gossip_ranks import N, flatten, make_problem
+from outer_reference import LOCAL_STEPS, LR, PAIRS, SETTINGS, make_task
+from torch import nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+import offbeat
+
+
+def round_tensor(values, compressor):
+    if compressor == "bf16":
+        return values.float().bfloat16().to(values.dtype)
+    blocks = nn.functional.pad(values, (0, -len(values) % 128)).view(-1, 128)
+    least = blocks.abs().amax(1, keepdim=True).float() * (1 / {"int8": 127, "int4": 7}[compressor])
+    mantissa, exponent = torch.frexp(least.clamp(min=2.0**-126))
+    step = torch.ldexp((256 * mantissa).ceil() / 256, exponent)
+    return ((blocks / step).round() * step).flatten()[: len(values)]
+
+
+class PlainMean:
+    def __init__(self, compressor, sizes):
+        self.compressor = compressor
+        self.sizes = sizes
+        self.errors = {}
+
+    def send(self, sender, values):
+        wanted = values + self.errors.get(sender, 0)
+        tensors = torch.where(values == 0, 0, wanted).split(self.sizes)
+        sent = torch.cat([round_tensor(tensor, self.compressor) for tensor in tensors])
+        self.errors[sender] = wanted - sent
+        return sent
+
+    def __call__(self, rows):
+        total = sum(self.send(i, torch.as_tensor(row)) for i, row in enumerate(rows))
+        return self.send("owners", total * (1 / len(rows)))
+
+
+def train_allreduce(compressor, steps):
+    model, inputs, targets = make_problem()
+    parameters = list(model.parameters())
+    optimizer = torch.optim.AdamW(parameters, lr=LR)
+    average = PlainMean(compressor, [p.numel() for p in parameters])
+    for _ in range(steps):
+        losses = [nn.functional.mse_loss(model(inputs[i]), targets[i]) for i in range(N)]
+        mean = average([parameters_to_vector(torch.autograd.grad(f, parameters)) for f in losses])
+        for p, piece in zip(parameters, mean.split(average.sizes), strict=True):
+            p.grad = piece.view_as(p)
+        optimizer.step()
+    return flatten(model)
+
+
+def train_diloco(compressor, rounds, pairs, warmup=0):
+    """Return the mean model, given each node's steps before and during a transfer."""
+    _, inputs, targets = make_problem()
+    models = [make_problem()[0] for _ in range(N)]
+    optimizers = [torch.optim.AdamW(model.parameters(), lr=LR) for model in models]
+    average = PlainMean(compressor, [p.numel() for p in models[0].parameters()])
+
+    def train(i, steps, batch):
+        for _ in range(steps):
+            optimizers[i].zero_grad()
+            nn.functional.mse_loss(models[i](inputs[batch]), targets[batch]).backward()
+            optimizers[i].step()
+        return parameters_to_vector(models[i].parameters()).detach()
+
+    anchor, *_ = [train(i, warmup, slice(None)) for i in range(N)]
+    outer = torch.optim.SGD([anchor], 0.7, 0.5, nesterov=True)
+    before, during = np.transpose(pairs)
+    for k in range(rounds - warmup):
+        sent = torch.stack([train(i, before[i], i) for i in range(N)])
+        weights = torch.tensor((before + bool(k) * during) / LOCAL_STEPS)[:, None]
+        anchor.grad = average(weights * (anchor - sent)) / weights.mean()
+        outer.step()
+        for i, model in enumerate(models):
+            vector_to_parameters(
+                anchor + (train(i, during[i], i) - sent[i]) / 2, model.parameters()
+            )
+    return np.mean([flatten(model) for model in models], axis=0)
+
+
+ROUNDS = 6
+# Each method, and what returns its mean model after those rounds.
+CASES = {
+    "allreduce(compressor=int4)": lambda: train_allreduce("int4", ROUNDS),
+    "allreduce(compressor=int8)": lambda: train_allreduce("int8", ROUNDS),
+    "allreduce(compressor=bf16)": lambda: train_allreduce("bf16", ROUNDS),
+    "diloco(allreduce=ring, momentum=0.5, compressor=int8, warmup_steps=2)": lambda: train_diloco(
+        "int8", ROUNDS, [[LOCAL_STEPS, 0]] * N, 2
+    ),
+    f"async-diloco(compressor=int4, step_counts={PAIRS})": lambda: train_diloco(
+        "int4", ROUNDS, PAIRS
+    ),
+}
+
+
+def assert_resumed_run_is_exact(method, folder, fleet="4 0.002", **options):
+    """Assert that a run equals the plain loop, and has the simulator's traffic."""
+    settings = SETTINGS if "diloco" in method else SETTINGS | {"work": None}
+    offbeat.run(make_task(), method, fleet, stop={"steps": 4}, folder=folder, **settings, **options)
+    overrides = [f"stop.steps={ROUNDS}"]
+    result = offbeat.resume(folder, overrides=overrides, task=make_task(), progress=False)
+    np.testing.assert_allclose(result.x, CASES[method](), rtol=0, atol=1e-10)
+    simulated = offbeat.run(make_task(), method, N, stop={"steps": ROUNDS}, **settings)
+    for key in ("bytes", "messages"):
+        assert result.facts[key] == simulated.facts[key]
+    return result
