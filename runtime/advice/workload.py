@@ -19,7 +19,7 @@ from offbeat.runtime.experiment.loading import KEYS, from_table
 from offbeat.runtime.experiment.momentum import suggest_momentum
 from offbeat.runtime.experiment.training import (
     find_optimizer_use,
-    has_outer_rounds,
+    has_unequal_jobs,
 )
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
@@ -158,7 +158,7 @@ class Workload:
             if steps_on_server and self.scheduler.get("unit") != "epochs":
                 stretch *= workers
             table["scheduler"] = _stretch(_scale_rates(self.scheduler, rate), stretch)
-        has_even_rounds = isinstance(method, Gossip) and not has_outer_rounds(method)
+        has_even_rounds = isinstance(method, Gossip) and not has_unequal_jobs(method)
         unit = "steps" if has_even_rounds else "gradients"
         length = math.ceil(steps / setting.local_steps) if has_even_rounds else steps * workers
         table["stop"] = {unit: length}

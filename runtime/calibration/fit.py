@@ -27,6 +27,7 @@ from offbeat.runtime.calibration.measure import (
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.experiment.training import has_gradient_rounds, has_outer_rounds
 from offbeat.runtime.run.records import get_column
 from offbeat.workers.fleet.links import describe_switch
 from offbeat.workers.fleet.speeds import Clock, Law
@@ -177,7 +178,9 @@ def fit_costs(measured: Measurement, link: LinkTimes) -> Fit:
     remainder, uses = ("step_s", 1) if is_gossip else ("message_s", 4)
     method = measured.experiment.algorithm
     only_reduces = isinstance(method, Gossip) and not method.channels
-    hides_transfers = measured.experiment.has_outer_rounds
+    hides_transfers = has_outer_rounds(method) or (
+        has_gradient_rounds(method) and method.usual_delay > 0
+    )
     if only_reduces and not hides_transfers and replay.real_s - linked_s > transfers_s:
         # An all-reduce handles each segment while the next one travels, so a slower link will hide
         # some of that time. If this link hides it already, only the rest can be seen.

@@ -264,6 +264,8 @@ def _print_results(results: dict[str, api.Result], folder: Path) -> None:
             print_plain(f"{label}: jobs {', '.join(counts)}")
         if lost := result.facts.get("messages_lost"):
             print_plain(f"{label}: {lost:,} of {result.facts['messages']:,} messages lost")
+        if dropped := result.facts.get("gradients_dropped"):
+            print_plain(f"{label}: {dropped:,} gradients dropped, being older than max_delay")
     if any(result.reason == "interrupted" for result in results.values()):
         print_plain(f"interrupted; continue with: offbeat resume {quote(str(folder))}")
         raise typer.Exit(INTERRUPTED)

@@ -21,6 +21,7 @@ from offbeat.runtime.experiment.engines import Ray, Zmq, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets
 from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.settings import BOUNDS, EARLY_STOPPING
+from offbeat.runtime.experiment.training import is_gradient_or_clip
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.topologies.weights import TOLERANCE
 from offbeat.workers.fleet.fleet import Fleet
@@ -334,6 +335,8 @@ def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages
         yield f"{name}: personal parameters need a server; use local-sgd or pure"
     if experiment.has_outer_rounds:
         yield from find_outer_round_errors(experiment)
+    if experiment.has_gradient_rounds:
+        yield from find_gradient_round_errors(experiment)
     yield from find_contract_errors(experiment, method)
     if isinstance(experiment.work, Compressed):
         yield (
@@ -386,6 +389,24 @@ def find_outer_round_errors(experiment: ExperimentFields) -> Messages:
             f"balance: {name} with these options takes whole batches. Remove balance; "
             "async-diloco gives slow workers fewer steps instead."
         )
+
+
+def find_gradient_round_errors(experiment: ExperimentFields) -> Messages:
+    """Yield what keeps a method from adding plain gradients of whole batches."""
+    name = get_method_name(experiment.algorithm)
+    if experiment.own_loops:
+        yield (
+            f"work: {name} needs gradients, and offbeat.join sends changes of the parameters. Run "
+            "your own loop with offbeat.DistributedOptimizer."
+        )
+    if not is_gradient_or_clip(experiment.given_work):
+        yield (
+            f"work: {name} steps on the mean of plain gradients. Leave work out, and use "
+            "optimizer, scheduler and the method's max_grad_norm and compressor. For local steps, "
+            "use async-diloco."
+        )
+    if experiment.balance is not None:
+        yield f"balance: {name} takes fewer batches from slow workers instead. Remove balance."
 
 
 def find_contract_errors(experiment: ExperimentFields, method: Gossip) -> Messages:
@@ -556,12 +577,17 @@ def find_peer_errors(experiment: ExperimentFields) -> Messages:
             "balance: peers cannot count each other's samples, so they know no epochs. Stop, "
             "evaluate and schedule by steps, or start them with offbeat run."
         )
-    if experiment.has_outer_rounds and counts_epochs:
+    if experiment.has_unequal_jobs and counts_epochs:
         yield (
             "epochs: this method's rounds have no fixed number of gradients, so peers cannot stop "
             "or evaluate by epochs. Use steps, or start them with offbeat run."
         )
     ends_with_run = experiment.scheduler is not None and experiment.scheduler.open_ended
+    if ends_with_run and experiment.has_gradient_rounds:
+        yield (
+            "scheduler: it follows the gradients, of which peers cannot know how many their rounds "
+            "will have. Set the cosine's total, or start them with offbeat run."
+        )
     ends_by_time = ends_with_run and experiment.estimate_schedule_end() is None
     if ends_by_time and all_reduces(experiment.algorithm):
         yield (

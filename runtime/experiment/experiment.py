@@ -283,6 +283,8 @@ class Experiment(ExperimentFields):
             has_momentum = not momentum.replaces_momentum(self.algorithm)
             optimizer = make_mean_optimizer(self.work, self.task, applied, use, has_momentum)
             self._set("mean_optimizer", optimizer)
+            if self.has_gradient_rounds and self.real:
+                optimizer.step_beside_jobs()
             if use != "mean":
                 template = optimizer.steps.build_optimizer()
                 self.notes.extend(

@@ -13,7 +13,9 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import (
     STEPPED_BY_METHOD,
     find_optimizer_use,
-    has_outer_rounds,
+    has_gradient_rounds,
+    has_unequal_jobs,
+    is_gradient_or_clip,
 )
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
@@ -105,7 +107,7 @@ def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, 
     if key == "scheduler":
         return bool(method.schedulable)
     if key == "balance":
-        return value == "" or not has_outer_rounds(method)
+        return value == "" or not has_unequal_jobs(method)
     if key == "work":
         return _takes_work(method, as_work(make_part(WORK, value, seed=0)), "optimizer" in table)
     if not isinstance(method, Gossip):
@@ -120,6 +122,8 @@ def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, 
 def _takes_work(method: Method, work: Work, has_optimizer: bool) -> bool:
     if isinstance(method, Gossip) and (isinstance(work, Compressed) or find_personal_layer(work)):
         return False
+    if has_gradient_rounds(method):
+        return is_gradient_or_clip(work)
     has_own_messages = get_server_input_shapes(work, ANY_SIZE) or (
         get_update_size(work, ANY_SIZE) != ANY_SIZE
     )

@@ -15,8 +15,8 @@ from offbeat.core.state import hash_state, is_offbeat_class
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded, is_builtin
-from offbeat.workers.work.configured import find_local_epochs
-from offbeat.workers.work.contract import Work
+from offbeat.workers.work.configured import find_gradient_clip, find_local_epochs
+from offbeat.workers.work.contract import Work, as_work
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.allreduce import AllReduceSGD
@@ -148,6 +148,14 @@ def has_gradient_rounds(method: object) -> TypeGuard["AsyncAllReduce"]:
 def has_unequal_jobs(method: object) -> bool:
     """Return whether the nodes may finish different numbers of jobs in a round."""
     return has_outer_rounds(method) or has_gradient_rounds(method)
+
+
+def is_gradient_or_clip(work: Work) -> bool:
+    """Return whether the work asks for one plain gradient, and at most for clipping."""
+    rule: Any = as_work(work)
+    if find_gradient_clip(rule) is None:
+        return bool(rule.is_plain_gradient)
+    return not (rule.warmup or rule.total or rule.fresh or rule.epochs)
 
 
 def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_steps: int) -> int:

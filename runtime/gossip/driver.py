@@ -45,7 +45,7 @@ from offbeat.runtime.gossip.node.node import CLOSED
 from offbeat.runtime.gossip.progress import ProgressCommands
 from offbeat.runtime.gossip.recovery import MAX_ROLLBACKS, NodeLost, RecoveringLoop
 from offbeat.runtime.run import signals
-from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
+from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, TRACE_COLUMNS, Records
 from offbeat.runtime.run.signals import Abandoned, abandon_after
 from offbeat.workers.fleet.traffic import Traffic
 
@@ -409,7 +409,9 @@ class GossipDriver(RecoveringLoop):
         self._counts[slot.process, slot.replaced] = counts
         self._rows += report.rows
         self._sent += report.sent
-        self._jobs.update(int(row[3]) for row in report.rows)
+        # A late gradient belongs to the round in which it is sent.
+        column = TRACE_COLUMNS.index("step" if self.experiment.has_gradient_rounds else "read_step")
+        self._jobs.update(int(row[column]) for row in report.rows)
         for k, i, at_s, x, buffers in report.models:
             if k >= self._next_step:
                 self._snapshots.setdefault(k, {})[i] = at_s, x, buffers
@@ -588,6 +590,10 @@ class GossipDriver(RecoveringLoop):
                 slot.limits += 1
 
     def _unpause(self) -> None:
+        if self.experiment.has_gradient_rounds:  # its nodes count them, and stop by themselves
+            command = Notify("limit_gradients", self.stop.gradients or math.inf)
+            for slot in self._slots:
+                self._backend.send(slot.process, command)
         synchronous = not self.experiment.asynchronous
         self._set_limit(self.stop.steps if synchronous and self.stop.steps else math.inf)
 

@@ -21,7 +21,8 @@ class Begin:
 class Notify:
     """Call the method ``event`` of the process's nodes with ``argument``.
 
-    For "extend" it is the new limit on rounds; for "down" and "up" it is a neighbour's index.
+    For "extend" it is the new limit on rounds, and for "limit_gradients" that on the gradients of
+    all nodes. For "down" and "up" it is a neighbour's index.
     """
 
     event: str

@@ -15,6 +15,7 @@ from offbeat.core.errors import PeerError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Effect
+from offbeat.runtime.gossip.node.gradient_node import GradientNode
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node.outer import OuterNode
 from offbeat.runtime.gossip.node.vectors import Vectors
@@ -68,9 +69,9 @@ class NodeJobs(JobLifecycle):
         """Give a node its losses and gradient. Return the trace row and the node's effects."""
         i = node.i
         seconds = end_s - start_s
-        row = end_s, i, number, node.round, node.round + node.job_delay, start_s, end_s
+        row = end_s, i, number, node.job_round, node.round + node.job_delay, start_s, end_s
         is_current = node.job is not None and node.job.number == number
-        if isinstance(node, OuterNode):
+        if isinstance(node, OuterNode | GradientNode):
             self._record_input(i, "set_job_seconds", seconds)
             node.set_job_seconds(seconds)
         effects = node.computed(number, *result)

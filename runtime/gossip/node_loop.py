@@ -37,6 +37,7 @@ from offbeat.runtime.gossip.messages import (
     Query,
 )
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
+from offbeat.runtime.gossip.node.gradient_node import GradientNode
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.node import GossipNode
@@ -121,6 +122,7 @@ class NodeLoop:
         self._queue: deque[Event] = deque()
         self._timers: list[tuple[float, int, Event]] = []
         self._timer_order = itertools.count()
+        self._deadlines_s: dict[int, float] = {}  # by node, the last one that has a timer
         self._outgoing: list[Envelope] = []
         self._local_messages: deque[Envelope] = deque()  # between nodes of this process
         self._jobs: deque[tuple[int, Compute, float]] = deque()  # node, job, time of request
@@ -456,6 +458,8 @@ class NodeLoop:
     def _start_nodes(self) -> None:
         for i, node in self.nodes.items():
             self._last_progress_s[i] = time.monotonic()
+            if isinstance(node, GradientNode):
+                node.read_clock = self.now_s
             # A replay may have other stop rules than this start, and so another schedule.
             followed = () if node.followed is None else (node.followed[0], *node.followed[1])
             if self._states is None:
@@ -498,7 +502,7 @@ class NodeLoop:
         if event == "extend":
             self._limits += 1
         for i, node in self.nodes.items():
-            if event == "extend" or args[0] in node.neighbours:
+            if event in ("extend", "limit_gradients") or args[0] in node.neighbours:
                 self._record_input(i, event, *args)
                 self._last_progress_s[i] = time.monotonic()
                 closed = node.counts["closed"]
@@ -542,6 +546,17 @@ class NodeLoop:
             elif effect.round == self._intervals.find_next_step(effect.round - 1):
                 snapshot = (effect.round, i, self.now_s(), to_numpy(effect.model), effect.buffers)
                 self._report.models.append(snapshot)
+        if isinstance(node := self.nodes[i], GradientNode):
+            deadline_s = node.deadline_s
+            if deadline_s not in (math.inf, self._deadlines_s.get(i)):
+                self._deadlines_s[i] = deadline_s
+                # By way of the queue, which may hold the job's result.
+                self._schedule(deadline_s, partial(self._put, partial(self._close_if_due, node)))
+
+    def _close_if_due(self, node: GradientNode) -> None:
+        if node.deadline_s <= self.now_s():
+            self._record_input(node.i, "close_round")
+            self._apply_effects(node.i, node.close_round())
 
     def _post(self, i: int, send: Send, is_repeat: bool) -> None:
         """Send a message now, or after the time that its emulated link takes."""
@@ -587,7 +602,7 @@ class NodeLoop:
         if self._compute_elsewhere is not None:
             self._compute_elsewhere(i, job)
             return None
-        if isinstance(node, OuterNode):  # else each step of its all-reduce would wait for a job
+        if isinstance(node, OuterNode | GradientNode):  # else its all-reduce would wait for a job
             self._job_thread.submit(lambda: self.computed(i, job.number, *node.compute_job(job)))
             return None
         with self._lock:  # a new query is not handled until the job's result has been

@@ -37,6 +37,9 @@ class ProgressCommands:
         self.is_needed = experiment.schedule_follows_run and (
             self._counts_gradients or self._length.depends_on_time
         )
+        if experiment.has_gradient_rounds:  # its nodes count the gradients, and need only the end
+            is_estimated = experiment.stop.steps or experiment.stop.seconds
+            self.is_needed = bool(self._length.ends and is_estimated)
 
     def is_due(self, gradients: int, time_s: float) -> bool:
         """Return whether the nodes should be told again."""

@@ -58,6 +58,8 @@ def _find_rates(
     in_epochs = experiment.scheduler is not None and experiment.scheduler.unit == "epochs"
     is_gossip = isinstance(experiment.algorithm, Gossip)
     method_unit = 1 if in_epochs and not is_gossip else step_gradients
+    if experiment.has_gradient_rounds:  # its schedule counts the gradients per node
+        method_unit = experiment.fleet.workers
     if (schedule := experiment.bind_method_schedule()) is not None:
         return schedule.factor, method_unit
     shards = experiment.task.workers

@@ -40,6 +40,20 @@ class MeanOptimizer:
         self.steps = steps
         self.progress: RunProgress | None = None
         self.round = 0
+        self._is_beside_jobs = False
+
+    def step_beside_jobs(self) -> None:
+        """From now on, do not wait for a job that another thread computes.
+
+        Raises:
+            ConfigError: The optimiser needs the global generators, which that job has seeded.
+        """
+        if self.steps.is_random():
+            raise ConfigError(
+                "optimizer: its step draws random numbers, which nodes that step during a batch "
+                "cannot draw alike. Use another optimiser, or allreduce."
+            )
+        self._is_beside_jobs = True
 
     def init_state(self, x: Array) -> WorkerState:
         """Return the state of a new optimiser."""
@@ -85,7 +99,8 @@ class MeanOptimizer:
 
     def _step_vector(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
         rows = {name: values[None] for name, values in state.items()}
-        return self.steps.apply_gradient(x, gradient, rows, index, self.progress)
+        apply = self.steps.apply_beside_jobs if self._is_beside_jobs else self.steps.apply_gradient
+        return apply(x, gradient, rows, index, self.progress)
 
     def _step_rows(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
         stepped = self._step_vector(x[0], gradient[0], state, index)

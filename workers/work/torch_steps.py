@@ -33,7 +33,7 @@ from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.torch.execution import POOL
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch.model import TorchModel
-from offbeat.workers.tasks.torch.samples import generators
+from offbeat.workers.tasks.torch.samples import drawn, generators
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
@@ -68,6 +68,8 @@ class TorchSteps(LocalSteps):
     Raises:
         ConfigError: The optimiser cannot be made, cannot step, or has state that cannot be kept.
     """
+
+    _stand_in: TorchModel | None = None  # has the model's parameters, for ``apply_beside_jobs``
 
     def __init__(
         self,
@@ -122,7 +124,8 @@ class TorchSteps(LocalSteps):
             self._measure_state(torch.tensor(task.initial(0), device=self._model.device))
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "_optimizers"}
+        rebuilt = "_optimizers", "_stand_in"
+        return {name: value for name, value in vars(self).items() if name not in rebuilt}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _optimizers=WeakKeyDictionary())
@@ -397,22 +400,70 @@ class TorchSteps(LocalSteps):
             The new model, which is a tensor if ``x`` is one.
         """
         self._follow_model()
+        with generators(self._model.device) as seed:
+            seed(index)
+            return self._step_model(self._model, x, gradient, state, index, progress)
+
+    def apply_beside_jobs(
+        self,
+        x: Array,
+        gradient: Array,
+        state: WorkerState,
+        index: int,
+        progress: RunProgress | None = None,
+    ) -> Array:
+        """Like ``apply_gradient``, while another thread uses the module and the generators."""
+        if self._stand_in is None or self._stand_in.device != self._model.device:
+            self._stand_in = self._make_stand_in()
+        return self._step_model(self._stand_in, x, gradient, state, index, progress)
+
+    @synchronized
+    def _make_stand_in(self) -> TorchModel:
+        """Return a model of the same parameters, and build all that has to read the real one."""
+        self._follow_model()
+        module = nn.ParameterList(nn.Parameter(p.data) for p in self._model.parameters())
+        model = TorchModel(module, None, _no_arguments)
+        model.device = self._model.device
+        assert self._layout is not None
+        optimizer = self._build(model)
+        self._optimizers[model] = SharedOptimizer(optimizer, model.parameters(), self._layout)
+        self._set_rates(optimizer, 0, self.lr_schedule)
+        return model
+
+    @synchronized
+    def is_random(self) -> bool:
+        """Return whether a step draws from the global generators."""
+        x = self._model.read_parameters()
+        with generators(self._model.device):
+            before = drawn()  # of the CPU; on a device only the results show it
+            first, second = (
+                to_numpy(self._step_model(self._model, x, x + 0.5, self.init_state(1, x), 1, None))
+                for _ in range(2)
+            )
+            return drawn() != before or not np.array_equal(first, second, equal_nan=True)
+
+    def _step_model(
+        self,
+        model: TorchModel,
+        x: Array,
+        gradient: Array,
+        state: WorkerState,
+        index: int,
+        progress: RunProgress | None,
+    ) -> Array:
         y = _copy_vector(self._load(x))
         schedule = self.follow_run(index, progress).lr_schedule
         g = self._load(gradient)
         g = _copy_vector(g) if self._may_write_gradient else g.contiguous()
 
-        def train(model: TorchModel, seeded: Seeded, item: int) -> None:
-            def set_gradient(step: int) -> Tensor:
-                self._set_gradient(model, g)
-                return torch.zeros(())
+        def set_gradient(step: int) -> Tensor:
+            self._set_gradient(model, g)
+            return torch.zeros(())
 
-            with seeded(index), model.loaded(y):
-                with self._use_optimizer(model, state, 0) as optimizer:
-                    self._train(model, optimizer, set_gradient, np.array([index]), schedule)
-                _collect_parameters(model, y)
-
-        map_jobs(self._model, train, [0])
+        with model.loaded(y):
+            with self._use_optimizer(model, state, 0) as optimizer:
+                self._train(model, optimizer, set_gradient, np.array([index]), schedule)
+            _collect_parameters(model, y)
         return y if is_tensor(x) else to_numpy(y)
 
     def step_on_gradient(

@@ -129,6 +129,8 @@ class RankDriver(RecoveringLoop):
 
     def _fetch_stopped(self, with_states: bool) -> None:
         """Fetch what the start or the end of the run needs, after which no failure does harm."""
+        if self.experiment.has_gradient_rounds and self._is_launched:
+            self._call_all("await_late_job")
         self._take_snapshot()
         if with_states and not self._states:
             self._states = self._call_all("read_state")
@@ -165,7 +167,7 @@ class RankDriver(RecoveringLoop):
         if self.length.depends_on_time or is_uneven:
             progress = self.length.plan_round(self._round, began_s, self.gradients)
             self._call_all("follow", self._round, *progress)
-            if self.experiment.has_outer_rounds:
+            if self.experiment.has_unequal_jobs:
                 total = progress.total if progress.total < math.inf else None
                 self.records.note({"event": SCHEDULE_EVENT, "round": self._round, "total": total})
         self._states = []

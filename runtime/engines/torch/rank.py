@@ -18,6 +18,7 @@ from offbeat.runtime.distributed.node import DistributedNode, DistributedOuterNo
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.engines.torch.group import RankLost
+from offbeat.runtime.engines.torch.late_jobs import RankGradientNode
 from offbeat.runtime.engines.torch.link_probe import measure_ranks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.network import Network
@@ -66,16 +67,23 @@ class RankNode:
         self._group = group
         network = Network(experiment)
         dtype = torch.from_numpy(np.empty(0, network.dtype)).dtype
-        node_class = DistributedOuterNode if experiment.has_outer_rounds else DistributedNode
+        node_class: type[DistributedNode | RankGradientNode] = DistributedNode
+        if experiment.has_unequal_jobs:
+            node_class = DistributedOuterNode if experiment.has_outer_rounds else RankGradientNode
         with self._computing():
             transport = _RankTransport(group, self._device, dtype)
             transport.counts_stream_waits = True  # or the next job's time would include the wait
             self._node = node_class(network, transport)
         self._node.limit = 0
         self._lifecycle = NodeJobs(experiment)
-        self.computing: int | None = None  # the number of the current job; any thread may read it
+        self._job: int | None = None  # that this thread computes
         if self._device.type == "cpu":
             retain_freed_memory()  # every round frees and allocates whole models
+
+    @property
+    def computing(self) -> int | None:
+        """The number of the current job. Any thread may read it."""
+        return self._node.computing if isinstance(self._node, RankGradientNode) else self._job
 
     def start(self, state: Mapping[str, Any] | None, now_s: float) -> RankReport:
         """Start the node, or continue from ``state``. ``now_s`` is the run's time."""
@@ -98,12 +106,21 @@ class RankNode:
     def run_until(self, rounds: int, now_s: float) -> RankReport:
         """Train until this many rounds are complete. ``now_s`` is the run's time."""
         zero_s = time.monotonic() - now_s
+        if isinstance(self._node, RankGradientNode):
+            self._node.read_clock = lambda: time.monotonic() - zero_s
         with self._computing():
             self._node.extend(rounds)
             return self._compute_jobs(zero_s)
 
+    def await_late_job(self) -> None:
+        """Wait for a job that has outlasted the last chunk, if there is one."""
+        if isinstance(self._node, RankGradientNode):
+            self._node.join_thread()
+
     def read_model(self) -> tuple[NDArray, NDArray | None]:
         """Return the node's model ``[d]`` and its buffers."""
+        if self._node.i == 0:  # under torchrun, the driver is about to use this rank's module
+            self.await_late_job()
         return to_numpy(self._node.model), self._node.buffers
 
     def read_state(self) -> dict[str, Any]:
@@ -117,13 +134,15 @@ class RankNode:
 
     def _compute_jobs(self, zero_s: float) -> RankReport:
         node = self._node
+        if isinstance(node, RankGradientNode):
+            return RankReport(node.run_rounds(self._lifecycle), dict(node.counts), {})
         rows: list[tuple[float, ...]] = []
         while (job := node.job) is not None:
             start_s = time.monotonic() - zero_s
             self._lifecycle.begin_job(node, job.number, start_s)
-            self.computing = job.number
+            self._job = job.number
             result = node.compute_job(job, in_place=True)
-            self.computing = None
+            self._job = None
             end_s = time.monotonic() - zero_s
             # This node sends its own messages, so its effects are not needed.
             rows.append(self._lifecycle.end_job(node, job.number, result, start_s, end_s)[0])

@@ -340,7 +340,7 @@ class StandalonePolicy(DrivenPolicy):
 
     def _count_gradients(self, rounds: int) -> int:
         """Return this peer's gradients in its first ``rounds``, or so far if those are uneven."""
-        if self.experiment.has_outer_rounds:
+        if self.experiment.has_unequal_jobs:
             return self.records.arrivals
         return rounds * self.experiment.work.steps
 

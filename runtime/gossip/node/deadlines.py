@@ -77,7 +77,9 @@ class Deadlines(Stateful):
     @property
     def slack_s(self) -> float:
         """How much longer a round waits for a punctual node."""
-        return max(self.slack * self.typical_s, MIN_SLACK_S)
+        # A node that misses the round loses the time of a transfer too, unless that overlaps.
+        transfer_s = 0.0 if self._overlaps else self.transfer_s
+        return max(self.slack * self.typical_s, transfer_s, MIN_SLACK_S)
 
 
 def _measure_spread(durations_s: Sequence[float]) -> float:

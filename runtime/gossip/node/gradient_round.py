@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
 
 EARLY_SHARE = 0.75  # of the punctual nodes' step, after which a late node sends, to delay nobody
-MAX_UNSENT = 2  # gradients, with which even a straggler waits
+MAX_UNSENT = 2  # gradients that have not arrived, with which even a straggler waits
 MAX_BACKOFF = 6  # doublings of the deadline, while rounds have no gradient
 
 
@@ -118,11 +118,13 @@ class GradientRound(Stateful):
         If the node ``has_sent`` in the current round, the gradient is part of the next. A node that
         was late once waits too. If it went on, it would stay out of phase and always be stale.
         """
-        unsent = self.contributors[node].unsent
-        unsent.append(gradient)
+        contributor = self.contributors[node]
+        contributor.unsent.append(gradient)
         own_round = self.number + has_sent
         if self.deadlines.is_straggler(node):
-            return own_round if len(unsent) >= MAX_UNSENT else 0
+            # On slow links it would otherwise send more gradients than the punctual nodes do.
+            in_transfer = has_sent and contributor.was_in_time
+            return own_round if len(contributor.unsent) + in_transfer >= MAX_UNSENT else 0
         return own_round + 1 - self._method.usual_delay
 
     def is_expected(self, node: int, started_s: float | None) -> bool:

@@ -6,6 +6,7 @@ from offbeat.runtime.experiment.checks import find_real_clock_errors, raise_firs
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.asynchronous import AsynchronousNode
 from offbeat.runtime.gossip.node.effects import Compute
+from offbeat.runtime.gossip.node.gradient_node import GradientNode
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node.outer import OuterNode
@@ -31,6 +32,8 @@ def make_node(
     node_class: type[GossipNode] = AsynchronousNode if experiment.asynchronous else SynchronousNode
     if experiment.has_outer_rounds:
         node_class = OuterNode
+    elif experiment.has_gradient_rounds:
+        node_class = GradientNode
     return node_class(
         Network(experiment, is_pipelined), i, incarnation=incarnation, joining=joining
     )

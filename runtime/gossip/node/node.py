@@ -316,6 +316,11 @@ class GossipNode(ABC, Stateful):
         return self.network.experiment.work
 
     @property
+    def job_round(self) -> int:
+        """The round in which the current job started."""
+        return self.round
+
+    @property
     def job_delay(self) -> int:
         """How many rounds after the current one the result of the current job is sent."""
         return 0
