@@ -152,7 +152,8 @@ class GossipStepper(RoundStepper):
         self._catch_up()
 
     def _restart_or_refuse(self) -> None:
-        self._connection.exchanges.wait_for_all(lambda kind: self._refuse_edit())  # if others go on
+        # It is refused if the others go on.
+        self._connection.exchanges.wait_for_all(lambda kind: self._refuse_edit(), lambda: None)
         if not self._restart_if_loaded(has_changed=True):
             self._refuse_edit()
 
