@@ -22,6 +22,13 @@ N = 3
 SAMPLES = 136  # 23 batches per rank, of which the last are shorter
 STEPS = 12  # per epoch, of two batches each
 LR = 0.02
+METHOD = None
+
+
+@pytest.fixture(autouse=True, params=["async-diloco", "async-allreduce"])
+def asynchronous_method(request, monkeypatch):
+    """The ranks receive this module's variables with each function."""
+    monkeypatch.setitem(globals(), "METHOD", request.param)
 
 
 @pytest.fixture(scope="module")
@@ -63,12 +70,14 @@ def fit(folder, resume=None, members=(), callbacks=(), loader=(), lock_step=Fals
 
         def configure_optimizers(self):
             inner = torch.optim.SGD(self.parameters(), LR)
-            optimizer = offbeat.DistributedOptimizer(self, inner, "async-diloco", local_steps=4)
+            steps = 4 if "diloco" in method else 1
+            optimizer = offbeat.DistributedOptimizer(self, inner, method, local_steps=steps)
             scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     torch.manual_seed(0)
     batches, validated = [], []
+    method = settings.pop("method", METHOD)
     module = type("Custom", (Module,), dict(members))()
     if settings.pop("scales", False):  # Lightning makes a scaler only for a GPU
         scaler = torch.amp.GradScaler("cpu")
@@ -287,3 +296,11 @@ def test_what_needs_lock_step_gets_it_with_a_warning(reason, settings, pool, tmp
     assert [len(one.batches) for one in ranks] == [len(one.batches) for one in expected]
     # The ranks divide each step's samples in another way.
     np.testing.assert_allclose(ranks[0].model, expected[0].model, atol=5e-3)
+
+
+@pytest.mark.parametrize("asynchronous_method", ["async-allreduce"], indirect=True)
+def test_gradient_clip_val_clips_the_mean(pool, tmp_path):
+    settings = {"gradient_clip_val": 0.05, "members": {"in_step": lambda *_: None}}
+    ours = run(pool, tmp_path, lock_step=True, **settings)[0]
+    theirs = run(pool, tmp_path, method="allreduce", **settings)[0]
+    assert ours.model == pytest.approx(theirs.model, abs=1e-6)

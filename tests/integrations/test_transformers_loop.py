@@ -21,6 +21,13 @@ N = 3
 SAMPLES = 136  # 23 batches per rank, of which the last are shorter
 STEPS = 12  # per epoch, of two batches each
 LR = 0.02
+METHOD = None
+
+
+@pytest.fixture(autouse=True, params=["async-diloco", "async-allreduce"])
+def asynchronous_method(request, monkeypatch):
+    """The ranks receive this module's variables with each function."""
+    monkeypatch.setitem(globals(), "METHOD", request.param)
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +72,8 @@ def train(rank, folder, resume=None, hooks=(), in_step=None, options=(), **setti
     torch.manual_seed(0)
     batches, callback = [], TrainerCallback()
     vars(callback).update(hooks)
-    options = {"algorithm": "async-diloco", "train_dataset": Samples(), **dict(options)}
+    options = {"algorithm": METHOD, "train_dataset": Samples(), **dict(options)}
+    options["local_steps"] = 4 if "diloco" in options["algorithm"] else 1
     with pretend_torchrun(), collect_warnings() as warnings:
         arguments = TrainingArguments(
             folder,
@@ -78,9 +86,7 @@ def train(rank, folder, resume=None, hooks=(), in_step=None, options=(), **setti
             use_cpu=True,
             **settings,
         )
-        trainer = Recording(
-            Model(1, 1), arguments, eval_dataset=Samples(), local_steps=4, **options
-        )
+        trainer = Recording(Model(1, 1), arguments, eval_dataset=Samples(), **options)
         trainer.add_callback(callback)
         trainer.train(resume and str(resume))
     model = flatten(trainer.model)
@@ -198,3 +204,11 @@ def test_a_collective_in_a_later_step_is_an_error_that_names_the_fix(pool, tmp_p
 
     assert "lock_step=True" in str(pool.run(fail))
     pool.restart()
+
+
+@pytest.mark.parametrize("asynchronous_method", ["async-allreduce"], indirect=True)
+def test_max_grad_norm_clips_the_mean(pool, tmp_path):
+    settings = {"max_grad_norm": 0.05, "optim": "sgd", "in_step": bool}
+    ours = run(pool, tmp_path, options={"lock_step": True}, **settings)[0]
+    theirs = run(pool, tmp_path, options={"algorithm": "allreduce"}, **settings)[0]
+    np.testing.assert_allclose(ours.model, theirs.model, rtol=0, atol=1e-6)

@@ -338,9 +338,9 @@ def test_subgroups_equal_that_plain_loop_too(is_sharded, pool):
 
 
 def train_on_gpu(rank, compressor):
-    with simulate_cuda():
+    with simulate_cuda(), open_strict_group("cuda") as group:
         model = Tagged().to("cuda:1")
-        script = Script(f"{LATE}(compressor={compressor})", model, group=open_strict_group())
+        script = Script(f"{LATE}(compressor={compressor})", model, group=group)
         before = model(range(SAMPLES)).item()
         rounds = script.finish()
         assert model(range(SAMPLES)).item() < before / 2

@@ -16,15 +16,22 @@ import offbeat
 
 pytestmark = pytest.mark.wide
 
-METHODS = ["async-diloco", "allreduce"]
+METHOD = None
+METHODS = [pytest.param(None, id="asynchronous"), "allreduce"]
+
+
+@pytest.fixture(autouse=True, params=["async-diloco", "async-allreduce"])
+def asynchronous_method(request, monkeypatch):
+    """The ranks receive this module's variables with each function."""
+    monkeypatch.setitem(globals(), "METHOD", request.param)
 
 
 class Script:
     """A linear decay over ``total`` steps. The last rank is slow."""
 
-    def __init__(self, total, method="async-diloco", **options):
+    def __init__(self, total, method=None, **options):
         self.model = make_model()
-        self.optimizer = wrap(self.model, method, **options)
+        self.optimizer = wrap(self.model, method or METHOD, **options)
         self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda k: 1 - k / total)
         self.batches = self.steps = 0
 

@@ -37,7 +37,7 @@ def train():
     model = torch.nn.Linear(1000, 1000)
     inner = None if method == "motef" else torch.optim.SGD(model.parameters(), lr=0.01)
     optimizer = offbeat.DistributedOptimizer(model, inner, method, topology or None)
-    if method == "async-diloco":
+    if method.startswith("async"):
         return train_shares(model, optimizer)
     for step in range(3 if rank == 0 and ending in ("early", "synchronize") else 6):
         if rank == 2 and step >= 4:
@@ -105,12 +105,14 @@ def test_ranks_end_cleanly_with_messages_in_flight(launcher, method, topology, e
 
 
 @pytest.mark.parametrize(("launcher", "ending"), [("env", "destroy"), ("torchrun", "return")])
-def test_ranks_that_end_without_close_serve_a_straggler_first(launcher, ending, tmp_path):
-    assert_clean_end(*launch(tmp_path, launcher, "async-diloco", "", ending))
+@pytest.mark.parametrize("method", ["async-diloco", "async-allreduce"])
+def test_ranks_that_end_without_close_serve_a_straggler_first(method, launcher, ending, tmp_path):
+    assert_clean_end(*launch(tmp_path, launcher, method, "", ending))
 
 
-def test_an_exception_with_an_update_in_flight_ends_the_job(tmp_path):
-    codes, outputs = launch(tmp_path, "env", "async-diloco", "", "raise")
+@pytest.mark.parametrize("method", ["async-diloco", "async-allreduce"])
+def test_an_exception_with_an_update_in_flight_ends_the_job(method, tmp_path):
+    codes, outputs = launch(tmp_path, "env", method, "", "raise")
     assert codes == [1] * RANKS, outputs
     assert "a bug in the script" in outputs[1]
 
