@@ -1,4 +1,4 @@
-"""The all-reduce by parts in the simulator, on live nodes, and between ZeroMQ processes."""
+"""The all-reduce by parts in the simulator, on live nodes, and between real processes."""
 
 import numpy as np
 import pytest
@@ -29,8 +29,9 @@ def test_the_simulator_equals_a_plain_loop(method, tmp_path):
 
 @pytest.mark.wide
 @pytest.mark.parametrize("method", list(CASES)[::4])
-def test_zeromq_processes_equal_a_plain_loop_and_their_replay(method, tmp_path):
-    result = assert_resumed_run_is_exact(method, tmp_path, engine="zmq")
+@pytest.mark.parametrize("engine", ["zmq", "ray(workers_per_actor=2)"])
+def test_processes_equal_a_plain_loop_and_their_replay(method, engine, tmp_path):
+    result = assert_resumed_run_is_exact(method, tmp_path, engine=engine)
     np.testing.assert_array_equal(offbeat.replay(tmp_path, task=make_task()).x, result.x)
 
 
