@@ -98,7 +98,7 @@ class GradientRoundsLoop(SynchronousLoop):
         self._run_jobs(sent_s)
         rounds.send([rounds.take_gradients(i) for i in range(self.n)], self.node.x)
         buffers = self._average_buffers()
-        arrival_s = self._transfer._arrival_s
+        arrival_s = self._transfer.arrival_s
         self._run_jobs(arrival_s)
         mean, _ = rounds.receive((arrival_s - sent_s).tolist())
         self.arithmetic.set_buffers(buffers)

@@ -37,7 +37,7 @@ class SimulatedTransfer:
     """
 
     _result: Result
-    _arrival_s: NDArray  # at each node
+    arrival_s: NDArray  # at each node
 
     def __init__(self, loop: SynchronousLoop) -> None:
         self._loop = loop
@@ -65,16 +65,16 @@ class SimulatedTransfer:
         halves = 1 if is_gathered else 2
         loop.bytes += halves * (loop.n - 1) * nbytes
         loop.messages += halves * network.all_reduce.messages // 2
-        self._arrival_s = loop.timer.find_transfer_end(loop.round, loop.end_s, nbytes, is_gathered)
+        self.arrival_s = loop.timer.find_transfer_end(loop.round, loop.end_s, nbytes, is_gathered)
         self._result = Result(mean, (), update.reports)
 
     def is_done(self, node: int) -> bool:
         """Return whether the node's clock has passed the arrival."""
-        return bool(self._loop.end_s[node] >= self._arrival_s[node])
+        return bool(self._loop.end_s[node] >= self.arrival_s[node])
 
     def take_result(self) -> Result:
         """Return the result, and advance the clocks of the nodes that have waited for it."""
-        self._loop.clock.end_s = np.maximum(self._loop.end_s, self._arrival_s)
+        self._loop.clock.end_s = np.maximum(self._loop.end_s, self.arrival_s)
         return self._result
 
 
