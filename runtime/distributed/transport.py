@@ -178,7 +178,7 @@ class Transport:
         self.ranks = dist.get_process_group_ranks(group)
         self.device = torch.device("cpu") if host_backend else choose_wire_device(group, device)
         self._dtype = dtype
-        self._host_backend = host_backend
+        self._has_host_backend = host_backend is not None
         self._side: Transport | None = None
         self._sent_capacities: dict[Hashable, Size] = {}  # by key, neighbour and place
         self._received_capacities: dict[Hashable, Size] = {}
@@ -303,8 +303,8 @@ class Transport:
         self, target: Tensor, source: Tensor, received: list[int], sent: list[int]
     ) -> dist.Work:
         """Start to exchange pieces of these lengths. The caller keeps both tensors alive."""
-        if self._host_backend is not None:  # torch's function needs a whole process group
-            return self._host_backend.alltoall_base(target, source, received, sent)
+        if self._has_host_backend:  # torch's function needs a whole process group
+            return self.group.alltoall_base(target, source, received, sent)
         return dist.all_to_all_single(target, source, received, sent, self.group, async_op=True)
 
     def open_for_threads(self) -> "Transport":
@@ -312,7 +312,7 @@ class Transport:
 
         A thread's collectives on a shared group would have no fixed order among the script's.
         """
-        if self._host_backend is not None:
+        if self._has_host_backend:
             return self
         if self._side is None:
             name = torch.tensor([secrets.randbits(62)])
@@ -331,7 +331,7 @@ class Transport:
 
     def start_thread(self, function: Callable[[], None]) -> Exchange:
         """Run a ``function`` that makes collectives. No other may start until it is finished."""
-        assert self._host_backend is not None
+        assert self._has_host_backend
         exchange = Exchange(self.group, {})
         exchange.requests = [ThreadRequest(function)]
         self._posted.append(exchange)

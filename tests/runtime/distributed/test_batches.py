@@ -7,7 +7,8 @@ import signal
 import threading
 import time
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
@@ -310,6 +311,28 @@ def test_any_rank_reads_the_mean_over_all_batches_and_each_ranks_steps(method, p
         assert one.means == {"loss": pytest.approx(np.concatenate(values).mean())}
         assert (one.steps, one.counts) == ([*map(len, values)], {"loss": 12 * N})
         assert min(one.seconds_waited) > 0
+
+
+def close_twice(rank, method):
+    """A forked loader would crash if it collected gloo's connections as garbage."""
+    scripts, counts = [], []
+    for _ in range(2):
+        scripts.append(Script(method).run_until(4))
+        scripts[-1].optimizer.close()
+        names = []
+        for path in Path("/proc/self/task").glob("*/comm"):
+            with suppress(OSError):  # that thread has just ended
+                names.append(path.read_text())
+        counts.append(sum("gloo" in name for name in names))
+    assert 0 < counts[1] <= counts[0]
+
+
+@pytest.mark.each(3)
+@pytest.mark.parametrize(
+    "method", [LATE, f"{ASYNC}(compressor=int8)", "allreduce(compressor=int4)"]
+)
+def test_a_closed_wrapper_keeps_no_connections(method, pool):
+    pool.run(close_twice, method)
 
 
 def stop_epoch_by_signal(rank, method, workers):

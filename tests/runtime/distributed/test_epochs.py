@@ -102,6 +102,7 @@ def prefetch_on_thread(rank):
     return script.steps
 
 
+@pytest.mark.parametrize("asynchronous_method", ["async-diloco"], indirect=True)
 def test_a_thread_may_draw_the_batches(pool):
     assert sum(pool.run(prefetch_on_thread)) == 40 * N
 
@@ -125,6 +126,7 @@ def use_accelerate(rank):
     return batches
 
 
+@pytest.mark.parametrize("asynchronous_method", ["async-diloco"], indirect=True)
 def test_a_shuffled_loader_of_accelerate_begins_a_second_pass_alone(pool):
     if find_spec("accelerate") is None:
         pytest.skip("accelerate is not installed")
