@@ -1,13 +1,14 @@
-"""Follow `offbeat.advise` in the four cases of ``race.py``, with its CNN.
+"""Follow `offbeat.advise` in four cases of ``race.py``, with its CNN at 200 steps of 50 ms.
 
 The advice is given the nominal speeds and links, and measures the methods' costs. The loop that it
 prints then runs on the race's real ranks, and is lengthened if it misses the race's target. The
-contenders' times come from the race's results file; runs that it lacks are made.
+contenders' times come from the results file; runs that it lacks are made.
 
 The stages "costs" and "real" need an idle machine. The stage "search" counts processor time.
 """
 
 import json
+import os
 import time
 from contextlib import closing
 from functools import partial
@@ -16,9 +17,8 @@ from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
-import race  # first, because it limits the threads
+os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 
-# isort: split
 import torch
 import torch.distributed as dist
 from common import arguments, finish, where
@@ -27,8 +27,8 @@ from race_prediction import build_fleet
 from race_problems import PROBLEMS, compute_loss
 from race_results import Results
 from race_search import DDP_STEPS, LENGTHS, SEEDS, Search
-from race_settings import DDP, RACE_CASES, RANKS, Run
-from race_training import Device, RandomBatches, warm_up
+from race_settings import DDP, POWER_SGD, RANKS, Run
+from race_training import Device, build_loader, warm_up
 from race_zmq import Sleeper, shape_loopback
 from shaped_links import SERVER_PORT
 
@@ -44,6 +44,13 @@ PROBLEM = PROBLEMS[NAME]
 MINUTES = 20  # enough for the race's length on one core
 MAX_LAG = 0.2  # behind the best contender
 MAX_ERROR = 0.25  # of the predicted speed-up
+USUAL_RIVALS = [DDP, POWER_SGD, "post-local SGD, period 8", "motef", "choco", "async-diloco"]
+RIVALS = {
+    "neither": USUAL_RIVALS,
+    "stragglers": [*USUAL_RIVALS, "balanced allreduce"],
+    "slow links": USUAL_RIVALS,
+    "both": USUAL_RIVALS,
+}
 
 
 def describe_run(case: str, seed: int = 0) -> Run:
@@ -89,11 +96,10 @@ def train_rank(code: str, run: Run) -> tuple[float, float] | None:
     def compute_batch_loss(model: torch.nn.Module, rows: torch.Tensor) -> torch.Tensor:
         starts_s.append(time.monotonic())
         inputs, targets = train[rows]
-        device.start_pass(inputs, targets)
+        device.start_pass(len(rows))
         return compute_loss(model(inputs), targets)
 
-    batches = RandomBatches(len(train), PROBLEM.batch, LENGTHS[-1], run.seed)
-    loader = torch.utils.data.DataLoader(range(len(train)), batch_sampler=batches)
+    loader = build_loader(run._replace(steps=LENGTHS[-1]), None)
     names = {"model": model, "loader": loader, "compute_loss": compute_batch_loss}
     names |= {"torch": torch, "offbeat": offbeat}
     exec(code, names)
@@ -111,7 +117,7 @@ def train_with_server(table: dict[str, Any], run: Run) -> tuple[float, float]:
     network = torch.nn.Sequential(
         torch.nn.Unflatten(1, tuple(images.shape[1:])), PROBLEM.build_model(run.seed)
     )
-    model = Sleeper(network, RACE_CASES[run.case])
+    model = Sleeper(network, run)
     task = offbeat.TorchTask(model, compute_loss, data, batch=PROBLEM.batch, partition="contiguous")
     shape_loopback(run.bandwidth)
     engine = f"zmq(bind='tcp://127.0.0.1:{SERVER_PORT}', suspect_after_s=10)"
@@ -148,10 +154,10 @@ def follow_advice(advice: offbeat.Advice, case: str, target: float, path: Path) 
 def main() -> None:
     args = arguments(
         __doc__,
-        results={"type": Path, "default": Path("race.jsonl"), "help": "the runs of race.py"},
+        results={"type": Path, "default": Path("race.jsonl"), "help": "the rivals' runs"},
         out={"type": Path, "default": Path("runs/race-advice"), "help": "keeps every run"},
         until={"choices": ["costs", "search", "real"], "default": "real", "help": "the last stage"},
-        cases={"nargs": "+", "choices": list(RACE_CASES), "default": list(RACE_CASES)},
+        cases={"nargs": "+", "choices": list(RIVALS), "default": list(RIVALS)},
     )
     if args.quick:
         raise SystemExit("This benchmark has no quick form. Select one case with --cases.")
@@ -168,8 +174,7 @@ def main() -> None:
     figures = {}
     targets = {}
     for case, advice in advised.items():
-        names = race.list_contenders(case)
-        times_s = {name: race.time_contender(search, name, case).seconds for name in names}
+        times_s = {name: search.time_contender(name, case).seconds for name in RIVALS[case]}
         best = min(times_s, key=times_s.get)
         real_s = times_s[DDP]
         if advice.winner is not advice.reference:

@@ -1,22 +1,27 @@
-"""Race DistributedDataParallel (DDP) and its remedies against offbeat, to DDP's held-out loss.
+"""Race DistributedDataParallel (DDP) and its remedies against offbeat.
 
-Eight real gloo ranks compute real gradients of a tiny transformer or CNN. They sleep in place of a
-GPU, until a step has taken 50 ms. There are four cases:
+It reports each contender's held-out loss after DDP's samples, and its seconds to within 1% of DDP's
+loss. Eight real gloo ranks compute real gradients of a tiny model. They sleep in place of a GPU,
+until a step has taken 80 ms. The cases are:
 
-    neither      equal ranks on unlimited links
-    stragglers   two ranks are four times slower
-    slow links   the bytes of one all-reduce take as long as four steps
-    both
+    neither          equal ranks on unlimited links
+    stragglers       two ranks are four times slower
+    slow links       the bytes of one all-reduce take as long as four steps
+    both             stragglers and slow links
+    very slow links  those bytes take as long as 50 steps
+    random steps     step times are log-normal, with a sigma of 0.5
+    non-IID          stragglers, and a perceptron whose ranks have different classes
 
-The first stage tunes each contender's learning rate and length, without sleeps. The second measures
-time, and needs an idle machine. A contender whose loss depends on time is run in full on three
-seeds. For the others, a short run gives the time per step.
+The first stage finds learning rates and the synchronous contenders' losses, without sleeps. The
+second measures time, and needs an idle machine. It runs the asynchronous contenders in full.
 
 It needs Linux with `unshare`, `ip` and `tc`, Fashion-MNIST, and the Debian package bible-kjv.
 """
 
 import math
 import os
+import time
+from contextlib import suppress
 from pathlib import Path
 from statistics import fmean
 
@@ -25,180 +30,212 @@ os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_L
 import torch
 from common import arguments, finish, where
 from race_cluster import enter_cluster
-from race_problems import IID_PROBLEMS, PROBLEMS
-from race_report import Entry, Standings, draw_race, print_table
-from race_results import Results
-from race_search import LENGTHS, SEEDS, Search, adjust_length
-from race_settings import ASYNC, CONTENDERS, DDP, RACE_CASES, RANKS, Run
+from race_problems import PROBLEMS
+from race_report import Point, Standing, Standings, draw_race, find_best_speeds, print_standings
+from race_results import Postponed, Results
+from race_search import SEEDS, TUNING_SEED, Measure, extrapolate_seconds, tune_rate
+from race_settings import CASES, CONTENDERS, DDP, POWER_SGD, RANKS, SLOWDOWN, Run
 from race_training import SETTLING_STEPS
 
-AIMS = {"stragglers": 3.0, "slow links": 2.5, "both": 3.5}  # times the speed of DDP
-MAX_WAITING_SHARE = 0.1
-TIMED_STEPS = 16  # of a short run; at least one period of local steps
-MOVING_STEPS = 320  # enough for the straggler to visit every rank
+ASYNC = "async-allreduce"
+QUANTISED = [f"{ASYNC}, int4", f"{ASYNC}, int8, overlap"]
+POST_LOCAL = "post-local SGD, period 8"
+FIELDS = {  # the contenders of each case, in the order in which they run
+    "stragglers": [DDP, ASYNC],
+    "neither": [DDP, ASYNC],
+    "both": [DDP, POWER_SGD, POST_LOCAL, *QUANTISED, "async-diloco, int4, 8 steps"],
+    "slow links": [
+        DDP,
+        POWER_SGD,
+        POST_LOCAL,
+        *QUANTISED,
+        "async-diloco, int4, 2 steps, no momentum",
+    ],
+    "non-IID": [DDP, f"{ASYNC}, equal weights", ASYNC],
+    "very slow links": [
+        DDP,
+        POWER_SGD,
+        "post-local SGD, period 32",
+        "allreduce, int4",
+        "async-diloco, int4, 16 steps",
+    ],
+    "random steps": [DDP, POST_LOCAL, ASYNC],
+}
+AIMS = {"neither": 0.95, "stragglers": 2.8, "slow links": 3.5, "both": 5}  # with DDP's samples
+AIMS_TO_LOSS = {"non-IID": 2, "random steps": 1}  # with any samples; both in times DDP's speed
+TOLERANCE = 0.01  # a loss this far above DDP's counts as DDP's
+LENGTHS = (1.25, 1.5, 2, 3)  # of the longer runs, in times DDP's steps
+TIMED_SHARE = 0.2  # a short run takes about this share of the time of DDP's passes
+MIN_TIMED_STEPS = 6
 QUICK_STEPS = 24
 
 
-def plan_run(search: Search, name: str, case: str) -> Run | None:
-    """Return the untimed or simulated run with which a contender reaches the target."""
-    tuned = search.tune_rate(name, case)
-    return search.predict_length(tuned) if tuned.is_simulated else search.find_length(tuned)
+class Race:
+    """The runs of one ``model``, in which DDP takes ``steps``."""
+
+    def __init__(self, measure: Measure, model: str, steps: int, seeds: int) -> None:
+        self.measure = measure
+        self.model = model
+        self.steps = steps
+        self.seeds = SEEDS[:seeds]
+
+    def plan_run(self, name: str, case: str) -> Run:
+        """Return a contender's run with DDP's samples. An all-reduce keeps DDP's learning rate."""
+        problem = "long non-IID" if case == "non-IID" else f"long {self.model}"
+        run = Run(problem, name, case, PROBLEMS[problem].lr, self.steps, TUNING_SEED)
+        trial = run._replace(contender=DDP) if "allreduce" in CONTENDERS[name].method else run
+        trial = trial._replace(is_simulated=CONTENDERS[trial.contender].depends_on_time)
+        return run._replace(lr=tune_rate(self.measure, simplify_run(trial)).lr, seed=SEEDS[0])
+
+    def measure_loss(self, run: Run) -> float:
+        run = simplify_run(run)
+        return fmean(self.measure(run._replace(seed=seed)).loss for seed in self.seeds)
+
+    def measure_point(self, run: Run) -> Point:
+        if CONTENDERS[run.contender].depends_on_time:
+            seconds = fmean(self.measure(run._replace(seed=seed)).seconds for seed in self.seeds)
+        else:
+            case = CASES[run.case]
+            slowdown = (SLOWDOWN if case.stragglers else 1) + case.transfer_steps
+            timed_steps = max(TIMED_SHARE * self.steps / slowdown, MIN_TIMED_STEPS)
+            seconds = extrapolate_seconds(self.measure, run, timed_steps)
+        loss = self.measure_loss(run)
+        return Point(run.steps, loss, seconds if math.isfinite(loss) else math.inf)
+
+    def find_target(self, case: str) -> float:
+        return (1 + TOLERANCE) * self.measure_loss(self.plan_run(DDP, case))
+
+    def lengthen_run(self, run: Run) -> list[Run]:
+        """Return ``run`` and ever longer ones, until one reaches the target or is the longest.
+
+        It skips lengths that would be too short if twice the steps gained as much as for DDP.
+        """
+        ddp = self.plan_run(DDP, run.case)
+        gain = self.measure_loss(ddp) - self.measure_loss(ddp._replace(steps=2 * ddp.steps))
+        runs = [run]
+        for length in LENGTHS:
+            gap = self.measure_loss(runs[-1]) - self.find_target(run.case)
+            if gap <= 0 or math.isinf(gap):
+                break
+            steps = round(length * self.steps)
+            if gain * math.log2(steps / runs[-1].steps) >= gap or length == LENGTHS[-1]:
+                runs.append(run._replace(steps=steps))
+        return runs
+
+    def reach_target(self, run: Run) -> Point:
+        """Return where a contender reaches DDP's loss; with infinite seconds if it does not."""
+        target = self.find_target(run.case)
+        *misses, last = map(self.measure_point, self.lengthen_run(run))
+        if last.loss > target:
+            return last._replace(seconds=math.inf)
+        if not misses:
+            return last
+        miss = misses[-1]
+        share = math.log(miss.loss / target) / math.log(miss.loss / last.loss)
+        return Point(*(a * (b / a) ** share for a, b in zip(miss, last, strict=True)))
+
+    def time_runs(self, runs: list[Run]) -> Standings:
+        """Make the runs with DDP's samples first, and the longer ones as far as the time allows."""
+        firsts = {}
+        for run in runs:
+            with suppress(Postponed):
+                firsts[run] = self.measure_point(run)
+        lasts = {}
+        for run in firsts:
+            with suppress(Postponed):
+                lasts[run] = self.reach_target(run)
+        standings: Standings = {}
+        for run, first in firsts.items():
+            standing = Standing(run.lr, first, lasts.get(run))
+            standings.setdefault(run.case, {})[run.contender] = standing
+        if len(lasts) < len(runs):
+            print(f"{len(runs) - len(lasts)} results are incomplete. Run it again to continue.")
+        return {case: entries for case, entries in standings.items() if DDP in entries}
 
 
-def predict_seconds(search: Search, name: str, case: str) -> float | None:
-    """Return the simulator's time to the target. For DDP it is given the real number of steps."""
-    if name != DDP and not CONTENDERS[name].is_asynchronous:
-        return None
-    if (run := plan_run(search, name, case)) is None:
-        return math.inf
-    return search.measure(run._replace(case=case, is_simulated=True)).seconds
+def simplify_run(run: Run) -> Run:
+    """Return the cheapest run that has the same loss, up to rounding."""
+    if CONTENDERS[run.contender].depends_on_time:
+        return run
+    # These two depend only on the mean gradient, but BatchNorm depends on each rank's batch.
+    is_linear = run.contender in (DDP, POWER_SGD) and run.problem != "long cnn"
+    return run._replace(case="one rank" if is_linear else "untimed")
 
 
-def extrapolate_seconds(search: Search, run: Run) -> float:
-    """Return the time of a synchronous run: that of a short one, plus the remaining steps."""
-    steps = SETTLING_STEPS + max(TIMED_STEPS, CONTENDERS[run.contender].local_steps)
-    short = search.measure(run._replace(steps=steps))
-    if math.isinf(short.loss):
-        raise SystemExit(f"{run} diverges in a run of {steps} steps, so it cannot be timed.")
-    return short.seconds + (run.steps - steps) * short.step_s
-
-
-def summarize_run(search: Search, run: Run) -> Entry:
-    outcomes = search.measure_seeds(run)
-    loss = fmean(one.loss for one in outcomes)
-    return Entry(run.lr, run.steps, loss, fmean(one.seconds for one in outcomes))
-
-
-def time_contender(search: Search, name: str, case: str) -> Entry:
-    """Return a contender's real time to the target."""
-    contender = CONTENDERS[name]
-    tuned = search.tune_rate(name, case)
-    run = plan_run(search, name, case)
-    predicted_s = predict_seconds(search, name, case)
-    if contender.depends_on_time:  # the simulator only suggests where to start
-        run = run or tuned._replace(steps=LENGTHS[-1])
-        full_case = "stragglers" if contender.is_balanced else case  # links do not change batches
-        run = adjust_length(run._replace(case=full_case, is_simulated=False), search.reaches_target)
-    if run is None:
-        return Entry(tuned.lr, predicted_s=predicted_s)
-    entry = summarize_run(search, run)._replace(predicted_s=predicted_s)
-    if run.case == case:
-        return entry
-    return entry._replace(seconds=extrapolate_seconds(search, run._replace(case=case)))
-
-
-def list_contenders(case: str) -> list[str]:
-    return [name for name, contender in CONTENDERS.items() if case in contender.cases]
-
-
-def tune_contenders(search: Search) -> None:
-    """Make all the runs that do not need an idle machine."""
-    for case in RACE_CASES:
-        for name in list_contenders(case):
-            plan_run(search, name, case)
-            predict_seconds(search, name, case)
-
-
-def judge_standings(problem: str, standings: Standings) -> dict[str, bool]:
-    """Return which aims the best of offbeat's contenders meets."""
-    verdicts = {}
-    for case, aim in AIMS.items():
-        entries = standings[case]
-        offbeat_s = min(one.seconds for name, one in entries.items() if CONTENDERS[name].method)
-        pytorch_s = min(one.seconds for name, one in entries.items() if CONTENDERS[name].hook)
-        verdicts[f"{problem}, {case}: {aim} times DDP"] = aim * offbeat_s <= entries[DDP].seconds
-        verdicts[f"{problem}, {case}: ahead of PyTorch"] = offbeat_s < pytorch_s
-    return verdicts
-
-
-def check_extrapolation(search: Search, standings: Standings) -> None:
-    """Run DDP and the best of its remedies in full, and compare with the extrapolated times."""
-    entries = standings["slow links"]
-    baselines = [name for name in entries if CONTENDERS[name].hook]
-    for name in (DDP, min(baselines, key=lambda name: entries[name].seconds)):
-        entry = entries[name]
-        run = Run(search.problem, name, "slow links", entry.lr, entry.steps, SEEDS[0])
-        full_s = search.measure(run).seconds
-        print(f"{name} on slow links: {full_s:.1f} s in full, {entry.seconds:.1f} s extrapolated")
-
-
-def check_moving_straggler(search: Search) -> bool:
-    """Return whether ranks rarely wait when the straggler moves from rank to rank."""
-    lr = search.tune_rate(ASYNC).lr
-    outcome = search.measure(Run(search.problem, ASYNC, "moving", lr, MOVING_STEPS, SEEDS[0]))
-    print(
-        f"With a moving straggler, ranks wait for {outcome.waiting_share:.1%} of the time, "
-        f"and spend {outcome.idle_share:.1%} outside their passes"
-    )
-    return outcome.waiting_share < MAX_WAITING_SHARE
-
-
-def check_computing_ranks(search: Search) -> None:
-    """Race two ranks that never sleep, with the global batch, rates and target of the eight."""
-    entries = {}
-    for name in (DDP, ASYNC):
-        tuned = search.tune_rate(name)._replace(case="computing", is_simulated=False)
-        run = search.find_length(tuned)
-        entries[name] = summarize_run(search, run) if run else Entry(tuned.lr)
-    print_table(search.problem, {"two computing ranks": entries})
+def judge_case(case: str, entries: dict[str, Standing]) -> tuple[str, bool]:
+    """Return the aim of a case, and whether it is met."""
+    if case in AIMS:
+        entries = {name: one for name, one in entries.items() if one.last == one.first}
+    speeds = find_best_speeds(entries)
+    if aim := (AIMS | AIMS_TO_LOSS).get(case):
+        samples = ", from its samples" if case in AIMS else ""
+        return f"{case}: DDP's loss at {aim} times its speed{samples}", speeds.get(ASYNC, 0) >= aim
+    is_fastest = speeds.get("async-diloco", 0) == max([1, *speeds.values()])
+    return f"{case}: async-diloco is fastest", is_fastest
 
 
 def run_quick_race() -> None:
-    """Compare DDP and async-diloco for a few steps, without tuning or a target."""
+    """Compare DDP and the asynchronous methods for a few steps, without tuning or a target."""
     results = Results(None)
     figures = {}
-    for name in (DDP, ASYNC):
+    for name in (DDP, QUANTISED[0], "async-diloco"):
         run = Run("cnn", name, "both", PROBLEMS["cnn"].lr, QUICK_STEPS, SEEDS[0])
         real = results.measure_run(run)
         predicted_s = results.measure_run(run._replace(is_simulated=True)).seconds
         figures[name] = {"loss": real.loss, "seconds": real.seconds, "predicted_s": predicted_s}
-    finish(figures, {"faster steps than DDP": figures[ASYNC]["seconds"] < figures[DDP]["seconds"]})
+    slowest = max(figures, key=lambda name: figures[name]["seconds"])
+    finish(figures, {"faster steps than DDP": slowest == DDP})
 
 
 def main() -> None:
     args = arguments(
         __doc__,
+        model={"choices": ["transformer", "cnn"], "default": "transformer"},
+        cases={"nargs": "+", "choices": list(FIELDS), "default": list(FIELDS)},
+        steps={"type": int, "default": 600, "help": "the length of DDP's run"},
+        seeds={"type": int, "choices": range(1, len(SEEDS) + 1), "default": 2},
+        minutes={"type": float, "default": math.inf, "help": "start no timed run after this long"},
+        untimed={"action": "store_true", "help": "stop after the first stage"},
+        single={
+            "choices": list(CONTENDERS),
+            "metavar": "CONTENDER",
+            "help": "make one run of it in the first of the cases, and do not keep that run",
+        },
         picture={"type": Path, "default": Path("race.png")},
         results={
             "type": Path,
             "default": Path("race.jsonl"),
             "help": "keeps every run, so that none is repeated; delete it after changing the code",
         },
-        untimed={"action": "store_true", "help": "stop after the first stage"},
     )
+    if args.steps <= SETTLING_STEPS:
+        raise SystemExit(f"--steps must be more than {SETTLING_STEPS}.")
     enter_cluster(RANKS)
-    print(f"{where()}, torch {torch.__version__}")
+    print(f"{where()}, torch {torch.__version__}", flush=True)
     if args.quick:
         run_quick_race()
         return
     results = Results(args.results)
-    searches = {problem: Search(problem, results.measure_run) for problem in IID_PROBLEMS}
-    for problem, search in searches.items():
-        print(f"{problem}: the target is a held-out loss of {search.target:.3f}")
-        tune_contenders(search)
-    if args.untimed:
+    race = Race(results.measure_run, args.model, args.steps, args.seeds)
+    if args.single:
+        finish(Results(None).measure_run(race.plan_run(args.single, args.cases[0]))._asdict(), {})
         return
 
-    problems = {}
-    figures = {}
-    targets = {}
-    for problem, search in searches.items():
-        problems[problem] = standings = {
-            case: {name: time_contender(search, name, case) for name in list_contenders(case)}
-            for case in RACE_CASES
-        }
-        print_table(problem, standings)
-        targets |= judge_standings(problem, standings)
-        for case, entries in standings.items():
-            figures[f"{problem}, {case}"] = {
-                name: round(entry.seconds, 2) for name, entry in entries.items() if entry.steps
-            }
-    draw_race(problems, args.picture)
-    print()
-    targets["ranks rarely wait"] = check_moving_straggler(searches["transformer"])
-    check_extrapolation(searches["transformer"], problems["transformer"])
-    check_computing_ranks(searches["transformer"])
-    finish(figures, targets)
+    runs = [race.plan_run(name, case) for case in args.cases for name in FIELDS[case]]
+    for run in runs:
+        if not CONTENDERS[run.contender].depends_on_time:
+            race.lengthen_run(run)
+    if args.untimed:
+        return
+    results.deadline_s = time.monotonic() + 60 * args.minutes
+    standings = race.time_runs(runs)
+    if standings:
+        print_standings(standings)
+        draw_race(standings, args.picture)
+        print(f"Means of {args.seeds} seed(s). Within {TOLERANCE:.0%}, a loss counts as DDP's.")
+        print("The rates of async-diloco are tuned in the simulator. Non-IID trains a perceptron.")
+    figures = {case: find_best_speeds(entries) for case, entries in standings.items()}
+    finish(figures, dict(judge_case(case, standings.get(case, {})) for case in args.cases))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """Race each core method on ZeroMQ with AdamW, in the cluster where it should be strongest.
 
-The problems, cases, targets and baselines are those of ``race.py``, and the two share a results
-file. In the further case "random times", each step's time is log-normal with a sigma of 1. The
-further problem divides the classes of Fashion-MNIST unevenly among the ranks.
+The cluster is that of ``race.py``, but DDP takes 200 steps of 50 ms, and the transformer has one
+block. In the case "random times", each step's time is log-normal with a sigma of 1. The problem
+"non-IID" divides the classes of Fashion-MNIST unevenly among the ranks.
 """
 
 import os
@@ -12,15 +12,14 @@ from typing import NamedTuple
 os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 
 from common import arguments, finish, where
-from race import QUICK_STEPS, extrapolate_seconds, summarize_run
+from race import QUICK_STEPS
 from race_cluster import enter_cluster
-from race_report import Entry, print_table
+from race_report import format_seconds, print_table
 from race_results import Results
-from race_search import LENGTHS, SEEDS, Search, adjust_length
-from race_settings import CASES, CONTENDERS, DDP, RANKS, Run
+from race_search import SEEDS, Search
+from race_settings import DDP, POWER_SGD, RANKS, Run
 
 POST_LOCAL = "post-local SGD, period 4"  # longer periods drift further on non-IID data
-POWER_SGD = "DDP, PowerSGD hook"
 
 
 class Race(NamedTuple):
@@ -41,29 +40,6 @@ RACES = [
 ]
 
 
-def time_contender(search: Search, name: str, case: str) -> Entry:
-    """Return a contender's real time to the target.
-
-    If its loss depends on time, all three seeds run in full. Otherwise one run is timed.
-    """
-    contender = CONTENDERS[name]
-    tuned = search.tune_rate(name, case)
-    if contender.depends_on_time:  # the simulator only suggests where to start
-        start = search.predict_length(tuned) or tuned._replace(steps=LENGTHS[-1])
-        run = adjust_length(start._replace(is_simulated=False), search.reaches_target)
-    else:
-        run = search.find_length(tuned)
-    if run is None:
-        return Entry(tuned.lr)
-    entry = summarize_run(search, run)
-    if contender.depends_on_time:
-        return entry
-    run = run._replace(case=case, is_simulated=False)
-    if contender.is_on_zmq or CASES[case].sigma:
-        return entry._replace(seconds=search.measure(run).seconds)
-    return entry._replace(seconds=extrapolate_seconds(search, run))
-
-
 def main() -> None:
     args = arguments(__doc__, results={"type": Path, "default": Path("race.jsonl")})
     enter_cluster(RANKS)
@@ -78,8 +54,12 @@ def main() -> None:
     for race in RACES:
         search = Search(race.problem, results.measure_run)
         names = (DDP, *race.rivals, race.method)
-        entries = {name: time_contender(search, name, race.case) for name in names}
-        print_table(race.problem, {race.case: entries})
+        entries = {name: search.time_contender(name, race.case) for name in names}
+        rows = [
+            [name, f"{lr:g}", str(steps or ""), format_seconds(seconds, entries[DDP].seconds)]
+            for name, (lr, steps, seconds) in entries.items()
+        ]
+        print_table([f"{race.problem}, {race.case}", "Rate", "Steps", "Seconds (speed)"], rows)
         print(f"The target is a held-out loss of {search.target:.3f}.")
         limit_s = min([entries[DDP].seconds / race.aim, *(entries[n].seconds for n in race.rivals)])
         figures[race.method] = round(entries[DDP].seconds / entries[race.method].seconds, 2)

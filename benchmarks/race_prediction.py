@@ -4,7 +4,7 @@ import math
 from functools import partial
 from typing import Any
 
-from race_problems import PROBLEMS, WARMUP_SHARE, scale_rate
+from race_problems import PROBLEMS, scale_rate
 from race_settings import CASES, CONTENDERS, FIXED_COST, SLOWDOWN, Outcome, Run
 
 import offbeat
@@ -13,6 +13,7 @@ from offbeat.workers.fleet.links import describe_switch
 
 def build_fleet(run: Run) -> offbeat.Fleet:
     case = CASES[run.case]
+    step_s = PROBLEMS[run.problem].step_s
     options: dict[str, Any] = {}
     if case.stragglers:
         options["stragglers"] = f"{case.stragglers}x{SLOWDOWN}"
@@ -20,7 +21,7 @@ def build_fleet(run: Run) -> offbeat.Fleet:
         options["links"] = describe_switch(run.bandwidth)
     elif run.bandwidth is not None:
         options["bandwidth"] = run.bandwidth
-    speeds = f"lognormal({case.sigma}, mean={case.step_s})" if case.sigma else case.step_s
+    speeds = f"lognormal({case.sigma}, mean={step_s})" if case.sigma else step_s
     return offbeat.Fleet(workers=case.ranks, speeds=speeds, fixed_cost=FIXED_COST, **options)
 
 
@@ -30,10 +31,10 @@ def describe_training(run: Run) -> dict[str, Any]:
     contender = CONTENDERS[run.contender]
     gradients = CASES[run.case].ranks * run.steps
     optimizer = {"name": problem.optimizer, "lr": run.lr, "fused": True, **problem.options}
-    scheduler: Any = partial(scale_rate, steps=run.steps)
+    scheduler: Any = partial(scale_rate, steps=run.steps, warmup_share=problem.warmup_share)
     if contender.is_on_zmq:  # the same schedule, but it ends with the run on fast and slow workers
         steps = gradients if contender.steps_on_server else run.steps
-        scheduler = f"cosine(warmup={math.ceil(WARMUP_SHARE * steps)})"
+        scheduler = f"cosine(warmup={math.ceil(problem.warmup_share * steps)})"
     if contender.steps_on_server:
         optimizer["betas"] = 0.0, problem.options["betas"][1]
     local_steps = contender.local_steps

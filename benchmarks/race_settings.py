@@ -1,4 +1,4 @@
-"""The cases and contenders of ``race.py``, and the description of one run."""
+"""The cases and contenders of the races, and the description of one run."""
 
 from random import SystemRandom
 from typing import NamedTuple
@@ -6,42 +6,31 @@ from typing import NamedTuple
 from race_problems import PROBLEMS
 
 RANKS = 8
-STEP_S = 0.05
 FIXED_COST = 0.2  # the share of a step that a smaller batch takes too
 SLOWDOWN = 4
-TRANSFER_STEPS = 4  # on slow links, the bytes of one all-reduce take this long
-MOVE_S = 2.0  # how long a moving straggler stays on a rank
 
 
 class Case(NamedTuple):
-    """A cluster. With ``is_computing``, a straggler repeats its passes, and no rank sleeps."""
+    """A cluster."""
 
     stragglers: int = 0
-    has_slow_links: bool = False
-    ranks: int = RANKS
-    step_s: float = STEP_S
-    is_moving: bool = False
-    is_computing: bool = False
+    transfer_steps: int = 0  # how long the bytes of one all-reduce take; 0 for unlimited links
     sigma: float = 0.0  # of log-normal step times
-
-    def find_slowdown(self, rank: int) -> int:
-        return SLOWDOWN if rank % self.ranks >= self.ranks - self.stragglers else 1
-
-    def draw_step_s(self) -> float:
-        return self.step_s * SystemRandom().lognormvariate(-(self.sigma**2) / 2, self.sigma)
+    ranks: int = RANKS
+    is_timed: bool = True  # otherwise no rank sleeps
 
 
-RACE_CASES = {
+CASES = {
     "neither": Case(),
     "stragglers": Case(stragglers=2),
-    "slow links": Case(has_slow_links=True),
-    "both": Case(stragglers=2, has_slow_links=True),
-}
-CASES = RACE_CASES | {
-    "untimed": Case(step_s=0),
-    "random times": Case(sigma=1.0),
-    "moving": Case(stragglers=1, is_moving=True),
-    "computing": Case(stragglers=1, ranks=2, step_s=0, is_computing=True),
+    "slow links": Case(transfer_steps=4),
+    "both": Case(stragglers=2, transfer_steps=4),
+    "very slow links": Case(transfer_steps=50),
+    "random steps": Case(sigma=0.5),
+    "random times": Case(sigma=1.0),  # of ``race_core.py``
+    "non-IID": Case(stragglers=2),
+    "untimed": Case(is_timed=False),
+    "one rank": Case(ranks=1, is_timed=False),  # it takes the batches of all eight
 }
 
 
@@ -49,12 +38,11 @@ class Contender(NamedTuple):
     """A way to train.
 
     Args:
-        hook: What DDP communicates with: "allreduce", "fp16", "powersgd" or "post-local".
+        hook: What DDP communicates with: "allreduce", "powersgd" or "post-local".
         method: offbeat's method instead; ``{lr}`` stands for the learning rate of its own step.
         topology: The graph of a gossip method.
         local_steps: Optimiser steps per round of communication.
         is_balanced: Whether slow ranks get smaller batches, and are weighted by their samples.
-        cases: The cases of ``race.py`` in which it takes part.
         is_on_zmq: Whether ``offbeat.run`` trains it on ZeroMQ, instead of a loop on gloo ranks.
         steps_on_server: Whether a server's AdamW steps on each gradient, without momentum.
     """
@@ -64,7 +52,6 @@ class Contender(NamedTuple):
     topology: str | None = None
     local_steps: int = 1
     is_balanced: bool = False
-    cases: tuple[str, ...] = tuple(RACE_CASES)
     is_on_zmq: bool = False
     steps_on_server: bool = False
 
@@ -74,7 +61,7 @@ class Contender(NamedTuple):
 
     @property
     def is_asynchronous(self) -> bool:
-        return self.method.startswith(("async-diloco", "dylu")) or self.steps_on_server
+        return self.method.startswith(("async-", "dylu")) or self.steps_on_server
 
     @property
     def depends_on_time(self) -> bool:
@@ -84,29 +71,39 @@ class Contender(NamedTuple):
 
 GRAPH = "one-peer-exponential"
 DDP = "DDP"
-ASYNC = "async-diloco"
+POWER_SGD = "DDP, PowerSGD hook"
 CONTENDERS = {
     DDP: Contender(hook="allreduce"),
-    "DDP, fp16 hook": Contender(hook="fp16"),
-    "DDP, PowerSGD hook": Contender(hook="powersgd"),
+    POWER_SGD: Contender(hook="powersgd"),
     **{
         f"post-local SGD, period {period}": Contender(hook="post-local", local_steps=period)
-        for period in (4, 8, 16, 32)
+        for period in (4, 8, 32)
     },
+    "allreduce, int4": Contender(method="allreduce(compressor=int4)"),
+    "async-allreduce": Contender(method="async-allreduce"),
+    "async-allreduce, equal weights": Contender(method="async-allreduce(weights=equal)"),
+    "async-allreduce, int4": Contender(method="async-allreduce(compressor=int4)"),
+    "async-allreduce, int8, overlap": Contender(
+        method="async-allreduce(compressor=int8, overlap=true)"
+    ),
+    **{
+        f"async-diloco, int4, {steps} steps": Contender(
+            method="async-diloco(compressor=int4)", local_steps=steps
+        )
+        for steps in (8, 16)
+    },
+    "async-diloco, int4, 2 steps, no momentum": Contender(
+        method="async-diloco(compressor=int4, lr=1, momentum=0)", local_steps=2
+    ),
+    # Those of ``advice.py`` and ``race_core.py``:
+    "async-diloco": Contender(method="async-diloco", local_steps=8),
     "motef": Contender(method="motef(lr={lr}, gamma=0.5)", topology=GRAPH),
     "choco": Contender(method="choco(gamma=0.5, order='overlapped')", topology=GRAPH),
-    "balanced allreduce": Contender(
-        method="allreduce", is_balanced=True, cases=("stragglers", "both")
-    ),
-    ASYNC: Contender(method="async-diloco", local_steps=8),
-    "async-diloco, bf16": Contender(
-        method="async-diloco(compressor='bf16')", local_steps=8, cases=("slow links",)
-    ),
-    # Those of ``race_core.py``:
-    "pure": Contender(method="pure", cases=(), is_on_zmq=True, steps_on_server=True),
-    "shuffled": Contender(method="shuffled", cases=(), is_on_zmq=True, steps_on_server=True),
-    "dylu": Contender(method="dylu-tuned", local_steps=24, cases=(), is_on_zmq=True),
-    "motef, AdamW": Contender(method="motef-tuned", topology=GRAPH, cases=(), is_on_zmq=True),
+    "balanced allreduce": Contender(method="allreduce", is_balanced=True),
+    "pure": Contender(method="pure", is_on_zmq=True, steps_on_server=True),
+    "shuffled": Contender(method="shuffled", is_on_zmq=True, steps_on_server=True),
+    "dylu": Contender(method="dylu-tuned", local_steps=24, is_on_zmq=True),
+    "motef, AdamW": Contender(method="motef-tuned", topology=GRAPH, is_on_zmq=True),
 }
 
 
@@ -124,9 +121,21 @@ class Run(NamedTuple):
     @property
     def bandwidth(self) -> float | None:
         """Bytes per second of each rank's link, or None if it is not limited."""
+        problem = PROBLEMS[self.problem]
+        transfer_s = CASES[self.case].transfer_steps * problem.step_s
+        return 2 * (RANKS - 1) / RANKS * problem.count_bytes() / transfer_s if transfer_s else None
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether it needs an idle machine."""
+        return CASES[self.case].is_timed and not self.is_simulated
+
+    def draw_step_s(self, rank: int) -> float:
+        """Return how long a rank's next forward and backward pass take."""
         case = CASES[self.case]
-        sent = 2 * (case.ranks - 1) / case.ranks * PROBLEMS[self.problem].count_bytes()
-        return sent / (TRANSFER_STEPS * STEP_S) if case.has_slow_links else None
+        slowdown = SLOWDOWN if rank >= RANKS - case.stragglers else 1
+        noise = SystemRandom().lognormvariate(-(case.sigma**2) / 2, case.sigma)
+        return slowdown * noise * PROBLEMS[self.problem].step_s if case.is_timed else 0.0
 
 
 class Outcome(NamedTuple):

@@ -1,11 +1,11 @@
 """One real run of ``race.py``. All contenders share this training loop."""
 
-import copy
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import partial
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -13,18 +13,8 @@ import torch
 import torch.distributed as dist
 from race_cluster import run_ranks
 from race_problems import PROBLEMS, compute_loss, scale_rate
-from race_settings import (
-    CASES,
-    CONTENDERS,
-    FIXED_COST,
-    MOVE_S,
-    RANKS,
-    Contender,
-    Outcome,
-    Run,
-)
+from race_settings import CASES, CONTENDERS, FIXED_COST, RANKS, Contender, Outcome, Run
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as post_local
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power_sgd
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -32,29 +22,12 @@ from torch.distributed.algorithms.model_averaging.utils import average_parameter
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
-from torch.utils.data import TensorDataset
+from torch.utils.data import BatchSampler, DataLoader
 
-from offbeat import BalancedBatchSampler, DistributedOptimizer, Diverged
+from offbeat import BalancedBatchSampler, DistributedOptimizer, Diverged, SharedBatchSampler
 
 POWERSGD_RANK = 4
 SETTLING_STEPS = 6  # left out of the time per step
-
-
-class RandomBatches:
-    """A batch sampler that draws with replacement, and has new batches in every pass."""
-
-    def __init__(self, samples: int, batch_size: int, steps: int, seed: int) -> None:
-        self.batch_size = batch_size
-        self._samples = samples
-        self._steps = steps
-        self._generator = np.random.default_rng([seed, dist.get_rank()])
-
-    def __len__(self) -> int:
-        return self._steps
-
-    def __iter__(self) -> Iterator[list[int]]:
-        for _ in range(self._steps):
-            yield self._generator.integers(self._samples, size=self.batch_size).tolist()
 
 
 class Device:
@@ -62,23 +35,16 @@ class Device:
 
     def __init__(self, run: Run, model: nn.Module) -> None:
         self.busy_s = 0.0
-        self._case = CASES[run.case]
+        self._run = run
         self._batch = PROBLEMS[run.problem].batch
-        self._spare = copy.deepcopy(model)
         self._start_s = 0.0
         self._end_s = 0.0
         next(model.parameters()).register_hook(self._finish_pass)
 
-    def start_pass(self, inputs: Tensor, targets: Tensor) -> None:
-        case = self._case
+    def start_pass(self, samples: int) -> None:
         self._start_s = time.monotonic()
-        moves = int(self._start_s / MOVE_S) if case.is_moving else 0
-        slowdown = case.find_slowdown(dist.get_rank() + moves)
-        share = FIXED_COST + (1 - FIXED_COST) * len(inputs) / self._batch
-        self._end_s = self._start_s + slowdown * share * case.draw_step_s()
-        if case.is_computing:
-            for _ in range(slowdown - 1):
-                compute_loss(self._spare(inputs), targets).backward()
+        share = FIXED_COST + (1 - FIXED_COST) * samples / self._batch
+        self._end_s = self._start_s + share * self._run.draw_step_s(dist.get_rank())
 
     def _finish_pass(self, gradient: Tensor) -> None:
         if (remaining_s := self._end_s - time.monotonic()) > 0:
@@ -91,9 +57,7 @@ def wrap_in_ddp(contender: Contender, model: nn.Module, optimizer: Any) -> tuple
     wrapped = DistributedDataParallel(
         model, forward_sync_buffers=False, gradient_as_bucket_view=True
     )
-    if contender.hook == "fp16":
-        wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    elif contender.hook == "powersgd":  # DDP needs two plain steps to settle its buckets
+    if contender.hook == "powersgd":  # DDP needs two plain steps to settle its buckets
         state = power_sgd.PowerSGDState(None, POWERSGD_RANK, start_powerSGD_iter=2)
         wrapped.register_comm_hook(state, power_sgd.powerSGD_hook)
     elif contender.hook == "post-local":
@@ -103,28 +67,47 @@ def wrap_in_ddp(contender: Contender, model: nn.Module, optimizer: Any) -> tuple
     return wrapped, optimizer
 
 
-@cache
-def load_shards(name: str, seed: int) -> list[TensorDataset]:
-    """Return the samples from which each rank draws."""
+def draw_rows(name: str, steps: int, seed: int) -> Tensor:
+    """Return rows of the training set, drawn with replacement, as ``[steps, RANKS, batch]``."""
     problem = PROBLEMS[name]
-    train, _ = problem.load_data()
     if problem.partition == "iid":
-        return [train] * RANKS
-    return [TensorDataset(*train[rows]) for rows in problem.divide_rows(RANKS, seed)]
+        shards = [torch.arange(len(problem.load_data()[0]))] * RANKS
+    else:
+        shards = problem.divide_rows(RANKS, seed)
+    size = steps, problem.batch
+    drawn = [
+        shard[np.random.default_rng([seed, rank]).integers(len(shard), size=size)]
+        for rank, shard in enumerate(shards)
+    ]
+    return torch.stack(drawn, 1)
 
 
-def build_loop(run: Run, model: nn.Module) -> tuple[nn.Module, Any, Iterator[list[int]]]:
-    """Return the wrapped model, the optimiser, and batches that advance the schedule."""
+def build_loader(run: Run, optimizer: Any) -> DataLoader:
+    """Return this rank's batches of rows. Where possible they are DDP's, to reduce the noise."""
     problem = PROBLEMS[run.problem]
     contender = CONTENDERS[run.contender]
-    size = problem.batch * RANKS // CASES[run.case].ranks  # the global batch is always the same
-    train = load_shards(run.problem, run.seed)[dist.get_rank()]
-    batches: Any = RandomBatches(len(train), size, run.steps, run.seed)
+    rows = draw_rows(run.problem, 2 * run.steps, run.seed)  # fast ranks take more than the mean
+    if contender.is_asynchronous and problem.partition == "iid":
+        order: Any = rows.flatten().tolist()
+        sampler: Any = SharedBatchSampler(order, problem.batch, shuffle=False)
+    else:
+        own = rows.chunk(dist.get_world_size(), 1)[dist.get_rank()]
+        order = own.flatten().tolist()
+        sampler = BatchSampler(range(len(order)), own[0].numel(), drop_last=True)
+    if contender.is_balanced:
+        sampler = BalancedBatchSampler(sampler, optimizer, weights="samples")
+    return DataLoader(order, batch_sampler=sampler)
+
+
+def wrap_model(run: Run, model: nn.Module) -> tuple[nn.Module, Any, LambdaLR]:
+    """Return the contender's model, optimiser and scheduler."""
+    problem = PROBLEMS[run.problem]
+    contender = CONTENDERS[run.contender]
     inner = problem.build_optimizer(model.parameters(), run.lr)
-    schedule = partial(scale_rate, steps=run.steps)
+    schedule = partial(scale_rate, steps=run.steps, warmup_share=problem.warmup_share)
     if contender.hook:
         scheduler = LambdaLR(inner, schedule)
-        return *wrap_in_ddp(contender, model, inner), follow_schedule(batches, scheduler)
+        return *wrap_in_ddp(contender, model, inner), scheduler
     optimizer = DistributedOptimizer(
         model,
         None if contender.has_own_step else inner,
@@ -132,18 +115,7 @@ def build_loop(run: Run, model: nn.Module) -> tuple[nn.Module, Any, Iterator[lis
         contender.topology,
         local_steps=contender.local_steps,
     )
-    if contender.is_balanced:
-        batches = BalancedBatchSampler(batches, optimizer, weights="samples")
-    scheduler = LambdaLR(optimizer, schedule)
-    if contender.is_asynchronous:
-        return model, optimizer, optimizer.epoch(batches, scheduler=scheduler)
-    return model, optimizer, follow_schedule(batches, scheduler)
-
-
-def follow_schedule(batches: RandomBatches, scheduler: LambdaLR) -> Iterator[list[int]]:
-    for batch in batches:
-        yield batch
-        scheduler.step()
+    return model, optimizer, LambdaLR(optimizer, schedule)
 
 
 @contextmanager
@@ -164,38 +136,45 @@ def average_model(model: nn.Module, optimizer: Any) -> Iterator[None]:
 def train_rank(run: Run) -> Outcome | None:
     """Train on this rank. The first rank, or one that diverges, returns the outcome."""
     problem = PROBLEMS[run.problem]
-    train = load_shards(run.problem, run.seed)[dist.get_rank()]
+    train, _ = problem.load_data()
     warm_up(run.problem)
     model = problem.build_model(run.seed)
     device = Device(run, model)
-    wrapped, optimizer, batches = build_loop(run, model)
+    wrapped, optimizer, scheduler = wrap_model(run, model)
+    loader = build_loader(run, optimizer)
+    if isinstance(optimizer, DistributedOptimizer):
+        take_batches: Callable[[], Iterable[Tensor]] = partial(optimizer.batches, loader)
+    else:
+        take_batches = partial(islice, iter(loader), 1)
 
     dist.barrier()
     waited_before_s = getattr(optimizer, "seconds_waited", 0.0)
     times_s = [time.monotonic()]
-    for batch in batches:
-        inputs, targets = train[torch.tensor(batch)]
-        device.start_pass(inputs, targets)
-        optimizer.zero_grad()
-        compute_loss(wrapped(inputs), targets).backward()
-        try:
-            optimizer.step()
-        except Diverged:
-            return Outcome(math.inf)
-        times_s.append(time.monotonic())
+    try:
+        for _ in range(run.steps):
+            for rows in take_batches():
+                inputs, targets = train[rows]
+                device.start_pass(len(rows))
+                optimizer.zero_grad()
+                compute_loss(wrapped(inputs), targets).backward()
+                optimizer.step()
+            scheduler.step()
+            times_s.append(time.monotonic())
+    except Diverged:
+        return Outcome(math.inf)
 
     with average_model(model, optimizer):
         seconds = time.monotonic() - times_s[0]
         waited_s = getattr(optimizer, "seconds_waited", 0.0) - waited_before_s
-        settled_s = times_s[-1] - times_s[: SETTLING_STEPS + 1][-1]
+        settled_s = times_s[-1] - times_s[SETTLING_STEPS]
         own = [seconds, settled_s, waited_s / seconds, 1 - device.busy_s / seconds]
-        rows: list[Any] = [None] * dist.get_world_size()
-        dist.all_gather_object(rows, own)
+        reports: list[Any] = [None] * dist.get_world_size()
+        dist.all_gather_object(reports, own)
         if dist.get_rank() > 0:
             return None
-        seconds, settled_s = np.max(rows, 0)[:2].tolist()
+        seconds, settled_s = np.max(reports, 0)[:2].tolist()
         step_s = settled_s / (run.steps - SETTLING_STEPS)
-        shares = np.mean(rows, 0)[2:].tolist()
+        shares = np.mean(reports, 0)[2:].tolist()
         return Outcome(*problem.evaluate_model(model), seconds, step_s, *shares)
 
 
@@ -211,5 +190,4 @@ def warm_up(name: str) -> None:
 def train_on_ranks(run: Run) -> Outcome:
     """Make a run on real ranks."""
     warm_up(run.problem)  # the ranks inherit the data and the imports
-    load_shards(run.problem, run.seed)
     return run_ranks(partial(train_rank, run), CASES[run.case].ranks, run.bandwidth)

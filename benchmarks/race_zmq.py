@@ -10,7 +10,7 @@ import torch
 from race_cluster import BURST_BYTES, run_commands
 from race_prediction import describe_training
 from race_problems import PROBLEMS, compute_loss
-from race_settings import CASES, CONTENDERS, Case, Outcome, Run
+from race_settings import CASES, CONTENDERS, Outcome, Run
 from shaped_links import SERVER_PORT, connect_peers_by_tcp, shape_switch
 from torch import Tensor, nn
 from torch.nn.functional import pad
@@ -22,15 +22,14 @@ import offbeat
 class Sleeper(nn.Module):
     """Sleeps at the end of the backward pass. The last column of its input is the worker's rank."""
 
-    def __init__(self, model: nn.Module, case: Case) -> None:
+    def __init__(self, model: nn.Module, run: Run) -> None:
         super().__init__()
         self.model = model
-        self.case = case
+        self.run = run
 
     def forward(self, inputs: Tensor) -> Tensor:
         if self.training and torch.is_grad_enabled():
-            slowdown = self.case.find_slowdown(int(inputs[0, -1]))
-            end_s = time.monotonic() + slowdown * self.case.draw_step_s()
+            end_s = time.monotonic() + self.run.draw_step_s(int(inputs[0, -1]))
 
             def finish_pass(gradient: Tensor) -> None:
                 time.sleep(max(0.0, end_s - time.monotonic()))
@@ -49,7 +48,7 @@ def build_task(run: Run) -> offbeat.TorchTask:
         shards.append(TensorDataset(pad(inputs, (0, 1), value=rank), targets))
     inputs, targets = map(torch.cat, zip(*(shard.tensors for shard in shards), strict=True))
     return offbeat.TorchTask(
-        Sleeper(problem.build_model(run.seed), case),
+        Sleeper(problem.build_model(run.seed), run),
         compute_loss,
         TensorDataset(inputs, targets),
         batch=problem.batch,
@@ -83,5 +82,5 @@ def train_on_zmq(run: Run) -> Outcome:
     if CONTENDERS[run.contender].topology is not None:
         # After their first gradient, peers send their models to be evaluated. Ranks do not.
         jobs, starts_s = result.trace[:, [2, 5]].T
-        seconds -= float(starts_s[jobs == 1].min()) - CASES[run.case].step_s
+        seconds -= float(starts_s[jobs == 1].min()) - PROBLEMS[run.problem].step_s
     return Outcome(loss, accuracy, seconds)
