@@ -14,6 +14,7 @@ import numpy as np
 import tomli_w
 
 from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.core.errors import ConfigError
@@ -168,6 +169,11 @@ def _list_settings(
                 own_compressors = ["identity"]
             elif "compressor" in parse_call(text, "algorithm")[2]:
                 own_compressors = [method.spec.options["compressor"]]
+            elif method.optimizer_use == "mean":  # an all-reduce of gradients gathers nothing
+                from offbeat.algorithms.compression.partition import can_partition
+
+                usable = [one for one in compressors if can_partition(COMPRESSORS.parse(one))]
+                own_compressors = usable or ["identity"]
         settings += [Setting(text, *rest) for rest in product(own_steps, own_compressors)]
     return settings
 

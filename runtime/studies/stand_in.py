@@ -16,7 +16,9 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.experiment.fitting import fit_settings
-from offbeat.runtime.experiment.training import has_outer_rounds
+from offbeat.runtime.experiment.training import has_gradient_rounds, has_outer_rounds
+from offbeat.runtime.gossip.node.gradient_round import Report
+from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet
 
@@ -24,6 +26,7 @@ STAND_IN_PARAMETERS = 64
 MEASURED_SIZES = 2**20, 2**22  # vector sizes from which larger messages' sizes are extrapolated
 RATES = {"bandwidth", "down", "shared"}  # the keys of fleets and links in bytes per second
 SUMMED_COMPRESSORS = "identity", "bf16"  # an all-reduce sends these in pieces
+PARTITIONED_ENTRIES = 2048  # whole blocks of an all-reduce by parts
 OUTER_ENTRIES = 512  # at least, in a message of async-diloco
 
 
@@ -59,12 +62,21 @@ def build_stand_in(
         if method.allreduce_scheme is not None:  # its pieces must be equal
             size = fleet.workers * ceil(size / fleet.workers)
         small = compressor = method.spec.options.get("compressor") or "identity"
-        if compressor not in SUMMED_COMPRESSORS:
+        reported = fleet.workers * len(Report._fields) if has_gradient_rounds(method) else 0
+        adds_by_parts = getattr(method, "adds_by_parts", False)
+        if adds_by_parts:
+            size = PARTITIONED_ENTRIES
+            reported += fleet.workers * REPORT_FIELDS * has_outer_rounds(method)
+        elif compressor not in SUMMED_COMPRESSORS:
             # The real compressor's options may need a large model.
             small = f"topk({min(size // 2, OUTER_ENTRIES)})"
             algorithm = method.spec.table() | {"compressor": small}
-        message = COMPRESSORS.parse(small).compress(np.zeros((1, size)), rng(0, "plan"))
-        scale = estimate_message_bytes(compressor, parameters) / message.nbytes
+        if adds_by_parts or has_gradient_rounds(method):
+            real_bytes = _count_reduced_bytes(method, parameters, reported, "float32")
+            scale = real_bytes / _count_reduced_bytes(method, size, reported, "float64")
+        else:
+            message = COMPRESSORS.parse(small).compress(np.zeros((1, size)), rng(0, "plan"))
+            scale = estimate_message_bytes(compressor, parameters) / message.nbytes
         task = f"quadratic({size}, spread=0)"  # it starts at its optimum, and cannot diverge
         work = f"local-steps(steps={steps})" if steps > 1 or method.compatible_work else "gradient"
     else:
@@ -80,6 +92,14 @@ def build_stand_in(
             "without the model. Simulate it with offbeat run."
         )
     return StandIn(table, scale)
+
+
+def _count_reduced_bytes(method: Gossip, size: int, reported: int, dtype: str) -> int:
+    """Return the bytes of ``size`` values in an all-reduce, and of the numbers that go along."""
+    from offbeat.algorithms.compression.partition import Partition
+
+    values = Partition(method.compressor, [size], np.dtype(dtype), 1)
+    return values.nbytes + reported * np.dtype(dtype).itemsize
 
 
 def estimate_message_bytes(compressor: str, parameters: int) -> float:

@@ -109,28 +109,26 @@ def assert_equals_plain_loop(result, variant):
     assert result.final["consensus"] == 0  # the mean of four equal numbers is exact
 
 
-class StallingLoss:
-    """Holds the last node in its third job, until the first has computed eight more."""
+def make_stalling_loss(path):
+    """Return a loss that holds the last node in its third job, for eight jobs of the first."""
+    first, *_, last = make_problem()[2]
+    jobs = []
+    path.touch()
 
-    def __init__(self, path):
-        self.path = path
-        self.targets = make_problem()[2]
-        self.calls = 0
-        path.touch()
-
-    def __call__(self, outputs, targets):
-        if isinstance(threading.current_thread(), JobThread):
-            self.calls += 1
-            if targets[0] in self.targets[0]:
-                with self.path.open("a") as file:
-                    file.write(".")
-            if targets[0] in self.targets[-1] and self.calls == 3:
-                goal = self.path.stat().st_size + 8
-                limit_s = time.monotonic() + 60
-                while self.path.stat().st_size < goal:
-                    assert time.monotonic() < limit_s, "the others wait for the stalled node"
-                    time.sleep(0.005)
+    def loss(outputs, targets):
+        is_job = isinstance(threading.current_thread(), JobThread)
+        if is_job and targets[0] in first:
+            with path.open("a") as file:
+                file.write(".")
+        if is_job and targets[0] in last:
+            jobs.append(path.stat().st_size)
+            limit_s = time.monotonic() + 60
+            while len(jobs) == 3 and path.stat().st_size < jobs[-1] + 8:
+                assert time.monotonic() < limit_s, "the others wait for the stalled node"
+                time.sleep(0.005)
         return nn.functional.mse_loss(outputs, targets)
+
+    return loss
 
 
 def resume_and_replay(folder, rounds, task, tolerance=0.0):
@@ -145,7 +143,7 @@ def resume_and_replay(folder, rounds, task, tolerance=0.0):
 
 def assert_stalled_run_is_exact(variant, folder, tolerance=0.0, **options):
     """Assert that real nodes go on without a stalled one, as the plain loop does."""
-    task = make_task(StallingLoss(folder / "jobs"))
+    task = make_task(make_stalling_loss(folder / "jobs"))
     train_variant(variant, f"{N} real", 50, task, folder=folder / "run", **options)
     result = resume_and_replay(folder / "run", 55, make_task(), tolerance)
     assert (result.trace[:, 4] - result.trace[:, 3]).max() >= 5
@@ -154,7 +152,7 @@ def assert_stalled_run_is_exact(variant, folder, tolerance=0.0, **options):
 
 def assert_compressed_run_replays(compressor, folder, tolerance=0.0, **options):
     """Assert that the errors are in checkpoints, and that steps do not disturb a job's dropout."""
-    task = make_task(StallingLoss(folder / "jobs"), dropout=0.2)
+    task = make_task(make_stalling_loss(folder / "jobs"), dropout=0.2)
     method = f"async-allreduce(compressor={compressor}, overlap=true)"
     options |= {"optimizer": "AdamW(lr=0.01)", "scheduler": "cosine(total=60)", "progress": False}
     offbeat.run(task, method, f"{N} real", stop={"steps": 50}, folder=folder / "run", **options)

@@ -76,15 +76,15 @@ def pool():
         yield ranks
 
 
-def check_on_rank(rank, check, name, folder):
+def assert_on_rank(rank, check, name, folder):
     check(name, folder, 1e-10, engine="torch")  # a replay adds in another order than gloo
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_ranks_go_on_without_a_stalled_one(pool, variant, tmp_path):
-    pool.run(check_on_rank, assert_stalled_run_is_exact, variant, tmp_path)
+    pool.run(assert_on_rank, assert_stalled_run_is_exact, variant, tmp_path)
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 def test_ranks_compress(pool, compressor, tmp_path):
-    pool.run(check_on_rank, assert_compressed_run_replays, compressor, tmp_path)
+    pool.run(assert_on_rank, assert_compressed_run_replays, compressor, tmp_path)

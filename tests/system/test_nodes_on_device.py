@@ -98,3 +98,16 @@ def test_a_joined_loop_leaves_its_node_on_the_device(name, tmp_path):
     (short, _), (long, weight) = train(name, 2), train(name, 8)
     assert 0 < (long - short) / (2 * 6 * MODEL_BYTES) < 0.3
     np.testing.assert_allclose(weight, train("cpu", 8)[1], atol=1e-4)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", CUDA_DEVICES)
+def test_late_gradients_on_a_device_replay_bitwise(name, tmp_path):
+    data = torch.utils.data.TensorDataset(*make_data(0))
+    task = offbeat.TorchTask(make_model(name), nn.CrossEntropyLoss(), data, batch=4)
+    method = "async-allreduce(compressor=int8, overlap=true)"
+    options = {"stop": {"steps": 12}, "folder": tmp_path, "progress": False} | ADAMW
+    with count_in_children(name):
+        offbeat.run(task, method, "2 0.05 stragglers=1x5", engine="zmq", **options)
+        result = offbeat.resume(tmp_path, overrides=["stop.steps=18"], task=task, progress=False)
+    np.testing.assert_array_equal(offbeat.replay(tmp_path, task=task).x, result.x)

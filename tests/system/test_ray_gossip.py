@@ -11,6 +11,7 @@ import pytest
 import ray
 from baselines import BASELINES
 from canonical import METHODS, N, canonical
+from gradient_reference import assert_compressed_run_replays, assert_stalled_run_is_exact
 from outer_reference import assert_live_run_is_exact
 
 import offbeat
@@ -344,3 +345,17 @@ def test_async_diloco_equals_a_plain_loop_and_replays(variant, tmp_path):
     assert_live_run_is_exact(
         variant, "4 0.01 stragglers=1x4", tmp_path, engine="ray(workers_per_actor=2)"
     )
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("engine", "tolerance"), [("ray(workers_per_actor=1)", 0.0), ("ray(transport='torch')", 1e-10)]
+)
+def test_async_allreduce_goes_on_without_a_stalled_node(engine, tolerance, tmp_path):
+    assert_stalled_run_is_exact("AdamW", tmp_path, tolerance, engine=engine)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("compressor", ["bf16", "int8", "int4"])
+def test_async_allreduce_compresses(compressor, tmp_path):
+    assert_compressed_run_replays(compressor, tmp_path, engine="ray(workers_per_actor=2)")

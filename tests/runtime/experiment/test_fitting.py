@@ -101,13 +101,19 @@ def test_whatif_predicts_the_run_that_a_name_starts(recorded, tmp_path):
 
 
 @pytest.mark.wide
-def test_a_plan_without_a_server_matches_runs_of_the_full_model(tmp_path):
+@pytest.mark.parametrize(
+    ("others", "compressor", "count"),
+    [(["dsgd", "choco", "motef"], "topk(0.1)", 10), (["async-allreduce"], "int4", 8)],
+)
+def test_a_plan_without_a_server_matches_runs_of_the_full_model(
+    others, compressor, count, tmp_path
+):
     task = "mlp(digits, hidden=[256])"
     parameters = len(offbeat.run(task, "pure", stop={"steps": 1}).x)
     fleet = Fleet.parse("5 0.1 stragglers=1x2 bandwidth=1e5")
-    methods = ["allreduce", "diloco(allreduce=ring)", "async-diloco", "dsgd", "choco", "motef"]
-    found = plan(fleet, parameters, tmp_path, methods, [4], ["identity", "topk(0.1)"], rounds=10)
-    assert len(found) == 10
+    methods = ["allreduce", "diloco(allreduce=ring)", "async-diloco", *others]
+    found = plan(fleet, parameters, tmp_path, methods, [4], ["identity", compressor], rounds=10)
+    assert len(found) == count
     for one in found:
         write_experiment(one, fleet, task, tmp_path / "one.toml")
         (experiment,) = read(tmp_path / "one.toml", {"stop.gradients": 50 * one.steps})

@@ -5,7 +5,6 @@ import random
 import numpy as np
 import pytest
 import torch
-from devices import DEVICES
 from gradient_reference import (
     VARIANTS,
     assert_equals_plain_loop,
@@ -23,7 +22,6 @@ from offbeat.runtime.gossip.node.gradient_round import GradientRound
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node_jobs import NodeJobs
 from offbeat.runtime.run.records import Records
-from offbeat.workers.tasks import LeastSquares
 
 UNEVEN = "4 lognormal(0.6) stragglers=1x6 latency_s=0.05"
 METHOD = "async-allreduce(lr=0.01)"
@@ -101,6 +99,13 @@ def test_a_cosine_ends_with_the_run_and_is_replayed(stop, tmp_path, monkeypatch)
     overrides = [f"stop.{key}={value + 30}" for key, value in stop.items()]
     resumed = offbeat.resume(tmp_path, overrides=overrides, progress=False)
     np.testing.assert_array_equal(offbeat.replay(tmp_path).x, resumed.x)
+
+
+def test_workers_have_the_weights_of_the_task():
+    task = "logistic(iris, partition='dirichlet(0.5)', mean=samples, dtype=float64)"
+    late, waiting = (train(method, 4, task, 40) for method in (METHOD, "allreduce(lr=0.01)"))
+    assert np.ptp(late.experiment.task.worker_weights) > 0.1
+    np.testing.assert_allclose(late.x, waiting.x, rtol=0, atol=1e-12)
 
 
 def test_two_slow_nodes_of_eight_cost_only_their_own_samples():

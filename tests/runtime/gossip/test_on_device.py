@@ -260,3 +260,18 @@ def test_mixing_keeps_its_precision_with_tf32(name):
     finally:
         torch.set_float32_matmul_precision("highest")
     np.testing.assert_allclose(found, make_task(name, width=16).initial(0), rtol=1e-5)
+
+
+@pytest.mark.each(8)
+@pytest.mark.parametrize("name", DEVICES)
+@pytest.mark.parametrize("options", [{}, ADAMW])
+def test_late_gradients_equal_numpy_and_resume_bitwise(options, name, tmp_path):
+    settings = {"algorithm": "async-allreduce(overlap=true, max_grad_norm=0.5)", **options}
+    settings |= {"fleet": f"{N} lognormal(1.5) latency_s=0.1", "progress": False}
+    whole = run(make_task(name), settings, 16)
+    assert_close(whole.x, run(to_host(make_task(name)), settings, 16).x)
+    run(make_task(name), settings, 3, folder=tmp_path)
+    for steps in range(4, 17):  # some have unsent gradients, or a held sum
+        overrides = [f"stop.steps={steps}"]
+        resumed = offbeat.resume(tmp_path, overrides=overrides, task=make_task(name))
+    np.testing.assert_array_equal(resumed.x, whole.x)

@@ -281,7 +281,9 @@ def run_method(name, l2=0.01, **options):
         steps = "local-steps(sgd(0.05), steps=2)"
         options["work"] = f"compressed(topk(0.5), {steps})" if name == "muloco" else steps
     task = logistic("iris", workers=8, dtype="float64", l2=l2)
-    return offbeat.run(task, name, "8 1..2", stop={"steps": 6}, **options)
+    # It decays the current model, while a late gradient has the penalty of an older one.
+    fleet = 8 if name == "async-allreduce" else "8 1..2"
+    return offbeat.run(task, name, fleet, stop={"steps": 6}, **options)
 
 
 @pytest.mark.each(10)
