@@ -5,16 +5,19 @@ host NumPy computes, whose calls are cheaper.
 """
 
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from offbeat.algorithms.compression.contract import Compressor
-from offbeat.algorithms.compression.partition import Partition, PartReducer
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
 from offbeat.runtime.distributed.transport import Exchange, Transport
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.compression.partition import PartReducer
 
 
 def _move(data: Array, device: torch.device) -> Array:
@@ -61,6 +64,8 @@ class PartitionedMean:
         transport = self._transport
         n = len(transport.ranks)
         if self._reducer is None:
+            from offbeat.algorithms.compression.partition import Partition, PartReducer
+
             sizes = self._sizes or [len(vector)]
             partition = Partition(self._compressor, sizes, dtype_of(vector), n)
             self._reducer = PartReducer(partition, transport.index)
@@ -92,7 +97,7 @@ class PendingMean:
     """
 
     def __init__(
-        self, transport: Transport, reducer: PartReducer, vector: Tensor, header: bytes
+        self, transport: Transport, reducer: "PartReducer", vector: Tensor, header: bytes
     ) -> None:
         self._transport = transport
         self._reducer = reducer

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.partition import PartReducer
 from offbeat.algorithms.gossip import NeighbourChannel, Points
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import get_namespace, is_finite, to_numpy
@@ -101,7 +100,11 @@ class RoundArithmetic:
         x = np.repeat(network.start[None], self.n, axis=0) if initial is None else np.array(initial)
         self.node = StackedNodes(load_vector(x, device), wires, initial is None)
         self.separate = SeparateNodes(method, self.node) if needs_separate_nodes(network) else None
-        self.reducer = None if network.partition is None else PartReducer(network.partition, None)
+        self.reducer = None
+        if network.partition is not None:
+            from offbeat.algorithms.compression.partition import PartReducer
+
+            self.reducer = PartReducer(network.partition, None)
         self._steps = np.full(self.n, work.steps)
         self._is_plain_gradient = work.is_plain_gradient
         self._all = np.arange(self.n)

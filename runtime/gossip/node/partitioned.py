@@ -8,10 +8,10 @@ has all parts, and its next part shows that it has all means.
 """
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from offbeat.algorithms.compression.partition import Partition, PartReducer
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
@@ -20,6 +20,9 @@ from offbeat.runtime.gossip.node.all_reduce import MAX_EARLY_ROUNDS, PIECES
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.node.items import Item, load_vector
 from offbeat.runtime.gossip.node.network import Network
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.compression.partition import PartReducer
 
 Messages = dict[int, dict[int, list[bytes]]]  # by number and the other node, with all vectors
 
@@ -31,6 +34,8 @@ class PartitionedProtocol(Stateful):
     _STATE = ("round", "is_active", "received", "sent", "errors")
 
     def __init__(self, network: Network, i: int) -> None:
+        from offbeat.algorithms.compression.partition import Partition, PartReducer
+
         assert network.partition is not None
         self._network = network
         self._n = n = network.topology.n
@@ -46,7 +51,7 @@ class PartitionedProtocol(Stateful):
         self.received: Messages = {}  # with its own
         self.sent: Messages = {}  # not known to have arrived
 
-    def _list_reducers(self, round_: int) -> list[PartReducer]:
+    def _list_reducers(self, round_: int) -> list["PartReducer"]:
         is_compressed = self._network.is_partitioned(round_)
         return [self.errors, *self._exact[1:]] if is_compressed else self._exact
 
@@ -108,7 +113,7 @@ class PartitionedProtocol(Stateful):
         mean = first.decode(load_vector(model, self._network.device))
         return [mean, *(reducer.decode(data) for reducer, data in others)]
 
-    def _take(self, number: int) -> list[tuple[PartReducer, Array]]:
+    def _take(self, number: int) -> list[tuple["PartReducer", Array]]:
         """Remove all nodes' messages ``number``, and return each vector's bytes in their order."""
         by_sender = self.received.pop(number)
         self.sent = {key: messages for key, messages in self.sent.items() if key >= number}

@@ -162,12 +162,14 @@ def save_alone(rank, passes_group):
             loop.optimizer.state_dict()
         dist.barrier()
     loop.optimizer.close()
+    return flatten(loop.model)
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize("passes_group", [False, True])
 def test_a_transfer_ends_while_the_other_scripts_wait_in_a_collective(passes_group, pool):
-    pool.run(save_alone, passes_group)
+    expected = [train_diloco("int4", 2, [[2, 2]] * N)] * N
+    np.testing.assert_allclose(pool.run(save_alone, passes_group), expected, rtol=0, atol=1e-10)
 
 
 def train_by_the_clock(rank):
