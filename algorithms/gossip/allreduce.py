@@ -10,7 +10,7 @@ With a compressor, g is the mean of ``compression.partition``, whose errors are 
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from numpy.typing import NDArray
 
@@ -48,7 +48,7 @@ class MeanClip(NamedTuple):
 class AllReduceSGD(Gossip):
     """SGD on the global mean of the nodes' gradients. ``allreduce`` describes the arguments."""
 
-    _family = "all-reduce"
+    _family: Literal["all-reduce", "gradient rounds"] = "all-reduce"
     asynchronous = False
     optimizer_use: OptimizerUse = "mean"
     mean_clip: MeanClip | None = None  # set by a run that clips and has no optimiser

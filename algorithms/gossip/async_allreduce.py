@@ -17,12 +17,12 @@ its gradient: a few very stale gradients are harmless, but many slightly stale o
 With ``overlap`` it waits only for the round before, and computes at x_k + 2 (x_k - x_{k-1}).
 """
 
-from typing import Literal
+from typing import Literal, cast
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.gossip.allreduce import AllReduceSGD
-from offbeat.core.array_types import ArrayT
+from offbeat.core.array_types import ArrayT, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, Positive
 
@@ -30,7 +30,7 @@ __all__ = ["async_allreduce"]
 
 Weights = Literal["samples", "equal"]
 
-LOOK_AHEAD = 2.0  # in steps; with 1, a transformer's loss was 3% higher
+LOOK_AHEAD = 2.0  # in steps; one alone leaves a part of the delay's cost
 
 
 class AsyncAllReduce(AllReduceSGD):
@@ -60,7 +60,8 @@ class AsyncAllReduce(AllReduceSGD):
 
     def extrapolate(self, x: ArrayT, previous: ArrayT) -> ArrayT:
         """Return where to compute a gradient with overlap, given the last two models."""
-        return x + LOOK_AHEAD * (x - previous)
+        step = as_declared(x) - as_declared(previous)
+        return cast(ArrayT, as_declared(x) + LOOK_AHEAD * step)
 
 
 @ALGORITHMS.register("async-allreduce")

@@ -119,8 +119,8 @@ class Replica:
     @property
     def uses_node(self) -> bool:
         """Whether each rank has a state of its own, beyond what DDP would save."""
-        setup = self.setup
-        is_plain = setup.averages_gradients and setup.experiment.algorithm.exact
+        setup, method = self.setup, self.setup.experiment.algorithm
+        is_plain = setup.averages_gradients and is_all_reduce_sgd(method) and method.exact
         return not (is_plain and setup.has_optimizer)
 
     def find_latest(self) -> "Replica":

@@ -86,7 +86,7 @@ class RoundThread:
         for key in REQUEST_KEYS:
             self._store.compare_set(key, "", "0 0")
         gloo = groups.connect_ranks(ranks.members, self._store, IDLE_TIMEOUT)
-        self._island = None
+        self._island: Any = None
         if ranks.is_in_island:
             store = dist.PrefixStore(f"island/{connection.island[0]}", connection.store)
             self._island = groups.connect_ranks(connection.island, store, IDLE_TIMEOUT)
