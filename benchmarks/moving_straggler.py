@@ -3,7 +3,9 @@
 A sleep stands in for the GPU. One rank is four times slower, and every two seconds it is the
 next. If nobody ever waited, the ranks would together do the work of 4.25. The figures are
 seconds from the first batch to the end of the last, relative to that. The plain loop, the Hugging
-Face Trainer and Lightning each run "async-diloco" with shared steps, and "allreduce" in lock step.
+Face Trainer and Lightning each run both asynchronous methods, and "allreduce" in lock step.
+
+Then one of five equal ranks stalls for ten seconds under "async-allreduce".
 """
 
 import contextlib
@@ -13,6 +15,7 @@ import tempfile
 import time
 from multiprocessing import get_context
 
+import numpy as np
 import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
@@ -33,8 +36,12 @@ MOVE_S = 2.0
 BATCH = 8
 EPOCHS = 2
 TARGET = 1.3
+STALL_S = 10.0
+STALL_AT, SETTLED_AT, STALL_STEPS = 50, 150, 200  # steps of the run
+MAX_STALL_DELAY = 2  # steps
 METHODS = {
-    "shared": {"algorithm": "async-diloco", "local_steps": 10},
+    "async-allreduce": {"algorithm": "async-allreduce"},
+    "async-diloco": {"algorithm": "async-diloco", "local_steps": 10},
     "lock_step": {"algorithm": "allreduce"},
 }
 
@@ -138,6 +145,37 @@ def measure_loop(train, method, steps):
     return round((max(ends_s) - min(starts_s)) / ideal_s, 3)
 
 
+def measure_stall():
+    """Return by how many steps a stall delays this rank, and the late gradients afterwards."""
+    model = nn.Linear(16, 1)
+    inner = torch.optim.AdamW(model.parameters())
+    loader = torch.randn(10, BATCH, 16)
+    steps, ends_s = [], []
+    stall_s = STALL_S if dist.get_rank() == RANKS - 1 else 0.0
+    with offbeat.DistributedOptimizer(model, inner, "async-allreduce") as optimizer:
+        for step in range(STALL_STEPS):
+            for inputs in optimizer.batches(loader):
+                optimizer.zero_grad()
+                model(inputs).square().mean().backward()
+                time.sleep(STEP_S)
+                if step >= STALL_AT:
+                    time.sleep(stall_s)
+                    stall_s = 0.0
+                optimizer.step()
+                steps.append(step)
+                ends_s.append(time.monotonic())
+            if step == SETTLED_AT:
+                late = sum(optimizer.stats().late)
+    durations_s = np.diff(ends_s)
+    is_affected = np.isin(steps[1:], range(STALL_AT, SETTLED_AT))
+    delays = durations_s[is_affected] / durations_s[~is_affected].mean() - 1
+    return {
+        "total_delay": round(float(delays.sum()), 2),
+        "longest_delay": round(float(delays.max()), 2),
+        "late_afterwards": sum(optimizer.stats().late) - late,
+    }
+
+
 def run_rank(rank, folder, steps, results):
     """Measure every loop as one rank of a torchrun job."""
     variables = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": RANKS, "LOCAL_WORLD_SIZE": RANKS}
@@ -153,7 +191,8 @@ def run_rank(rank, folder, steps, results):
         row = {kind: measure_loop(train, method, steps[kind]) for kind, method in METHODS.items()}
         figures[name] = row
         if rank == 0:
-            print(f"| {name} | {row['shared']:.2f} | {row['lock_step']:.2f} |", flush=True)
+            print(f"| {name} |", *(f"{one:.2f} |" for one in row.values()), flush=True)
+    figures["stall"] = measure_stall()
     if rank == 0:
         results.put(figures)
     dist.destroy_process_group()
@@ -162,13 +201,20 @@ def run_rank(rank, folder, steps, results):
 def main():
     """Print the table and the JSON line."""
     is_quick = arguments(__doc__).quick
-    steps = {"shared": 80, "lock_step": 10} if is_quick else {"shared": 200, "lock_step": 50}
-    print(f"{where()}\n\n| Loop | Shared steps | Lock step |\n|---|---|---|", flush=True)
+    steps = dict.fromkeys(METHODS, 80 if is_quick else 200) | {"lock_step": 10 if is_quick else 50}
+    print(f"{where()}\n\n| Loop | {' | '.join(METHODS)} |\n|---|---|---|---|", flush=True)
     results = get_context("fork").SimpleQueue()
     with tempfile.TemporaryDirectory() as folder:
         mp.start_processes(run_rank, (folder, steps, results), RANKS, start_method="fork")
     figures = results.get()
-    finish(figures, {name: row["shared"] <= TARGET for name, row in figures.items()})
+    shared = [kind for kind in METHODS if kind != "lock_step"]
+    targets = {
+        f"{name}, {kind}": figures[name][kind] <= TARGET for name in LOOPS for kind in shared
+    }
+    stall = figures["stall"]
+    targets["a stall costs under two steps"] = stall["total_delay"] < MAX_STALL_DELAY
+    targets["in phase after it"] = not stall["late_afterwards"]
+    finish(figures, targets)
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ def collect_warnings():
 
 def straggle():
     """Take the time of a batch. Rank 0, which logs and saves, is by far the slowest."""
-    time.sleep(0.15 if dist.get_rank() == 0 else 0.005)
+    time.sleep(0.25 if dist.get_rank() == 0 else 0.005)
 
 
 def run_example(name, ranks, folder, *arguments):
