@@ -38,20 +38,22 @@ from race_settings import CASES, CONTENDERS, DDP, POWER_SGD, RANKS, SLOWDOWN, Ru
 from race_training import SETTLING_STEPS
 
 ASYNC = "async-allreduce"
-QUANTISED = [f"{ASYNC}, int4", f"{ASYNC}, int8, overlap"]
+INT4 = "async-allreduce, int4"
+OVERLAP = "async-allreduce, int8, overlap"
+EQUAL = "async-allreduce, equal weights"
 POST_LOCAL = "post-local SGD, period 8"
 FIELDS = {  # the contenders of each case, in the order in which they run
     "stragglers": [DDP, ASYNC],
     "neither": [DDP, ASYNC],
-    "both": [DDP, POWER_SGD, POST_LOCAL, *QUANTISED, "async-diloco, int4, 8 steps"],
+    "both": [DDP, POWER_SGD, POST_LOCAL, INT4, OVERLAP, "async-diloco, int4, 8 steps"],
     "slow links": [
         DDP,
         POWER_SGD,
         POST_LOCAL,
-        *QUANTISED,
+        INT4,
+        OVERLAP,
         "async-diloco, int4, 2 steps, no momentum",
     ],
-    "non-IID": [DDP, f"{ASYNC}, equal weights", ASYNC],
     "very slow links": [
         DDP,
         POWER_SGD,
@@ -60,7 +62,9 @@ FIELDS = {  # the contenders of each case, in the order in which they run
         "async-diloco, int4, 16 steps",
     ],
     "random steps": [DDP, POST_LOCAL, ASYNC],
+    "non-IID": [DDP, ASYNC, EQUAL],
 }
+LENGTHENED_LAST = (INT4, EQUAL)  # their cases have another setting of the same method
 AIMS = {"neither": 0.95, "stragglers": 2.8, "slow links": 3.5, "both": 5}  # with DDP's samples
 AIMS_TO_LOSS = {"non-IID": 2, "random steps": 1}  # with any samples; both in times DDP's speed
 TOLERANCE = 0.01  # a loss this far above DDP's counts as DDP's
@@ -141,7 +145,7 @@ class Race:
             with suppress(Postponed):
                 firsts[run] = self.measure_point(run)
         lasts = {}
-        for run in firsts:
+        for run in sorted(firsts, key=lambda run: run.contender in LENGTHENED_LAST):
             with suppress(Postponed):
                 lasts[run] = self.reach_target(run)
         standings: Standings = {}
@@ -178,7 +182,7 @@ def run_quick_race() -> None:
     """Compare DDP and the asynchronous methods for a few steps, without tuning or a target."""
     results = Results(None)
     figures = {}
-    for name in (DDP, QUANTISED[0], "async-diloco"):
+    for name in (DDP, INT4, "async-diloco"):
         run = Run("cnn", name, "both", PROBLEMS["cnn"].lr, QUICK_STEPS, SEEDS[0])
         real = results.measure_run(run)
         predicted_s = results.measure_run(run._replace(is_simulated=True)).seconds

@@ -143,7 +143,7 @@ def draw_race(standings: Standings, path: Path) -> None:
     axes.spines[["top", "right"]].set_visible(False)
     methods = [method for method in COLORS if method in bars]
     axes.legend([bars[method] for method in methods], methods, loc="upper left", frameon=False)
-    axes.set_title("Speed to the held-out loss of DDP (higher is better)")
+    axes.set_title("Speed to the held-out loss of DDP (higher is better; log scale)")
     note = (
         "Eight gloo ranks sleep in place of a GPU. Each method has its best setting, with "
         "compression on slow links.\nSynchronous times are extrapolated from short runs, and "
