@@ -39,10 +39,13 @@ class MeanSteps:
         """Yield the name, the group and the key of each setting. A parameter names its group."""
         for optimizer in self._optimizers.in_use.values():
             for group in optimizer.param_groups:
-                for key in group if group["params"] else ():
-                    name = f"{self._indices[id(group['params'][0])]}.{key}"
-                    if key != "params" and name not in self._state_names:
-                        yield name, group, key
+                if not group["params"]:
+                    continue
+                first = self._indices[id(group["params"][0])]
+                for key, value in group.items():
+                    is_flag = value is None or value is True or value is False
+                    if not (is_flag or key == "params" or f"{first}.{key}" in self._state_names):
+                        yield f"{first}.{key}", group, key
 
     def read_settings(self) -> Settings:
         """Return the numbers in the optimisers' groups."""
@@ -93,7 +96,9 @@ class MeanSteps:
 
 def _convert_to_numbers(value: object) -> Any:
     """Return a setting as a number or a list of them; None if it is something else."""
-    if value is None or isinstance(value, bool):
+    if type(value) is float:
+        return value
+    if isinstance(value, bool):
         return None
     if isinstance(value, Tensor):
         return _convert_to_numbers(value.item()) if value.numel() == 1 else None
