@@ -308,7 +308,8 @@ class RoundThread:
         if left_s > 0:
             return False
         if is_expected:  # after a pause of all ranks, the slack counts from the first that is ready
-            return is_requested and time.monotonic() > idle_s + self._round.deadlines.slack_s
+            slack_s = self._round.deadlines.find_slack_s(self._index)
+            return is_requested and time.monotonic() > idle_s + slack_s
         return is_requested or self._has_stepped
 
     def _read_request(self) -> int | None:

@@ -66,20 +66,25 @@ class Deadlines(Stateful):
 
     def is_straggler(self, node: int) -> bool:
         """Return whether no round waits for ``node``, and it waits for none."""
-        limit_s = (SLOW_FACTOR + 2 * self.spread) * self.typical_s + NOISE_S
-        return min(self.durations_s[node][-SLOW_STEPS:], default=0.0) > limit_s
+        return min(self.durations_s[node][-SLOW_STEPS:], default=0.0) > self._slow_s
+
+    @property
+    def _slow_s(self) -> float:
+        return (SLOW_FACTOR + 2 * self.spread) * self.typical_s + NOISE_S
 
     @property
     def ready_s(self) -> float:
         """From the end of a round until the median node has its next gradient."""
         return max(self.typical_s - self._overlaps * self.transfer_s, 0.0)
 
-    @property
-    def slack_s(self) -> float:
-        """How much longer a round waits for a punctual node."""
+    def find_slack_s(self, node: int) -> float:
+        """Return how much longer a round waits for ``node``, unless it is a straggler."""
+        slack_s = self.slack * self.typical_s
+        if sum(self.durations_s[node][-1:]) > self.typical_s + slack_s:  # it may have become one
+            slack_s = min(slack_s, self._slow_s - self.typical_s)
         # A node that misses the round loses the time of a transfer too, unless that overlaps.
         transfer_s = 0.0 if self._overlaps else self.transfer_s
-        return max(self.slack * self.typical_s, transfer_s, MIN_SLACK_S)
+        return max(slack_s, transfer_s, MIN_SLACK_S)
 
 
 def _measure_spread(durations_s: Sequence[float]) -> float:

@@ -145,7 +145,7 @@ class GradientRound(Stateful):
         deadlines = self.deadlines
         if self.is_expected(node, started_s) or self.empty_rounds:
             backoff: int = 2 ** min(self.empty_rounds, MAX_BACKOFF)
-            return backoff * (deadlines.ready_s + deadlines.slack_s)
+            return backoff * (deadlines.ready_s + deadlines.find_slack_s(node))
         return EARLY_SHARE * deadlines.ready_s
 
     def is_usable(self, gradient: Gradient) -> bool:
