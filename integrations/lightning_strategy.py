@@ -289,10 +289,10 @@ class GossipStrategy(DDPStrategy):
         """
         self._reopen()
         if RANKS_KEY not in checkpoint:
-            if any(optimizer._replica.uses_node for optimizer in self.optimizers):
+            if not all(optimizer._replica.setup.holds_one_model for optimizer in self.optimizers):
                 raise ConfigError(
-                    'ckpt_path: it is of another strategy, from which only "allreduce" can resume. '
-                    "Start from its model with load_from_checkpoint."
+                    'ckpt_path: it is of another strategy, from which only "allreduce" and '
+                    '"async-allreduce" can resume. Start from its model with load_from_checkpoint.'
                 )
             super().load_optimizer_state_dict(checkpoint)
             return

@@ -20,6 +20,7 @@ from offbeat.core.errors import ComputeError
 from offbeat.runtime.distributed.groups import (
     MAX_PAUSE_S,
     find_timeout,
+    get_group_store,
     poll_until_timeout,
     try_to_set,
 )
@@ -84,7 +85,7 @@ class ExchangeTracker:
         own_key = self._keys[transport.index]
         self.announce_end = weakref.finalize(self, _publish_end, store, own_key, os.getpid())
         if dist.get_rank() == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-            server = transport.group.get_group_store()
+            server = get_group_store(transport.group)
             atexit.register(_keep_store_open, server, store, self._keys, self.announce_end)
 
     def count_exchange(self, kind: str = ROUND) -> None:

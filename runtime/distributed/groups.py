@@ -32,13 +32,20 @@ class GroupSettings(TypedDict, total=False):
     timeout: timedelta
 
 
+def get_group_store(group: Any) -> dist.Store:
+    """Return the store of a process group. torch has had a method for that only since 2.9."""
+    if hasattr(group, "get_group_store"):
+        return group.get_group_store()
+    return dist.distributed_c10d._get_process_group_store(group)
+
+
 def find_timeout(group: Any) -> timedelta:
     """Return how long a collective of ``group`` may take."""
     for device in group._device_types:
         options = getattr(group._get_backend(device), "options", None)
         if options is not None:
             return options._timeout
-    return group.get_group_store().timeout
+    return get_group_store(group).timeout
 
 
 def get_group_settings(group: dist.ProcessGroup | None) -> GroupSettings:
@@ -104,7 +111,7 @@ def open_store(prefix: str, for_threads: bool = False) -> dist.Store:
     world: Any = dist.group.WORLD
     stores = _stores.setdefault(world, {})
     if for_threads not in stores:
-        store = world.get_group_store()
+        store = get_group_store(world)
         stores[for_threads] = store.clone() if hasattr(store, "clone") else store  # older torch
     return dist.PrefixStore(prefix, stores[for_threads])
 

@@ -225,13 +225,20 @@ class Replica:
         )
         return [one for one, sums in zip(frozen, by_tensor, strict=True) if len(set(sums)) > 1]
 
+    def _may_models_differ(self) -> bool:
+        """Return whether they need averaging, which would round equal ones. All must call it."""
+        if not self.setup.has_late_gradients:
+            return not self.setup.holds_one_model
+        own = compute_checksums(list(map(get_local, self.parameters.parameters())))
+        return any(theirs != own for theirs in self.connection.ranks.gather(own))
+
     def _load_mean(self, frozen: list[Tensor]) -> None:
         """Replace the parameters, the buffers and these ``frozen`` tensors by their means."""
         parameters = self.parameters
         tensors = [*filter(torch.is_floating_point, parameters.list_buffers()), *frozen]
         if not parameters.have_their_shapes():
             tensors += map(get_local, parameters.trainable.values())
-        elif not self.setup.holds_one_model:
+        elif self._may_models_differ():
             parameters.write(self.transport.compute_mean(self.read_model()))
         if tensors:
             dtype = (

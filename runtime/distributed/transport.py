@@ -33,7 +33,7 @@ from torch import Tensor
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ComputeError
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
-from offbeat.runtime.distributed.groups import connect_by_gloo, disconnect
+from offbeat.runtime.distributed.groups import connect_by_gloo, disconnect, get_group_store
 
 log = logging.getLogger("offbeat")
 
@@ -317,7 +317,7 @@ class Transport:
         if self._side is None:
             name = torch.tensor([secrets.randbits(62)])
             self.broadcast(name)
-            store = dist.PrefixStore(f"offbeat/threads/{name.item()}", self.group.get_group_store())
+            store = dist.PrefixStore(f"offbeat/threads/{name.item()}", get_group_store(self.group))
             with self.waiting_for(None):
                 gloo = connect_by_gloo(self.group, store)
             self._side = type(self)(self.group, self.device, self._dtype, gloo)

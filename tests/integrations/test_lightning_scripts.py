@@ -72,7 +72,7 @@ def make_module(method, local_steps=3, uses_muon=False):
             plain = make_optimizers(self, uses_muon)
             if self.kept or self.method is None:
                 return self.kept or plain
-            steps = 1 if self.method == "allreduce" else local_steps
+            steps = 1 if self.method.endswith("allreduce") else local_steps
             graph = "ring" if self.method.startswith("choco") else None
             return [
                 offbeat.DistributedOptimizer(self, one, self.method, graph, local_steps=steps)
@@ -181,7 +181,9 @@ SWAPS = ["swap", "swap back early", "swap on rank 0"]
 
 @pytest.mark.parametrize("kind", [*SWAPS, "WeightAveraging", "SWA", "lasting edit"])
 def test_allreduce_equals_ddp_with_a_callback_that_changes_the_weights(kind, pool):
-    assert_close(*(pool.run(fit_with_callback, method, kind) for method in ("allreduce", None)))
+    expected = pool.run(fit_with_callback, None, kind)
+    for method in ("allreduce", "async-allreduce"):  # ranks with their own loaders keep lock step
+        assert_close(pool.run(fit_with_callback, method, kind), expected)
 
 
 @pytest.mark.parametrize("kind", [*SWAPS, "WeightAveraging"])
@@ -260,7 +262,7 @@ def fit_with_muon(rank, method, save=None, resume=None):
     return fit(make_module(method, uses_muon=True), rank, save=save, resume=resume)
 
 
-@pytest.mark.parametrize("method", ["allreduce", DILOCO])
+@pytest.mark.parametrize("method", ["allreduce", "async-allreduce", DILOCO])
 def test_muon_and_adamw_share_their_rounds_and_resume(method, pool, tmp_path):
     whole = pool.run(fit_with_muon, method, tmp_path)
     if method == DILOCO:
@@ -311,7 +313,7 @@ def test_methods_that_all_reduce_resume_on_fewer_and_more_ranks(pool, tmp_path):
             fit_on_equal_data(rank, "choco", None, tmp_path / "epoch=0.ckpt")
 
     with closing(RankPool(3)) as larger:
-        for index, method in enumerate(["allreduce", DILOCO, "async-diloco"]):
+        for index, method in enumerate(["allreduce", DILOCO, "async-diloco", "async-allreduce"]):
             two, three = tmp_path / f"two-{index}", tmp_path / f"three-{index}"
             whole = pool.run(fit_on_equal_data, method, two)
             grown = larger.run(fit_on_equal_data, method, three, two / "epoch=0.ckpt")
@@ -329,6 +331,9 @@ def test_only_allreduce_resumes_from_a_checkpoint_of_ddp(pool, tmp_path):
 
     whole = pool.run(fit_on_equal_data, None, tmp_path)
     assert_close(pool.run(resume), whole)
+    assert_close(
+        pool.run(fit_on_equal_data, "async-allreduce", None, tmp_path / "epoch=0.ckpt"), whole
+    )
 
 
 def fit_strictly(rank, folder):

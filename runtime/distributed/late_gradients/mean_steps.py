@@ -44,8 +44,10 @@ class MeanSteps:
                 first = self._indices[id(group["params"][0])]
                 for key, value in group.items():
                     is_flag = value is None or value is True or value is False
-                    if not (is_flag or key == "params" or f"{first}.{key}" in self._state_names):
-                        yield f"{first}.{key}", group, key
+                    if is_flag or key in ("params", "param_names"):
+                        continue
+                    if (name := f"{first}.{key}") not in self._state_names:
+                        yield name, group, key
 
     def read_settings(self) -> Settings:
         """Return the numbers in the optimisers' groups."""

@@ -210,14 +210,20 @@ class AsyncAllReduceStepper(Stepper):
     def _sample_model(self) -> Tensor:
         return sample_entries([self._trainable[0], self._trainable[-1]], SAMPLED_ENTRIES)
 
+    def _is_edited(self) -> bool:
+        """Return whether the script has loaded or swapped in weights since the last step."""
+        now, before = self._sample_model(), self._sample
+        return now.shape != before.shape or bool((now - before).norm() > ROUNDING * before.norm())
+
     def _catch_up(self) -> None:
         """Apply the means, but not on top of weights that the script has just loaded."""
-        now, before = self._sample_model(), self._sample
-        if now.shape == before.shape and not (now - before).norm() > ROUNDING * before.norm():
+        if not self._is_edited():
             self._apply_means()
         elif self._parameters.have_their_shapes():
+            sample = self._sample
             with self._parameters.preserved():
                 self._apply_means()
+            self._sample = sample
         elif self._thread.means:
             self._connection.board.fail_on_all_ranks(
                 "model: it was resized before its last steps. Call optimizer.synchronize() first."
@@ -246,9 +252,11 @@ class AsyncAllReduceStepper(Stepper):
         self._thread.request_rounds(self._thread.count_rounds())
 
     def check_model(self) -> None:
-        first, *others = self._ranks.gather(compute_digest(self._parameters, self._version))
-        for other in others:
-            self._thread.check.compare(first, other)
+        """Leave out weights that are swapped in: each rank's moving average is its own."""
+        own = None if self._is_edited() else compute_digest(self._parameters, self._version)
+        digests = [one for one in self._ranks.gather(own) if one is not None]
+        for other in digests[1:]:
+            self._thread.check.compare(digests[0], other)
 
     def state(self) -> Entry:
         return {"errors": self._thread.copy_errors()}

@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import log
-from offbeat.runtime.distributed.groups import find_timeout, get_group_settings
+from offbeat.runtime.distributed.groups import find_timeout, get_group_settings, get_group_store
 from offbeat.runtime.distributed.ranks import find_difference
 from offbeat.runtime.engines.torch import launcher
 from offbeat.runtime.engines.torch.group import Failure, RankGroup, RankLost
@@ -69,7 +69,7 @@ class TorchrunJob(RankGroup):
         timeout = max(find_timeout(dist.group.WORLD), dist.default_pg_timeout)
         self._calls: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=timeout)
         self._messages: Any = None
-        self._store = self._calls.get_group_store()
+        self._store = get_group_store(self._calls)
         key = [f"offbeat/failure/{secrets.token_hex(8)}"]
         dist.broadcast_object_list(key, 0, self._calls)
         (self._failure_key,) = key

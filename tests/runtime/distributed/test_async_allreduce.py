@@ -20,6 +20,7 @@ from torch.optim import SGD, AdamW, lr_scheduler
 from torch.utils.data import DataLoader
 
 import offbeat
+from offbeat.runtime.distributed.groups import get_group_store
 from offbeat.runtime.distributed.late_gradients import thread
 from offbeat.runtime.gossip.node import deadlines
 
@@ -385,7 +386,7 @@ def test_batches_of_unequal_sizes_are_weighted_by_their_samples(pool):
 
 def stall(rank, place):
     """Rank 0 goes on only once the others are far ahead, so they cannot have waited."""
-    store = dist.PrefixStore(f"stall {place}", dist.group.WORLD.get_group_store())
+    store = dist.PrefixStore(f"stall {place}", get_group_store(dist.group.WORLD))
     script = Script(f"{LATE}(max_delay=8)", pauses_s=[0.005] * N)
     with nobody_late():
         script.run_until(4).optimizer.synchronize()
@@ -470,6 +471,19 @@ def change_model(rank, change):
         return
     if change == "add a group":
         optimizer.add_param_group({"params": [added]})
+    if change == "edit at the end":
+        nn.init.zeros_(model.net[2].bias)
+        optimizer.close()
+        assert not model.net[2].bias.any()
+        assert_one_model(model)
+        return
+    if change == "swap":
+        optimizer.synchronize()
+        trained = model.tags.data
+        model.tags.data = torch.full_like(trained, rank)
+        with optimizer.averaged():
+            assert (model.tags == (N - 1) / 2).all()
+        model.tags.data = trained
     if change == "freeze":
         model.net[0].requires_grad_(False)
     if change == "resume from DDP":
@@ -478,10 +492,19 @@ def change_model(rank, change):
     script.finish()
 
 
-@pytest.mark.each(6)
+@pytest.mark.each(8)
 @pytest.mark.parametrize(
     "change",
-    ["load", "load on rank 0", "clamp in a hook", "add a group", "freeze", "resume from DDP"],
+    [
+        "load",
+        "load on rank 0",
+        "clamp in a hook",
+        "add a group",
+        "freeze",
+        "swap",
+        "edit at the end",
+        "resume from DDP",
+    ],
 )
 def test_the_replicas_stay_equal_through_a_change(change, pool):
     pool.run(change_model, change)

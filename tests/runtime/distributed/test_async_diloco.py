@@ -25,6 +25,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
+from offbeat.runtime.distributed.groups import get_group_store
 
 
 class Loop:
@@ -173,7 +174,7 @@ def test_a_plain_loop_is_correct_and_says_once_why_ranks_wait(pool):
 def outrun_stuck_rank(rank):
     loop = Loop(rank, "async-diloco(max_delay=2, weights=equal)")
     counts = loop.record_counts()
-    store = dist.group.WORLD.get_group_store()
+    store = get_group_store(dist.group.WORLD)
     key = "at the limit"
     for _ in loop.optimizer.epoch(range(30)):
         if (rank, loop.steps) == (0, 1 + 2 * LOCAL_STEPS):

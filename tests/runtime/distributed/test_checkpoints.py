@@ -64,6 +64,7 @@ def resume(rank, method, way, folder):
 
 
 METHODS = [DILOCO, "allreduce", "choco", f"async-diloco(step_counts={[[1, 2]] * N})"]
+METHODS += ["async-allreduce(compressor=int4)", "allreduce(compressor=int8)"]
 WAYS = ["before wrapping", "one file", "torch.distributed.checkpoint"]
 CASES = [(method, way) for method in METHODS for way in WAYS] + [("motef", WAYS[2])]
 
@@ -98,7 +99,7 @@ def lose_ranks(rank, method):
     train(model, [optimizer], 7)
     reference = PlainDiLoCo(right)
     for reference.group in (None, pair):
-        if method == "allreduce":
+        if method.endswith("allreduce"):
             wrapper = nn.parallel.DistributedDataParallel(right, process_group=reference.group)
             train(wrapper, reference.inner, 7)
         else:
@@ -108,7 +109,8 @@ def lose_ranks(rank, method):
 
 @pytest.mark.each(3)
 @pytest.mark.parametrize(
-    "method", [DILOCO, "allreduce", "diloco(allreduce=ring, compressor=identity)"]
+    "method",
+    [DILOCO, "allreduce", "async-allreduce", "diloco(allreduce=ring, compressor=identity)"],
 )
 def test_fewer_ranks_continue_with_the_moments_and_the_outer_momentum(method, pool):
     pool.run(lose_ranks, method)
