@@ -214,7 +214,7 @@ class AsyncEpoch(Epoch):
         self._history = history = position.epochs
         self._skipped = self._skip_used_batches()
         position.is_resumed = False
-        self._first_step = position.step - self._schedule.steps
+        self._first_step = position.step + history.ahead - self._schedule.steps
         history.extra_batches = max(0, history.extra_batches - self._skipped)
         history.total, history.nodes, history.taken = total, replica.loop.nodes, self._skipped
         replica.meetings.after["epoch"] = self._exchange_reports
@@ -238,6 +238,8 @@ class AsyncEpoch(Epoch):
         if is_resumed:
             scale = (total / nodes) / (history.total / history.nodes)
             self._schedule.steps = int(history.scheduled * scale)
+        else:
+            self._schedule.steps = history.ahead
         return skipped
 
     def _iterate_shared(self) -> Iterator[Any]:
@@ -323,9 +325,13 @@ class AsyncEpoch(Epoch):
             ratio = steps / batches if batches else ratio or self._last[1] / max(self._last[0], 1)
         spare = history.spare_batches if history.carries_spare else 0.0
         last = (spare + self._total / nodes) * ratio - is_before_batch
-        self._schedule.advance_to(min((spare + tickets / nodes) * ratio, last))
+        due = min((spare + tickets / nodes) * ratio, last)
+        self._schedule.advance_to(due)
+        # While other ranks hold unused tickets, this one's last may have been of a later step.
+        is_meeting = not is_before_batch and tickets < self._total
+        history.ahead = self._schedule.steps - int(due + ROUNDING) if is_meeting else 0
         history.scheduled = self._schedule.steps
-        self._position.step = self._first_step + self._schedule.steps
+        self._position.step = self._first_step + self._schedule.steps - history.ahead
 
     # -- Meetings --------------------------------------------------------------------------------
 
@@ -407,4 +413,4 @@ class AsyncEpoch(Epoch):
                 0.0, history.spare_batches + self._total / loop.nodes - scheduled
             )
         history.extra_batches += max(0, history.taken - self._total)
-        history.total = history.taken = history.scheduled = 0
+        history.total = history.taken = history.scheduled = history.ahead = 0

@@ -24,6 +24,7 @@ class EpochHistory:
     total: int = 0
     taken: int = 0
     scheduled: int = 0
+    ahead: int = 0  # those scheduled steps that the batches of all ranks have not reached
 
 
 class RunPosition:

@@ -4,6 +4,7 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from gossip_ranks import N, save_and_load
 from script_loops import make_model, train, wrap
 
 import offbeat
+from offbeat.runtime.distributed.claims import Claims
 
 pytestmark = pytest.mark.wide
 
@@ -176,6 +178,18 @@ def resume_in_mid_epoch(rank, rest):
 @pytest.mark.parametrize("rest", [range(20), range(15, 20)], ids=["whole", "shortened"])
 def test_a_resumed_epoch_takes_only_its_rest(rest, pool):
     assert sum(pool.run(resume_in_mid_epoch, rest)) == 25 * N
+
+
+def resume_with_unused_tickets(rank, rest):
+    """With a distant store, ranks claim many tickets in advance."""
+    claim = Claims._claim_timed
+    with patch.object(Claims, "_claim_timed", lambda self, size: claim(self, 4)):
+        return resume_in_mid_epoch(rank, rest)
+
+
+@pytest.mark.parametrize("rest", [range(20), range(15, 20)], ids=["whole", "shortened"])
+def test_a_schedule_that_ran_ahead_of_the_saved_batches_ends_in_time(rest, pool):
+    assert sum(pool.run(resume_with_unused_tickets, rest)) == 25 * N
 
 
 def stop_at_own_count(rank):
