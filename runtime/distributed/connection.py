@@ -6,11 +6,11 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import torch.distributed as dist
 
-from offbeat.core.errors import ComputeError, Diverged
+from offbeat.core.errors import ComputeError, ConfigError, Diverged
 from offbeat.runtime.distributed.collectives import unobserved
 from offbeat.runtime.distributed.exchange_tracker import ExchangeTracker
 from offbeat.runtime.distributed.groups import open_store
@@ -66,6 +66,10 @@ class Connection:
                 yield
             except (ComputeError, Diverged):
                 self._has_failed = True
+                with suppress(ComputeError):  # the store may be gone too
+                    self.board.fetch_notices(self.store)
+                if isinstance(self.board.failure, ConfigError):  # why the other rank has left
+                    self.board.raise_failure()
                 raise
 
     def warn_once(self, text: str, *arguments: object) -> None:
