@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from offbeat.algorithms.compression.contract import Compressor
+from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.runtime.distributed.late_gradients.digests import Digest
 from offbeat.runtime.distributed.partitioned import PartitionedMean
 from offbeat.runtime.distributed.transport import PendingGather, Transport
@@ -21,6 +21,7 @@ OVERFLOW, MISSING, DENSE = -2, -1, 0
 
 LENGTH_BYTES = 4
 SPARE_BYTES = 16
+LARGE_BYTES = 2**22  # from here on, copying exact values costs more than a further collective
 
 
 class BatchInfo(msgspec.Struct, array_like=True):
@@ -61,6 +62,7 @@ class BlockingTransfer:
         mean: Averages the values, and has the compressor's errors.
         own: The note to send next, whose report it fills in.
         notes: Those of all ranks in the last round, with complete settings.
+        last_bytes: What this rank has sent in it.
     """
 
     own: Note
@@ -68,6 +70,8 @@ class BlockingTransfer:
     def __init__(self, transport: Transport, compressor: Compressor, sizes: Sequence[int]) -> None:
         self._transport = transport
         self.mean = PartitionedMean(transport, compressor, sizes)
+        self._is_exact = is_identity(compressor)
+        self.last_bytes = 0
         self.notes: list[Note] = []
         self._settings: Settings = {}  # those that all ranks know
         self._lengths = [0, 0]  # of the longest notes in the last two rounds
@@ -87,15 +91,23 @@ class BlockingTransfer:
                 self._settings = batch.settings = known | batch.settings
 
     def _average(self, values: Tensor, frame: bytes) -> list[bytes]:
-        """Return every rank's ``frame``. Only an unusually long one needs a further collective."""
+        """Return every rank's ``frame``, which travels with the values if it can."""
+        transport = self._transport
+        if self._is_exact and values.nbytes >= LARGE_BYTES:
+            frames = PendingGather(transport, frame)
+            transport.add_over_nodes(values)
+            self._values = values.div_(len(transport.ranks))
+            self.last_bytes = transport.count_all_reduce(values.nbytes)["bytes"]
+            return frames()
         capacity = max(self._lengths) + SPARE_BYTES
         header = len(frame).to_bytes(LENGTH_BYTES) + frame[:capacity].ljust(capacity)
         self._values, headers = self.mean.average(values, header)
+        self.last_bytes = self.mean.last_bytes
         lengths = [int.from_bytes(one[:LENGTH_BYTES]) for one in headers]
         self._lengths = [self._lengths[-1], max(lengths)]
         if max(lengths) > capacity:
-            self._transport.gather_capacity = max(lengths)
-            return PendingGather(self._transport, frame)()
+            transport.gather_capacity = max(lengths)
+            return PendingGather(transport, frame)()
         return [one[LENGTH_BYTES:][:length] for one, length in zip(headers, lengths, strict=True)]
 
     def is_done(self, node: int) -> bool:

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.system import read_container_memory_limits
+from offbeat.core.system import read_container_memory_limits, retain_memory_of_threads
 from offbeat.runtime.distributed import groups
 from offbeat.runtime.distributed.connection import Connection
 from offbeat.runtime.distributed.exchange_tracker import ADVICE
@@ -114,6 +114,8 @@ class RoundThread:
         self._is_stopped = False
         self._changed = threading.Condition()  # guards all of the above
         self._thread = threading.Thread(target=self._run, name="offbeat rounds", daemon=True)
+        if parameters.device.type == "cpu":
+            retain_memory_of_threads()  # every round frees and allocates whole models
         self._thread.start()
 
     # -- The script's side -----------------------------------------------------------------------
@@ -323,7 +325,7 @@ class RoundThread:
         began_s = time.monotonic()
         self._round.send([gradients], self._like)
         gradients.clear()
-        self._connection.counts["bytes"] += self._transfer.mean.last_bytes
+        self._connection.counts["bytes"] += self._transfer.last_bytes
         notes = self._transfer.notes
         reports = [Report(*note.report) for note in notes]
         self._check_notes(notes, reports)

@@ -308,7 +308,7 @@ def train_with_straggler(rank, options, reference):
         ("max_grad_norm=0.3", {"max_norm": 0.3}),
         ("overlap=true", {"look_ahead": 2}),
         pytest.param(
-            "max_grad_norm=0.01", {"max_norm": 0.01, "width": 300_000}, marks=pytest.mark.soak
+            "max_grad_norm=0.01", {"max_norm": 0.01, "width": 300_000}, marks=pytest.mark.wide
         ),
     ],
 )

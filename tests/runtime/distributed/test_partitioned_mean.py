@@ -20,7 +20,7 @@ from strict_group import open_strict_group, simulate_cuda
 from torch import nn
 
 import offbeat
-from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.algorithms.compression.contract import made
 from offbeat.runtime.distributed import gradients
 from offbeat.runtime.distributed.partitioned import PartitionedMean
 from offbeat.runtime.distributed.transport import Transport
@@ -48,7 +48,7 @@ def average_vectors(rank, place, compressor, sizes):
         transport = transport.open_for_threads() if "gloo" in place else transport
         state = {}
         for step, rows in enumerate(steps):
-            mean = PartitionedMean(transport, COMPRESSORS.parse(compressor), sizes)
+            mean = PartitionedMean(transport, made(compressor), sizes)
             mean.restore(state)
             found, headers = mean.average(rows[rank].to(device), bytes([rank]) * step)
             state = mean.state()
