@@ -70,7 +70,11 @@ METHODS = {
     "custom": (Lazy(), False, 1),
 }
 # Further methods of the stored states, which are saved during a transfer.
-STORED = {
+QUANTISED = {  # from format 3 on
+    "allreduce, int8": ("allreduce(compressor=int8)", True, 1),
+    "async-allreduce, int4": ("async-allreduce(compressor=int4)", True, 1),
+}
+STORED = QUANTISED | {
     "async-diloco": (f"async-diloco(step_counts={[[1, 2]] * N})", True, 3),
     "async-diloco, unequal": (
         f"async-diloco(step_counts={[[1, 2], [2, 1], [3, 0], [1, 2]]})",

@@ -154,8 +154,13 @@ def continue_stored_run(rank, name, graph, saved):
 
 
 FIRST_NAMES = ["diloco", "allreduce", "motef", "choco, overlapped"]
-FIXED_NAMES = [name for name in (*FIRST_NAMES, *STORED) if "timed" not in name]
+FIXED_NAMES = [
+    name
+    for name in (*FIRST_NAMES, *STORED)
+    if "timed" not in name and name not in gossip_ranks.QUANTISED
+]
 STORED_CASES = [(1, name) for name in FIRST_NAMES]
+STORED_CASES += [(3, name) for name in gossip_ranks.QUANTISED]
 STORED_CASES += [
     (version, name) for version in (2, 3) for name in FIXED_NAMES if "unequal" not in name
 ]
