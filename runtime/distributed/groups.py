@@ -45,7 +45,8 @@ def find_timeout(group: Any) -> timedelta:
         options = getattr(group._get_backend(device), "options", None)
         if options is not None:
             return options._timeout
-    return get_group_store(group).timeout
+    store: Any = get_group_store(group)  # torch's stubs lack its timeout
+    return store.timeout
 
 
 def get_group_settings(group: dist.ProcessGroup | None) -> GroupSettings:
