@@ -43,10 +43,18 @@ class Deadlines(Stateful):
         self.slack = 1.0
         self.updates = 0
 
-    def update(self, steps_s: Sequence[float], transfers_s: Sequence[float]) -> None:
-        """Add each node's latest step and transfer, which are 0 if it has none."""
-        for durations_s, step_s in zip(self.durations_s, steps_s, strict=True):
-            if step_s:
+    def update(
+        self,
+        steps_s: Sequence[float],
+        transfers_s: Sequence[float],
+        members: Sequence[int] | None = None,
+    ) -> None:
+        """Add each member's latest step and transfer, or 0. By default all nodes are members."""
+        by_node = dict(zip(members or range(len(self.durations_s)), steps_s, strict=True))
+        for node, durations_s in enumerate(self.durations_s):
+            if node not in by_node:
+                durations_s.clear()
+            elif step_s := by_node[node]:
                 durations_s[:] = [*durations_s, step_s][-TIMED_STEPS:]
         self.transfer_s = min(transfers_s)
         self.updates += 1

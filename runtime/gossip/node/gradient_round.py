@@ -207,32 +207,38 @@ class GradientRound(Stateful):
             total += one.values * (factor * one.samples)
         return total
 
-    def receive(self, transfers_s: Sequence[float]) -> tuple[Array | None, Sequence[Array]]:
+    def receive(
+        self, transfers_s: Sequence[float], members: Sequence[int] | None = None
+    ) -> tuple[Array | None, Sequence[Array]]:
         """End the round, whose result has arrived ``transfers_s`` after each of its nodes sent.
+
+        If nodes are missing, the result has the mean and the reports of the ``members`` only.
 
         Returns:
             The gradient to step on, or None if it must wait for more; and the mean buffers.
         """
         mean, buffers, table = self._transfer.take_result()
+        members = range(self._size) if members is None else members
+        if len(members) < self._size and self._method.weights != "equal":
+            mean = mean * (len(members) / self._size)  # as if the others had sent zeros
         columns = dict(zip(Report._fields, table.T.tolist(), strict=True))
         for contributor, seconds in zip(self.contributors.values(), transfers_s, strict=True):
             contributor.transfer_s = seconds
-        self.deadlines.update(columns["step_s"], columns["transfer_s"])
+        self.deadlines.update(columns["step_s"], columns["transfer_s"], members)
         self.number += 1
         self.is_sending = False
         # The counts have been rounded on the way.
         finished = round(sum(columns["finished"]))
         self.finished += finished
         self.empty_rounds = 0 if finished else self.empty_rounds + 1
-        self.dropped = [
-            old + round(new) for old, new in zip(self.dropped, columns["dropped"], strict=True)
-        ]
+        dropped = dict(zip(members, columns["dropped"], strict=True))
+        self.dropped = [old + round(dropped.get(node, 0)) for node, old in enumerate(self.dropped)]
         self.held = mean if self.held is None else load_vector(self.held, get_device(mean)) + mean
         self.held_rounds += 1
         self.held_gradients += round(sum(columns["gradients"]))
         self.held_stale += round(sum(columns["stale"]))
         self.held_samples += sum(map(round, columns["samples"]))
-        if self._method.is_enough(self.held_gradients, self.held_stale, self._size):
+        if self._method.is_enough(self.held_gradients, self.held_stale, len(members)):
             return self.take_held(), buffers
         return None, buffers
 
