@@ -19,6 +19,10 @@ log = logging.getLogger("offbeat")
 # Each group has threads and connections, so this one is made once per default group.
 _host_groups: WeakKeyDictionary[dist.ProcessGroup | None, dist.ProcessGroup] = WeakKeyDictionary()
 _stores: WeakKeyDictionary[dist.ProcessGroup, dict[bool, dist.Store]] = WeakKeyDictionary()
+_spare_groups: WeakKeyDictionary[dist.ProcessGroup | None, dict[str, list[dist.ProcessGroup]]] = (
+    WeakKeyDictionary()
+)
+_borrowed: WeakKeyDictionary[dist.ProcessGroup, list[dist.ProcessGroup]] = WeakKeyDictionary()
 _connections: list[object] = []  # a forked loader would hang if it collected one as garbage
 
 MIN_PAUSE_S = 0.001  # between two reads of the store
@@ -65,6 +69,25 @@ def open_host_group() -> dist.ProcessGroup:
     if world not in _host_groups:
         _host_groups[world] = dist.new_group(backend="gloo", timeout=find_timeout(world))
     return _host_groups[world]
+
+
+def borrow_group(members: list[list[int]], like: dist.ProcessGroup) -> dist.ProcessGroup:
+    """Return this rank's group of those with these ``members``. Every rank must call it.
+
+    It is one that was returned, if possible: a closed wrapper can still make collective calls, so
+    its group cannot be destroyed.
+    """
+    settings = get_group_settings(like)
+    spare = _spare_groups.setdefault(dist.group.WORLD, {}).setdefault(repr((members, settings)), [])
+    group = spare.pop() if spare else dist.new_subgroups_by_enumeration(members, **settings)[0]
+    _borrowed[group] = spare
+    return group
+
+
+def return_group(group: dist.ProcessGroup) -> None:
+    """Let the next wrapper use ``group``, if it was borrowed. Every rank must call it."""
+    if group in _borrowed:
+        _borrowed.pop(group).append(group)
 
 
 def warn_of_launch_order(group: dist.ProcessGroup, device: torch.device) -> None:

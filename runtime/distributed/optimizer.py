@@ -19,7 +19,7 @@ from offbeat.runtime.distributed.data.sampler import check_count
 from offbeat.runtime.distributed.epochs import AsyncEpoch, Epoch, Schedule, Scheduler
 from offbeat.runtime.distributed.records import RunStats
 from offbeat.runtime.distributed.replica import Replica
-from offbeat.runtime.distributed.settings import check_optimized_parameters
+from offbeat.runtime.distributed.settings import Options, check_optimized_parameters
 from offbeat.runtime.distributed.stages import open_replica
 from offbeat.runtime.distributed.steppers.base import Closure
 from offbeat.topologies.convert import TopologyLike
@@ -67,6 +67,11 @@ class DistributedOptimizer(Optimizer):
             those of the fastest rank.
         group: The ranks that gossip with each other; by default all.
         seed: The seed of random graphs and compressors, the same on all ranks.
+        offload: Whether a DiLoCo keeps its state and messages in pinned host memory, sends them by
+            gloo, and takes its outer step on the CPU. By default it does if it uses gloo anyway, as
+            "async-diloco" does.
+        fragments: A DiLoCo exchanges the model in so many parts, in turn: one in every
+            ``local_steps / fragments`` steps. That divides its messages and their buffers.
 
     Raises:
         ConfigError: On all ranks, if an argument is invalid on one or differs between them.
@@ -90,12 +95,14 @@ class DistributedOptimizer(Optimizer):
         local_steps: int = 1,
         group: dist.ProcessGroup | None = None,
         seed: int = 0,
+        offload: bool | None = None,
+        fragments: int = 1,
     ) -> None:
         if isinstance(optimizer, DistributedOptimizer):  # that of an earlier stage
             optimizer = optimizer.optimizer
-        replica = open_replica(model, optimizer, algorithm, topology, local_steps, group, seed)
-        self._own_replica = replica
-        self._arguments = model, optimizer, algorithm, topology, local_steps, group, seed
+        options = Options(local_steps, seed, offload, fragments)
+        self._arguments = model, optimizer, algorithm, topology, group, options
+        self._own_replica = replica = open_replica(*self._arguments)
         self._number = next(_numbers)
         self._settings = replica.setup.settings
         method = replica.setup.experiment.algorithm

@@ -47,12 +47,16 @@ class LoopParameters(ParameterVector):
     The vector holds this rank's shards, in the module's order. It has at least float32, also if
     the parameters have less.
 
+    Attributes:
+        is_offloaded: Whether copies of a model that is on a GPU are kept on the host.
+
     Raises:
         ConfigError: There are none, or they are on several devices.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
+        self.is_offloaded = False
         self._sharded_parts = [
             part
             for part in module.modules()
@@ -138,6 +142,16 @@ class LoopParameters(ParameterVector):
         """Return an uninitialised vector."""
         return torch.empty(self.dim, dtype=self.dtype, device=self.device)
 
+    @property
+    def copy_device(self) -> torch.device:
+        """Where copies of the model are kept."""
+        return torch.device("cpu") if self.is_offloaded else self.device
+
+    def copy_parameters(self) -> Tensor:
+        """Return the parameters as a new vector on ``copy_device``."""
+        out = torch.empty(self.dim, dtype=self.dtype, device=self.copy_device)
+        return self.read_parameters(out)
+
     def read_since(self, start: Array) -> Tensor:
         """Return the parameters, with the digits of ``start`` that writing it has rounded away."""
         if not self._is_rounded:
@@ -197,7 +211,7 @@ class LoopParameters(ParameterVector):
     def preserved(self, others: Sequence[Tensor] = ()) -> Iterator[Tensor]:
         """Yield a copy of the parameters. Afterwards, restore them, the buffers and ``others``."""
         self.reshard()
-        own = self.read_parameters()
+        own = self.copy_parameters()
         tables = [(part._buffers, dict(part._buffers)) for part in self.module.modules()]
         values = [(buffer, buffer.clone()) for buffer in (*self.list_buffers(), *others)]
         self._preserved = {(one.data_ptr(), one.shape): value for one, value in values}
@@ -243,7 +257,9 @@ class LoopTask(Task):
         self.tensors = parameters.sizes
 
     def initial(self, seed: int) -> NDArray:
-        return to_numpy(self._parameters.read_parameters())
+        parameters = self._parameters
+        out = torch.empty(self.dim, dtype=parameters.dtype, device="cpu")
+        return to_numpy(parameters.read_parameters(out))
 
     @property
     def computes_on_device(self) -> bool:

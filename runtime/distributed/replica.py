@@ -12,11 +12,10 @@ from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.state import is_offbeat_class
-from offbeat.runtime.distributed.anchors import find_fields
 from offbeat.runtime.distributed.background import BackgroundThread
 from offbeat.runtime.distributed.batch_loop import BatchLoop
 from offbeat.runtime.distributed.connection import Connection
+from offbeat.runtime.distributed.groups import return_group
 from offbeat.runtime.distributed.meetings import Meetings
 from offbeat.runtime.distributed.monitor import ScriptMonitor
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
@@ -36,7 +35,7 @@ from offbeat.runtime.distributed.steppers.gossip import (
     LocalStepGossipStepper,
 )
 from offbeat.runtime.distributed.transport import Transport
-from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_sgd
+from offbeat.runtime.experiment.training import is_all_reduce_sgd
 
 
 def _make_stepper(
@@ -46,7 +45,6 @@ def _make_stepper(
     optimizer: Optimizer | None,
     position: RunPosition,
 ) -> Stepper:
-    method = setup.experiment.algorithm
     if setup.has_late_gradients:
         return AsyncAllReduceStepper(setup, connection, optimizers, position)
     if setup.averages_gradients:
@@ -55,8 +53,7 @@ def _make_stepper(
         return GradientGossipStepper(setup, connection, optimizers, optimizer)
     if setup.is_timed:
         return AsyncDiLoCoStepper(setup, connection, optimizers)
-    has_outer_step = is_all_reduce_sgd(method) and find_fields(method) is not None
-    if has_outer_rounds(method) or (has_outer_step and is_offbeat_class(type(method))):
+    if setup.has_outer_step:
         return DiLoCoStepper(setup, connection, optimizers)
     return LocalStepGossipStepper(setup, connection, optimizers)
 
@@ -212,7 +209,7 @@ class Replica:
         """Return a copy of this node's own model, also inside ``averaged``."""
         self.parameters.reshard()
         own = self.own_parameters
-        point = self.parameters.read_parameters() if own is None else own.clone()
+        point = self.parameters.copy_parameters() if own is None else own.clone()
         return point if self.is_closed else self.stepper.convert_to_model(point)
 
     def _list_unequal_frozen(self) -> list[Tensor]:
@@ -239,7 +236,7 @@ class Replica:
         if not parameters.have_their_shapes():
             tensors += map(get_local, parameters.trainable.values())
         elif self._may_models_differ():
-            parameters.write(self.transport.compute_mean(self.read_model()))
+            parameters.write(self.transport.average_in_place(self.read_model()))
         if tensors:
             dtype = (
                 torch.float64 if any(t.dtype == torch.float64 for t in tensors) else torch.float32
@@ -285,6 +282,7 @@ class Replica:
             self.synchronize(checks_model=False)
             self.stepper.discard_messages()
             self._finish_training()
+            return_group(self.connection.ranks.group)
         else:
             self._leave()
         self.is_closed = True

@@ -12,7 +12,8 @@ from torch.optim import LBFGS, Optimizer, SparseAdam
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError
-from offbeat.core.state import hash_state
+from offbeat.core.state import hash_state, is_offbeat_class
+from offbeat.runtime.distributed.anchors import find_fields
 from offbeat.runtime.distributed.parameters import LoopParameters, LoopTask
 from offbeat.runtime.distributed.ranks import find_island
 from offbeat.runtime.experiment.components import make_part
@@ -34,6 +35,15 @@ from offbeat.topologies.convert import TopologyLike, as_topology
 log = logging.getLogger("offbeat")
 
 COMPARED_ROUNDS = 16  # of a graph that changes
+
+
+class Options(NamedTuple):
+    """The numbers and switches among the arguments of ``DistributedOptimizer``."""
+
+    local_steps: int = 1
+    seed: int = 0
+    offload: bool | None = None
+    fragments: int = 1
 
 
 class Setup(NamedTuple):
@@ -81,8 +91,32 @@ class Setup(NamedTuple):
 
     @property
     def local_steps(self) -> int:
-        """The steps of a round."""
+        """The steps between two exchanges of one parameter."""
         return int(self.settings["local_steps"])
+
+    @property
+    def fragments(self) -> int:
+        """The parts in which the model is exchanged, one per round."""
+        return int(self.settings.get("fragments", 1))
+
+    @property
+    def round_steps(self) -> int:
+        """The steps of a round."""
+        return self.local_steps // self.fragments
+
+    @property
+    def has_outer_step(self) -> bool:
+        """Whether the method is a DiLoCo."""
+        method = self.experiment.algorithm
+        if self.takes_gradients or self.averages_gradients or self.has_late_gradients:
+            return False
+        is_plain = is_all_reduce_sgd(method) and find_fields(method) is not None
+        return has_outer_rounds(method) or (is_plain and is_offbeat_class(type(method)))
+
+    @property
+    def has_delay(self) -> bool:
+        """Whether the ranks train on while a round's mean is on its way."""
+        return bool(getattr(self.experiment.algorithm, "max_delay", 0))
 
     @property
     def is_timed(self) -> bool:
@@ -101,12 +135,11 @@ def make_setup(
     optimizer: Optimizer | None,
     algorithm: Gossip | str | Mapping[str, object],
     topology: TopologyLike | str | Mapping[str, object] | None,
-    *,
-    local_steps: int,
+    options: Options,
     nodes: int,
-    seed: int,
 ) -> Setup:
     """Validate the arguments on this rank, without communicating."""
+    local_steps, seed = options.local_steps, options.seed
     method, note = make_method(algorithm, optimizer, local_steps)
     parameters = LoopParameters(model)
     if optimizer is not None:
@@ -119,7 +152,58 @@ def make_setup(
         for text in filter(None, [*notes, *experiment.notes]):
             log.warning("%s", text)
     settings = describe_settings(experiment, parameters, optimizer, local_steps)
-    return Setup(parameters, experiment, settings)
+    setup = Setup(parameters, experiment, settings)
+    _check_outer_options(setup, options)
+    if options.fragments > 1:  # else the settings are those of earlier releases' states
+        settings["fragments"] = options.fragments
+    return setup
+
+
+def _check_outer_options(setup: Setup, options: Options) -> None:
+    offload, fragments = options.offload, options.fragments
+    if offload is not None and type(offload) is not bool:
+        raise ConfigError(f"offload must be True, False or None, not {offload!r}.")
+    if type(fragments) is not int or fragments < 1:
+        raise ConfigError(f"fragments must be a whole number of at least 1, not {fragments!r}.")
+    if (offload or fragments > 1) and not setup.has_outer_step:
+        option = "offload" if offload else "fragments"
+        raise ConfigError(
+            f"{option}: {get_method_name(setup.experiment.algorithm)} has no outer optimiser to "
+            f'which it could apply. Leave it out, or use "async-diloco" or '
+            '"diloco(allreduce=ring)".'
+        )
+    if options.local_steps % fragments:
+        raise ConfigError(
+            f"fragments: {fragments} of them cannot take equal turns in {options.local_steps} "
+            f"local steps. Set local_steps to a multiple of {fragments}."
+        )
+    if fragments > (tensors := len(setup.parameters.sizes)):
+        raise ConfigError(
+            f"fragments: each needs a tensor, and the model trains only {tensors}. Use at most "
+            "that many."
+        )
+
+
+def place_rounds(setup: Setup, offload: bool | None, uses_gloo: bool, has_group: bool) -> Setup:
+    """Decide whether the rounds run on the host.
+
+    Args:
+        setup: The result of ``make_setup``.
+        offload: The user's choice.
+        uses_gloo: Whether the ranks' group would send the model through the host.
+        has_group: Whether the user has passed that group.
+    """
+    parameters = setup.parameters
+    has_thread = setup.has_late_gradients or (setup.has_delay and (uses_gloo or not has_group))
+    if setup.has_outer_step and parameters.device.type != "cpu":
+        if has_thread and offload is False:
+            raise ConfigError(
+                "offload: async-diloco takes its outer steps on the host, where a thread can take "
+                "them for a busy rank. Leave offload out, or pass an NCCL group as group."
+            )
+        parameters.is_offloaded = has_thread or uses_gloo if offload is None else offload
+    needs_gloo = parameters.is_offloaded and not uses_gloo
+    return setup._replace(transfers_on_host=has_thread or needs_gloo)
 
 
 def make_method(

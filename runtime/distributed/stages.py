@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.runtime.distributed import state_dicts
 from offbeat.runtime.distributed.groups import (
-    get_group_settings,
+    borrow_group,
     has_gloo,
     open_host_group,
     warn_of_launch_order,
@@ -24,11 +24,11 @@ from offbeat.runtime.distributed.ranks import (
     select_gossip_group,
 )
 from offbeat.runtime.distributed.replica import Replica
-from offbeat.runtime.distributed.settings import Setup, make_setup
+from offbeat.runtime.distributed.settings import Options, Setup, make_setup, place_rounds
 from offbeat.runtime.distributed.transport import choose_wire_device
 from offbeat.topologies.convert import TopologyLike
 
-SHARED_SETTINGS = ("the world size", "algorithm", "topology", "local_steps", "seed")
+SHARED_SETTINGS = ("the world size", "algorithm", "topology", "local_steps", "fragments", "seed")
 
 
 def open_replica(
@@ -36,9 +36,8 @@ def open_replica(
     optimizer: Optimizer | None,
     algorithm: Gossip | str | Mapping[str, object],
     topology: TopologyLike | str | Mapping[str, object] | None,
-    local_steps: int,
     group: dist.ProcessGroup | None,
-    seed: int,
+    options: Options,
 ) -> Replica:
     """Return a new replica of ``model``. ``DistributedOptimizer`` describes the arguments.
 
@@ -57,13 +56,15 @@ def open_replica(
     everyone = Ranks(group, device, island_groups)
     gossip_group = everyone.run_on_all(lambda: select_gossip_group(everyone, island))
     ranks = Ranks(gossip_group, device, island_groups)
-    options = {"local_steps": local_steps, "nodes": len(ranks.members), "seed": seed}
-    setup = everyone.run_on_all(
-        lambda: make_setup(model, optimizer, algorithm, topology, **options)
-    )
-    everyone.run_on_all(
-        lambda: ranks.check_equal(setup.settings | setup.parameters.describe_untrained())
-    )
+    uses_gloo = _sends_by_gloo(gossip_group, device)
+
+    def validate() -> Setup:
+        setup = make_setup(model, optimizer, algorithm, topology, options, len(ranks.members))
+        return place_rounds(setup, options.offload, uses_gloo, has_group=group is not None)
+
+    setup = everyone.run_on_all(validate)
+    compared = setup.settings | setup.parameters.describe_untrained()
+    everyone.run_on_all(lambda: ranks.check_equal(compared | {"offload": options.offload}))
 
     unstarted = {
         key: one
@@ -76,11 +77,7 @@ def open_replica(
         if has_own_moments and (setup.holds_one_model or setup.experiment.warmup_rounds):
             _share_moments(old)
         old.close()
-    has_delay = bool(getattr(setup.experiment.algorithm, "max_delay", 0))
-    may_use_host = group is None or _sends_by_gloo(gossip_group, device)
-    if setup.has_late_gradients or (has_delay and may_use_host):
-        setup = setup._replace(transfers_on_host=True)
-    ranks = Ranks(_separate_group(gossip_group, setup, has_delay), device, island_groups)
+    ranks = Ranks(_separate_group(gossip_group, setup), device, island_groups)
     replica = Replica(setup, ranks, optimizer, earlier)
     if replica.stepper.overlaps:
         warn_of_launch_order(ranks.group, replica.transport.device)
@@ -101,15 +98,15 @@ def _share_moments(replica: Replica) -> None:
             replica.transport.broadcast(tensor)
 
 
-def _separate_group(group: dist.ProcessGroup, setup: Setup, has_delay: bool) -> dist.ProcessGroup:
+def _separate_group(group: dist.ProcessGroup, setup: Setup) -> dist.ProcessGroup:
     """Return a group in which the method's collectives cannot be paired with the user's own.
 
     That would happen to a rank which has skipped a step, or sends at another step than the others.
     """
     if group is not dist.group.WORLD or setup.averages_gradients:
         return group
-    if has_delay and not setup.transfers_on_host:
-        return dist.new_group(**get_group_settings(group))
+    if setup.has_delay and not setup.transfers_on_host:
+        return borrow_group([dist.get_process_group_ranks(group)], group)
     return open_host_group() if _sends_by_gloo(group, setup.parameters.device) else group
 
 
@@ -122,7 +119,7 @@ def _shares_steps(old: Replica, new: Replica) -> bool:
     before, now = old.setup.settings, new.setup.settings
     setups = old.setup, new.setup
     calls_optimizer = any(one.takes_gradients and not one.holds_one_model for one in setups)
-    return not calls_optimizer and all(before[key] == now[key] for key in SHARED_SETTINGS)
+    return not calls_optimizer and all(before.get(key) == now.get(key) for key in SHARED_SETTINGS)
 
 
 def _take_over_optimizers(old: Replica, new: Replica, unstarted: dict[int, Optimizer]) -> None:

@@ -40,6 +40,7 @@ log = logging.getLogger("offbeat")
 SLACK = 1 / 64  # of the capacity for compressed bytes, beyond the previous message
 MIN_SLACK_BYTES = 32
 LENGTH_BYTES = 8
+STAGED_ENTRIES = 2**20  # of a host vector that are on the GPU at a time
 WireItem: TypeAlias = Array | bytes | None  # a vector, a compressed frame, or nothing
 
 
@@ -285,7 +286,14 @@ class Transport:
 
     def add_over_nodes(self, tensor: Tensor) -> None:
         """Replace the contiguous ``tensor`` by its sum over all nodes."""
-        self.start_sum(tensor)()
+        is_staged = tensor.is_cpu and self.device.type != "cpu"  # the GPU may have no room for it
+        for piece in tensor.view(-1).split(STAGED_ENTRIES) if is_staged else [tensor]:
+            self.start_sum(piece)()
+
+    def average_in_place(self, tensor: Tensor) -> Tensor:
+        """Replace the contiguous ``tensor`` by its mean over all nodes, and return it."""
+        self.add_over_nodes(tensor.div_(len(self.ranks)))
+        return tensor
 
     def start_sum(self, tensor: Tensor) -> "PendingSum":
         """Start ``add_over_nodes``. Call the result to finish it."""

@@ -20,7 +20,7 @@ from offbeat.runtime.distributed.data.dealers import ReservingDealer
 from offbeat.runtime.distributed.data.feeds import SamplerFeed
 from offbeat.runtime.distributed.data.sampler import BatchPlan
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.settings import make_setup
+from offbeat.runtime.distributed.settings import Options, make_setup
 from offbeat.runtime.distributed.steppers import async_diloco
 
 SEEDS = [range(6), pytest.param(range(6, 150), marks=pytest.mark.wide)]
@@ -162,8 +162,7 @@ class Rank:
         self.model, inputs, targets = make_problem()
         self.batch = inputs[transport.index], targets[transport.index]
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=LR)
-        options = {"local_steps": local_steps, "nodes": N, "seed": 0}
-        setup = make_setup(self.model, self.optimizer, method, None, **options)
+        setup = make_setup(self.model, self.optimizer, method, None, Options(local_steps=4), N)
         self.parameters = setup.parameters
         self.optimizers = OptimizerSet(setup.parameters)
         self.optimizers.add(0, self.optimizer)
