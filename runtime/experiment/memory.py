@@ -104,7 +104,7 @@ def estimate_memory(
     if role == "worker":
         models = training + WORKER_MODELS
     elif isinstance(algorithm, Gossip):
-        models = training + _count_peer_models(algorithm, neighbours)
+        models = training + count_peer_models(algorithm, neighbours)
     else:
         models = _count_server_models(algorithm, workers) + 2 * workers * stored_states
         models += 0 if own_loops else EVALUATION_MODELS
@@ -172,7 +172,8 @@ def _count_server_models(algorithm: Algorithm, workers: int) -> int:
     return SERVER_MODELS + rules + each * workers
 
 
-def _count_peer_models(method: Gossip, neighbours: int) -> int:
+def count_peer_models(method: Gossip, neighbours: int) -> int:
+    """Return what a gossip peer holds beside its training loop."""
     models = PEER_MODELS + _look_up(NODE_MODELS, method, 1)
     models += ALL_REDUCE_MODELS if method.allreduce_scheme else 0
     models += 2 * neighbours if method.has_neighbour_channels else 0  # a model each way, in all
