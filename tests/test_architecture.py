@@ -61,7 +61,7 @@ WALL_CLOCK = re.compile(
     r"\btime\.time(_ns)?\(|\b(?:now|utcnow|today)\(|from time import .*\btime\b"
 )
 # These show a date, or measure how far the clocks of two hosts differ.
-WALL_CLOCK_READERS = ("runtime/engines/zmq/transport/metrics.py", "runtime/report/", "deploy/")
+WALL_CLOCK_READERS = ("runtime/run/prometheus.py", "runtime/report/", "deploy/")
 SYSTEM_MODULE = "core/system.py"
 # What Linux has and macOS or Windows lacks, or what behaves differently there.
 SYSTEM_IMPORTS = {

@@ -26,7 +26,6 @@ from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.api.ranks import claim_folder, is_follower, run_on_ranks
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import open_progress
-from offbeat.runtime.api.trackers import EVENTS, TRACKED_RUNS, TRACKERS
 from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
 from offbeat.runtime.engines.torch.launcher import is_launched
 from offbeat.runtime.experiment.components import make_part
@@ -79,6 +78,7 @@ from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace, read_trace_events
 from offbeat.runtime.run.signals import defer_interrupts
 from offbeat.runtime.run.spent_schedule import describe_spent_schedule
+from offbeat.runtime.run.trackers import EVENTS, TRACKED_RUNS, TRACKERS
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
 from offbeat.workers.fleet.balance import describe_starvation, summarize_shares
@@ -243,9 +243,9 @@ def run(
     return result
 
 
-def build_trackers(experiment: Experiment) -> list[Callback]:
+def build_trackers(experiment: Experiment) -> list[object]:
     """Return the callbacks of the trackers that the experiment's settings name."""
-    callbacks: list[Callback] = [TRACKERS[name]() for name in experiment.record.track]
+    callbacks: list[object] = [TRACKERS[name]() for name in experiment.record.track]
     if isinstance(experiment.engine, Zmq) and experiment.engine.metrics:
         callbacks.append(load_wrapper("zmq metrics")(experiment.engine.metrics))
     return callbacks

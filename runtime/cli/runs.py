@@ -162,7 +162,7 @@ def run_and_report(
     with finish_after_interrupt(), ExitStack() as served:
         callbacks = []
         if metrics:
-            from offbeat.runtime.engines.zmq.transport.metrics import Exporter
+            from offbeat.runtime.run.prometheus import Exporter
 
             callbacks = [served.enter_context(closing(Exporter(metrics, role)))]
         results, diverged = _run_all(parts, folder, experiment, callbacks=callbacks, **options)

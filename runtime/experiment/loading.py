@@ -44,6 +44,7 @@ from offbeat.workers.work.contract import WORK, OwnLoop, Work
 
 EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute times
 PLAIN_KEYS = "replicas", "seed", "clock", "pace", input_rules.KEY
+TRAINING_LOOP = "training_loop"  # the table that marks the records of a user's own loop
 SEVERAL = "algorithm", "topology", "mode", "balance"  # keys for which a file may have a list
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
 KEYS += [defaults.KEY]
@@ -91,6 +92,10 @@ def read_toml(path: Path) -> dict[str, Any]:
 def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     """Build the experiments that a table describes; one ConfigError lists all its mistakes."""
     check_nesting("", table)
+    if TRAINING_LOOP in table:
+        raise ConfigError(
+            "these are the records of a training loop, without a task. Start its script instead."
+        )
     if "fleet" in table:
         table = {**table, "fleet": expand_file_spec(table["fleet"])}
     rules = table.get(input_rules.KEY, input_rules.CURRENT)

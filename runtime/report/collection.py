@@ -114,6 +114,8 @@ class RunCollection:
     @property
     def step_label(self) -> str:
         """What a step of these runs is called."""
+        if any(run.is_training_loop for run in self.runs):
+            return "steps"
         return name_steps(run.is_gossip for run in self.runs)
 
     def compare(self, where: Mapping[str, object] | None = None) -> Comparison:

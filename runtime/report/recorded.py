@@ -14,10 +14,11 @@ from offbeat.runtime.api.seed_groups import add_epochs
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import GRAPH
-from offbeat.runtime.experiment.loading import read_toml
+from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER
+from offbeat.runtime.run.loop_folder import is_loop_folder, refuse_loop_folder
 from offbeat.runtime.run.model_files import TASK_SUMMARY
 from offbeat.runtime.studies.cell import describe_topology
 from offbeat.runtime.studies.lines import Line, Table
@@ -61,6 +62,11 @@ class RecordedRun:
     def is_peer(self) -> bool:
         """Whether this is the folder of one separately started gossip node."""
         return self.folder is not None and (self.folder / PEER).exists()
+
+    @property
+    def is_training_loop(self) -> bool:
+        """Whether a user's own loop has recorded it, so that its task is unknown."""
+        return TRAINING_LOOP in self.line["settings"]
 
     @property
     def has_real_clock(self) -> bool:
@@ -108,6 +114,7 @@ def read_settings(folder: Path) -> Table:
     runs = find_run_folders(folder)
     if runs != [folder]:
         raise ConfigError(f"{folder}: holds several runs. Pass one of them, such as {runs[0]}")
+    refuse_loop_folder(folder)
     return read_toml(folder / "experiment.toml")
 
 
@@ -128,6 +135,8 @@ def _read_run(folder: Path) -> RecordedRun | None:
     directions = settings["task"].get("better", {})
     splits = read_splits(settings)
     curve_names = metrics.select_curves(final, [*directions, *splits])
+    if TRAINING_LOOP in settings:
+        curve_names = list(dict.fromkeys(key for row in evaluations for key in row))
     line = {
         "cell": folder.resolve().name,
         "settings": settings,
@@ -170,6 +179,8 @@ def read_task_summary(folder: Path) -> Table:
 def read_evaluations(folder: Path) -> list[Row]:
     """Return a run's rows of metrics, with its final evaluation if it has ended."""
     rows = read_rows(folder / "metrics.jsonl")
+    if is_loop_folder(folder):
+        return _drop_repeated_steps(rows)
     if not rows or not (folder / "summary.json").exists():
         return rows
     final = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
@@ -177,6 +188,16 @@ def read_evaluations(folder: Path) -> list[Row]:
         # It may use more samples than the row of the same step, so it takes precedence.
         return [*rows[:-1], rows[-1] | final]
     return [*rows, final]
+
+
+def _drop_repeated_steps(rows: list[Row]) -> list[Row]:
+    """Return the rows without those that a restart from an earlier step has made obsolete."""
+    kept: list[Row] = []
+    for row in rows:
+        while kept and kept[-1]["step"] >= row["step"]:
+            kept.pop()
+        kept.append(row)
+    return kept
 
 
 def read_rows(path: Path) -> list[Row]:
@@ -256,5 +277,6 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
 
 def _identify_setting(run: RecordedRun) -> str:
     """Return a text that is equal for runs that are known to differ only in their seed."""
-    settings = None if run.is_peer else describe_without_seed(run.line["settings"])
+    is_unique = run.is_peer or run.is_training_loop
+    settings = None if is_unique else describe_without_seed(run.line["settings"])
     return settings or str(run.folder)

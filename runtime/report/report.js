@@ -708,6 +708,10 @@ function makeNodeTrace({ positions, names }, losses, lossRange, active, size) {
   };
 }
 
+function addMachineTable({ title, columns, rows }, index) {
+  addSection(`machines-${index}`, title, "").append(element("div", { class: "scroll tall" }, makeTable(columns, rows)));
+}
+
 function addSummary() {
   const { columns, rows, note } = DATA.table;
   if (!rows.length) return;
@@ -732,6 +736,7 @@ function buildPage() {
   addGraphs();
   addTimelines();
   addStaleness();
+  DATA.machines.forEach(addMachineTable);
   addSummary();
 }
 

@@ -18,6 +18,7 @@ from offbeat.runtime.report import sections
 from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
+from offbeat.runtime.report.machines import tabulate_machines
 from offbeat.runtime.report.sections import Column, ReportData
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
@@ -26,6 +27,7 @@ from offbeat.runtime.studies.layout import Layout
 from offbeat.runtime.studies.lines import VERSION
 
 HERE = Path(__file__).parent
+MAX_EVENTS = 1000  # of one run
 DEFAULT_X_AXES = ("step", "time_s", "bytes", "epsilon")  # side by side when the page opens
 
 
@@ -103,6 +105,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
     measures = sections.list_measures(collection, columns, recorded)
     bounds = [study.bound for study in collection.studies if study.bound is not None]
     target = judge.target
+    folders = [run.folder for run in runs if run.folder is not None]
     return ReportData(
         title=title,
         about=" ".join(study.about for study in collection.studies if study.about),
@@ -129,6 +132,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         timelines_of=sum(run.trace_path is not None for run in runs),
         graphs=sections.describe_graphs(runs),
         table=sections.build_summary_table(collection, layout, groups),
+        machines=[table for one in folders for table in tabulate_machines(one, MAX_EVENTS)],
     )
 
 

@@ -20,6 +20,7 @@ from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.collection import RunCollection
+from offbeat.runtime.report.machines import MachineTable
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.run.records import read_trace_chunks
 from offbeat.runtime.studies import table as tables
@@ -128,6 +129,7 @@ class ReportData(TypedDict):
     timelines_of: int  # the number of runs with a trace
     graphs: list[GraphScene]
     table: SummaryTable
+    machines: list[MachineTable]
 
 
 def describe_columns(collection: RunCollection, names: Sequence[str]) -> dict[str, Column]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.report.recorded import find_run_folders, read_rows
+from offbeat.runtime.run.loop_folder import refuse_loop_folder
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace_chunks, read_trace_events
 from offbeat.workers.fleet.traces import JOB, UNEVEN, local_steps
 
@@ -23,6 +24,7 @@ def export(folder: Path, path: Path) -> int:
         StorageError: The file cannot be written.
     """
     runs = find_run_folders(folder)
+    refuse_loop_folder(folder)
     if lacking := [run for run in runs if not (run / "trace.jsonl").exists()]:
         raise ConfigError(f"{lacking[0]}: has no trace.jsonl. Run it with record.trace = true.")
     count = 0

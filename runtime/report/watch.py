@@ -1,6 +1,7 @@
 """Follow a run or a study while it runs, by reading its files, in a terminal or a browser."""
 
 import json
+import math
 import time
 from collections.abc import Callable
 from http import HTTPStatus
@@ -9,15 +10,19 @@ from pathlib import Path
 
 from rich.console import Console, Group
 from rich.live import Live
+from rich.table import Table
 from rich.text import Text
 
 from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.core.imports import forbid_code
-from offbeat.runtime.api.shown import split_table_to_width
+from offbeat.core.names import replace_unprintable
+from offbeat.runtime.api.shown import build_table, split_table_to_width
 from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, format_value
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.report import recorded, report
+from offbeat.runtime.report.machines import MachineTable, tabulate_machines
+from offbeat.runtime.run.loop_folder import is_loop_folder
 from offbeat.runtime.studies.stored import FILE
 from offbeat.runtime.studies.study import open_study
 from offbeat.runtime.studies.table import REACHED, Row
@@ -32,6 +37,7 @@ SHOWN_METRICS = (
     "staleness_mean",
     "busy",
 )
+MAX_EVENTS = 10
 DEFAULT_WIDTH = 140  # characters per line
 
 
@@ -63,18 +69,33 @@ def render_status(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool
         recorded.read_evaluations(run) if (run / "metrics.jsonl").exists() else [] for run in runs
     ]
     keys = [key for key in SHOWN_METRICS if any(rows and key in rows[-1] for rows in evaluations)]
+    is_loop = is_loop_folder(folder)
+    if is_loop and evaluations[0]:
+        keys += [key for key in evaluations[0][-1] if key not in (*keys, "seconds_waited")]
     finished = [(run / "summary.json").exists() for run in runs]
     lines = []
     for run, rows, ended in zip(runs, evaluations, finished, strict=True):
         last = rows[-1] if rows else {}
         cells = [format_value(key, last[key]) if key in last else "" for key in keys]
-        done = f"{1.0 if ended else _estimate_progress(run, last):.0%}"
-        line = sparkline([row["loss"] for row in rows if "loss" in row])
+        done = "100%"
+        if not ended:  # only its script knows when a training loop ends
+            done = "" if is_loop else f"{_estimate_progress(run, last):.0%}"
+        line = sparkline([row["loss"] for row in rows if math.isfinite(row.get("loss", math.nan))])
         lines.append([run.name, done, *cells, line])
     splits = merge_splits(read_splits(read_toml(run / "experiment.toml")) for run in runs)
-    labels = [describe(key, splits).column for key in keys]
+    labels = [replace_unprintable(describe(key, splits).column) for key in keys]
     headings = ["run", "done", *labels, f"{describe('loss', splits).column} so far"]
-    return Group(*split_table_to_width(headings, lines, width)), all(finished)
+    machines = map(_render_machine_table, tabulate_machines(folder, MAX_EVENTS))
+    return Group(*split_table_to_width(headings, lines, width), *machines), all(finished)
+
+
+def _render_machine_table(table: MachineTable) -> Table:
+    headings, is_numeric = zip(*table["columns"], strict=True)
+    rows = [
+        [replace_unprintable(cell) if isinstance(cell, str) else f"{cell:,}" for cell in row]
+        for row in table["rows"]
+    ]
+    return build_table(headings, rows, is_numeric.count(0), table["title"])
 
 
 def _estimate_progress(folder: Path, last: Row) -> float:

@@ -10,6 +10,7 @@ from offbeat.core.tables import read_text
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.loading import TRAINING_LOOP
 from offbeat.runtime.experiment.settings import Record
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.identity import drop_derived_total, upgrade_identity
@@ -18,6 +19,7 @@ from offbeat.runtime.formats.settings import upgrade_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.data_check import check_same_data
+from offbeat.runtime.run.loop_folder import refuse_loop_folder
 from offbeat.runtime.run.records import verify_prefix
 
 LAST_KEY = [*vars(Record())][-1]  # the last key of a stored experiment.toml, which shows truncation
@@ -25,6 +27,7 @@ LAST_KEY = [*vars(Record())][-1]  # the last key of a stored experiment.toml, wh
 
 def check_complete(path: Path) -> None:
     """Raise ConfigError if a run folder's experiment.toml is truncated or was written by hand."""
+    table = {}
     try:
         text = read_text(path)
         table = load_toml(path)
@@ -33,6 +36,8 @@ def check_complete(path: Path) -> None:
     except (OSError, ValueError, KeyError, AttributeError):
         ends = set()
     if not {"\n", LAST_KEY} <= ends:
+        if TRAINING_LOOP in table:
+            refuse_loop_folder(path.parent)
         raise ConfigError(
             f"{path}: is truncated, or was written by hand: it does not end as a run's file does; "
             "restore it, or start a new run with it"

@@ -21,6 +21,7 @@ from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION
 from offbeat.runtime.run import checkpoint, model_files
 from offbeat.runtime.run.best import NO_BEST
+from offbeat.runtime.run.loop_folder import refuse_loop_folder
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -111,6 +112,8 @@ def weights(
 
 
 def _read_state(folder: Path, model: nn.Module | None, best: bool) -> dict[str, NDArray]:
+    if not checkpoint.has_checkpoint(folder / "checkpoint"):
+        refuse_loop_folder(folder)
     if model is not None and not best and model_files.lacks_layout(folder):
         state = checkpoint.read(folder / "checkpoint")[0]
         if state["revision"] <= LAST_UNRECORDED_REVISION:

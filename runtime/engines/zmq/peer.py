@@ -49,7 +49,6 @@ from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Kind, pack, split_
 from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
-from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
@@ -61,6 +60,7 @@ from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run import checkpoint, folders
 from offbeat.runtime.run.lock import RunLock
+from offbeat.runtime.run.prometheus import Exporter
 from offbeat.runtime.run.signals import exit_after_sigterm
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.torch import device as devices

@@ -37,8 +37,8 @@ from offbeat.runtime.engines.zmq.protocol.worker import MustRestart, WorkerProto
 from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.run.prometheus import Exporter
 from offbeat.runtime.run.signals import Abandoned, exit_after_sigterm
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch import device as devices

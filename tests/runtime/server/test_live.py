@@ -16,10 +16,10 @@ from offbeat.core.errors import ComputeError
 from offbeat.extend import Algorithm
 from offbeat.runtime.compute.backend import ComputeBackend, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.runner import Runner
-from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import ENGINES, Virtual
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
+from offbeat.runtime.run.prometheus import Exporter
 from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.scheduler import JobScheduler
 from offbeat.workers.tasks import quadratic

@@ -14,7 +14,7 @@ from processes import metrics
 
 import offbeat
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.transport import metrics as served
+from offbeat.runtime.run import prometheus as served
 
 
 @pytest.mark.parametrize("where", ["", "x", "9464/x", "1:2:3", "host:99999", "u@host:1", ":9464"])

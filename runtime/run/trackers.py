@@ -10,11 +10,11 @@ from contextvars import Context
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
+
+import tomli_w
 
 from offbeat.core.imports import import_optional
-from offbeat.runtime.api.callbacks import Callback
-from offbeat.runtime.api.result import Result
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.files import flatten
 from offbeat.runtime.run.checkpoint import write_atomically
@@ -26,7 +26,15 @@ TRACKED_RUNS = "trackers.json"  # in a run folder: each tracker's run id, and it
 MLFLOW_EXPERIMENT_VARIABLES = {"MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID", "MLFLOW_RUN_ID"}
 
 
-class Tracker(Callback):
+class EndedRun(Protocol):
+    """What a tracker reads of a run's result."""
+
+    @property
+    def final(self) -> Mapping[str, float]:
+        """The last metrics."""
+
+
+class Tracker:
     """Base class of trackers. If one fails, it logs a warning and the run continues without it.
 
     The tracker's own environment variables determine where it writes. A resumed run continues the
@@ -49,7 +57,7 @@ class Tracker(Callback):
         self.run_id: str | None = None  # stored by an earlier process, or else set by ``begin``
 
     @abstractmethod
-    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
+    def begin(self, name: str, settings: Mapping[str, Any], folder: Path | None) -> None:
         """Continue the tracker's run ``run_id``, or start one of this name and set ``run_id``."""
 
     @abstractmethod
@@ -63,9 +71,13 @@ class Tracker(Callback):
     def on_start(self, experiment: Experiment, folder: Path | None) -> None:
         method = experiment.algorithm
         name = folder.name if folder else str(method.spec or type(method).__name__)
+        self.start_run(name, experiment.table(), folder)
+
+    def start_run(self, name: str, settings: Mapping[str, Any], folder: Path | None) -> None:
+        """Start the tracked run, or continue the one of ``folder``."""
         self._path = folder and folder / TRACKED_RUNS
         self._try(self._load_run_id)
-        self._try(lambda: self.begin(name, experiment, folder))
+        self._try(lambda: self.begin(name, settings, folder))
         self._try(self._save_run_id)
 
     def on_evaluation(self, row: Mapping[str, float]) -> None:
@@ -75,10 +87,14 @@ class Tracker(Callback):
             self._last = numbers
             self._try(lambda: self.write(numbers, int(row["step"])))
 
-    def on_end(self, result: Result | None) -> None:
+    def on_end(self, result: EndedRun | None) -> None:
         if result is not None:
             self.on_evaluation(result.final)
-        self._try(lambda: self.close(failed=result is None))
+        self.end_run(failed=result is None)
+
+    def end_run(self, failed: bool) -> None:
+        """Finish the tracked run."""
+        self._try(lambda: self.close(failed))
         self._try(self._save_run_id)
 
     def _read_tracked_runs(self) -> dict[str, Any]:
@@ -113,10 +129,10 @@ class Tensorboard(Tracker):
 
     package = "torch.utils.tensorboard"
 
-    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
+    def begin(self, name: str, settings: Mapping[str, Any], folder: Path | None) -> None:
         self._writer: Any = None
         self._folder = folder and folder / EVENTS
-        self._about = f"```toml\n{experiment.toml()}```"
+        self._about = f"```toml\n{tomli_w.dumps(settings)}```"
 
     def write(self, row: dict[str, float], step: int) -> None:
         if self._writer is None:  # purge what a resumed run repeats after its checkpoint
@@ -135,15 +151,14 @@ class Wandb(Tracker):
 
     package = "wandb"
 
-    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
+    def begin(self, name: str, settings: Mapping[str, Any], folder: Path | None) -> None:
         options = {}
         if self.library.run is not None:  # otherwise init returns the caller's run
             options = {"reinit": "create_new", "id": secrets.token_hex(4)}
         if self.run_id is not None:
             options |= {"id": self.run_id, "resume": "allow"}
         project = os.environ.get("WANDB_PROJECT", PROJECT)
-        config = experiment.table()
-        self._run = self.library.init(project=project, name=name, config=config, **options)
+        self._run = self.library.init(project=project, name=name, config=settings, **options)
         self.run_id = self._run.id
 
     def write(self, row: dict[str, float], step: int) -> None:
@@ -158,12 +173,12 @@ class Trackio(Wandb):
 
     package = "trackio"
 
-    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
+    def begin(self, name: str, settings: Mapping[str, Any], folder: Path | None) -> None:
         start = partial(
             self.library.init,
             project=os.environ.get("WANDB_PROJECT", PROJECT),
             name=self.run_id or name,
-            config=experiment.table(),
+            config=settings,
             resume="allow" if self.run_id else "never",
         )
         # init finishes the run in this context variable, and a new context has none.
@@ -172,7 +187,7 @@ class Trackio(Wandb):
         self.run_id = self._run.name
 
     def close(self, failed: bool) -> None:
-        if self._is_current:
+        if self._is_current and self.library.context_vars.current_run.get() is self._run:
             self.library.finish()
         else:
             self._run.finish()
@@ -194,7 +209,7 @@ class Mlflow(Tracker):
             for module in ("sqlalchemy", "alembic"):
                 import_optional(module, "mlflow", f"MLflow's {scheme} store")
 
-    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
+    def begin(self, name: str, settings: Mapping[str, Any], folder: Path | None) -> None:
         parent = self.library.active_run()
         if self.run_id is not None and self._is_stored(self.run_id):
             self.library.start_run(self.run_id, nested=parent is not None)
@@ -209,7 +224,7 @@ class Mlflow(Tracker):
             experiment_id=experiment_id, run_name=name, nested=parent is not None
         )
         self.run_id = run.info.run_id
-        self.library.log_params(dict(flatten(experiment.table())))
+        self.library.log_params(dict(flatten(settings)))
 
     def _is_stored(self, run_id: str) -> bool:
         """Return whether the store has that run; the folder may be from another machine."""
@@ -227,6 +242,9 @@ class Mlflow(Tracker):
         active = self.library.active_run()
         if active is not None and active.info.run_id == self.run_id:  # never the caller's
             self.library.end_run("FAILED" if failed else "FINISHED")
+        else:  # another thread has started it
+            status = "FAILED" if failed else "FINISHED"
+            self.library.MlflowClient().set_terminated(self.run_id, status)
 
 
 TRACKERS: dict[str, Callable[[], Tracker]] = {

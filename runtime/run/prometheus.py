@@ -64,6 +64,15 @@ MEMBERS = {
             "waiting": ("messages_waiting", "Unacknowledged messages."),
         },
     ),
+    "machines": (
+        "machine",
+        {
+            "up": ("up", "Whether the machine takes part in the training loop."),
+            "steps": ("steps", "Optimiser steps of the machine."),
+            "seconds_waited": ("waited_seconds", "Time that it has waited for others."),
+            "bytes": ("sent_bytes", "Bytes that it has sent."),
+        },
+    ),
     "neighbours": (
         "neighbour",
         {
@@ -99,7 +108,7 @@ class Exporter(Collector):
 
     Args:
         where: A port on the loopback interface, or host:port.
-        role: "run", "server", "worker" or "peer".
+        role: "run", "server", "worker", "peer" or "loop".
 
     Raises:
         ConfigError: The address cannot be bound.

@@ -1,0 +1,38 @@
+"""The tables of a training loop's machines, and of who left or joined."""
+
+from pathlib import Path
+from typing import TypedDict
+
+from offbeat.runtime.run.loop_folder import read_events, read_machines
+
+
+class MachineTable(TypedDict):
+    """A table whose text columns come first."""
+
+    title: str
+    columns: list[tuple[str, int]]  # the heading, and 1 if the column is numeric
+    rows: list[list[str | float]]
+
+
+def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
+    """Return those of the two tables for which a run folder has rows."""
+    run = folder.resolve().name
+    machines = MachineTable(
+        title=f"Machines of {run}",
+        columns=[("machine", 0), ("state", 0), ("steps", 1), ("waited s", 1), ("MB sent", 1)],
+        rows=[
+            [name, one.state, one.steps, round(one.seconds_waited, 1), round(one.bytes / 1e6, 2)]
+            for name, one in read_machines(folder).items()
+        ],
+    )
+    events = read_events(folder)
+    part = f" (the last {max_events:,} of {len(events):,})" if len(events) > max_events else ""
+    changes = MachineTable(
+        title=f"Events of {run}{part}",
+        columns=[("machine", 0), ("event", 0), ("why", 0), ("seconds", 1), ("step", 1)],
+        rows=[
+            [one.machine, one.event, one.why, round(one.time_s, 1), one.step]
+            for one in events[-max_events:]
+        ],
+    )
+    return [table for table in (machines, changes) if table["rows"]]

@@ -1,0 +1,77 @@
+"""The run folder of a user's training loop. It has records, but no task and no checkpoint.
+
+Its experiment.toml has the table ``[training_loop]``. Two files describe its machines.
+"""
+
+from pathlib import Path
+
+import msgspec
+
+from offbeat.core.errors import ConfigError, StorageError
+from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
+
+MACHINES = "machines.json"
+EVENTS = "events.jsonl"
+TRAINING = "training"
+
+
+class Machine(msgspec.Struct):
+    """A machine's state, and its totals over all its restarts."""
+
+    state: str = "not started"
+    steps: int = 0
+    seconds_waited: float = 0.0
+    bytes: int = 0
+    reported: dict[str, float] = {}  # the counters of its current process
+
+    @property
+    def is_training(self) -> bool:
+        """Whether it takes part in the run."""
+        return self.state == TRAINING
+
+
+class Event(msgspec.Struct):
+    """A change of the run's members."""
+
+    time_s: float
+    step: int
+    machine: str
+    event: str
+    why: str
+
+
+def is_loop_folder(folder: Path) -> bool:
+    """Return whether a training loop has written ``folder``."""
+    path = folder / "experiment.toml"
+    return path.is_file() and TRAINING_LOOP in read_toml(path)
+
+
+def refuse_loop_folder(folder: Path) -> None:
+    """Raise ConfigError for a training loop's folder."""
+    if is_loop_folder(folder):
+        raise ConfigError(
+            f"{folder}: has the records of a training loop, but no task, model or trace. Use "
+            "offbeat watch or offbeat report on it. To continue the run, start its script again."
+        )
+
+
+def read_machines(folder: Path) -> dict[str, Machine]:
+    """Return the machines by name; none if the folder has no such record."""
+    path = folder / MACHINES
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, Machine])
+    except FileNotFoundError:
+        return {}
+    except (OSError, msgspec.DecodeError) as error:
+        raise StorageError(f"{path}: cannot be read ({error}). You can delete it.") from None
+
+
+def read_events(folder: Path) -> list[Event]:
+    """Return the events, without a last one that is still being written."""
+    path = folder / EVENTS
+    try:
+        return msgspec.json.Decoder(Event).decode_lines(path.read_bytes().rpartition(b"\n")[0])
+    except FileNotFoundError:
+        return []
+    except (OSError, msgspec.DecodeError) as error:
+        raise StorageError(f"{path}: cannot be read ({error}). You can delete it.") from None
