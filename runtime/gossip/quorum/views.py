@@ -1,0 +1,162 @@
+"""Which nodes take part in the rounds. All decide that by one rule, and none is special.
+
+The transport's heartbeats say which links are up. Each node tells its neighbours its links, and the
+best *clique* that it can find: nodes that all reach each other. It *votes* for the best clique that
+anybody has found and that includes it. So all members of the overall best one vote alike.
+
+Once all members have cast the same vote with the same number, that is a *view*. A node that votes
+again has left its view, and the position in its vote stays true until the next one begins.
+"""
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+
+class Position(msgspec.Struct, frozen=True, array_like=True):
+    """A place in the history of a run."""
+
+    run: str  # is drawn when training starts from the beginning
+    digest: bytes  # of the initial state and all rounds since
+    progress: int = 0  # the work in all rounds but the last, which other nodes may yet repeat
+    rounds: int = 0
+
+
+class Standing(msgspec.Struct, frozen=True, array_like=True):
+    """What a node has when it votes."""
+
+    position: Position
+    has_model: bool
+    last_view: int  # 0 if this process has been in none
+    pending: int | None  # the identifier of its update that no round has yet
+    last_updates: tuple[int, ...]  # those of its last result, if it can send that
+
+
+class Vote(msgspec.Struct, frozen=True, array_like=True):
+    """A node's choice of the next view."""
+
+    number: int
+    members: tuple[int, ...]
+    standing: Standing
+
+
+class Presence(msgspec.Struct, frozen=True, array_like=True):
+    """What a node sends to all neighbours whenever it changes."""
+
+    links: frozenset[int] = frozenset()
+    clique: tuple[int, ...] = ()
+    last_view: int = 0
+    vote: Vote | None = None
+
+
+class Views:
+    """The votes of node ``me`` among ``n``. A view has at least ``min_members``.
+
+    Attributes:
+        own: This node's presence.
+        others: The latest of each neighbour.
+        waits_for_all: Whether a run that no reachable node has begun needs all n nodes.
+    """
+
+    def __init__(self, me: int, n: int, min_members: int) -> None:
+        self._me = me
+        self._n = n
+        self._min_members = min_members
+        self._is_vote_void = False
+        self.own = Presence()
+        self.others: dict[int, Presence] = {}
+        self.waits_for_all = False
+
+    def add_link(self, node: int) -> None:
+        """Note that the link to ``node`` is up."""
+        self.own = replace(self.own, links=self.own.links | {node})
+
+    def remove_link(self, node: int) -> None:
+        """Note that it is down. Messages were lost, so a view ends even if it is up again soon."""
+        self.own = replace(self.own, links=self.own.links - {node})
+        self.others.pop(node, None)
+        if self.own.vote is not None and node in self.own.vote.members:
+            self._is_vote_void = True
+
+    def count_needed(self) -> int:
+        """Return how many members the next view needs."""
+        has_begun = any(one.last_view for one in (self.own, *self.others.values()))
+        return self._n if self.waits_for_all and not has_begun else self._min_members
+
+    def update_vote(self, get_standing: Callable[[], Standing]) -> bool:
+        """Vote again if that is necessary, and return whether it was."""
+        known = {self._me: self.own, **self.others}
+        self.own = known[self._me] = replace(self.own, clique=self._find_clique(known))
+        needed = self.count_needed()
+
+        def rank_clique(clique: tuple[int, ...]) -> tuple[object, ...]:
+            # A newcomer with only some of its links must not displace a member.
+            seniority = sorted((known[node].last_view for node in clique), reverse=True)
+            return len(clique) >= needed, seniority, [-node for node in clique]
+
+        cliques = {one.clique for one in known.values() if self._me in one.clique}
+        members = max((one for one in cliques if known.keys() >= set(one)), key=rank_clique)
+        if len(members) < needed:
+            members = ()
+        old = self.own.vote
+        number = 1 if old is None else old.number + (self._is_vote_void or old.members != members)
+        votes = [known[node].vote for node in members]
+        number = max([number, *(one.number for one in votes if one and one.members == members)])
+        self._is_vote_void = False
+        if old is not None and number == old.number:
+            return False
+        self.own = replace(self.own, vote=Vote(number, members, get_standing()))
+        return True
+
+    def _find_clique(self, known: Mapping[int, Presence]) -> tuple[int, ...]:
+        """Prefer the members of the latest view, unless they are too few."""
+        by_links = sorted(self.others, key=lambda node: (-len(known[node].links), node))
+        by_view = sorted(by_links, key=lambda node: -known[node].last_view)
+        for order in by_view, by_links:
+            clique = [self._me]
+            for node in order:
+                if all(one in known[node].links and node in known[one].links for one in clique):
+                    clique.append(node)
+            if len(clique) >= self._min_members:
+                break
+        return tuple(sorted(clique))
+
+    def try_to_begin(self) -> dict[int, Standing] | None:
+        """Begin the view if all its members have now voted for it, and return their standings."""
+        own = self.own.vote
+        if own is None or not own.members or own.number == self.own.last_view:
+            return None
+        standings = {}
+        for node in own.members:
+            vote = own if node == self._me else self.others[node].vote
+            if vote is None or (vote.number, vote.members) != (own.number, own.members):
+                return None
+            standings[node] = vote.standing
+        self.own = replace(self.own, last_view=own.number)
+        return standings
+
+
+def choose_source(standings: Mapping[int, Standing]) -> tuple[str, int | None]:
+    """Return the run that a view continues, and the member that is furthest in it, if any has it.
+
+    That is the run with the most nodes that were training, or else with the most checkpoints.
+    """
+
+    def rank_run(run: str) -> tuple[int, ...]:
+        own = [one for one in standings.values() if one.position.run == run]
+        progress = [one.position.progress for one in own if one.position.progress]
+        training = sum(bool(one.last_view and one.position.progress) for one in own)
+        return training, len(progress), max(progress, default=0), len(own)
+
+    def rank_node(node: int) -> tuple[int, ...]:
+        one = standings[node]
+        return one.position.progress, one.position.rounds, one.last_view, len(one.last_updates)
+
+    run = max((one.position.run for one in standings.values()), key=rank_run)
+    candidates = [
+        node
+        for node, one in standings.items()
+        if one.has_model and (one.position.run == run or not one.position.progress)
+    ]
+    return run, max(candidates, key=rank_node, default=None)
