@@ -126,6 +126,7 @@ def run(
     weight_decay: float = 0.0,
     buffers: str | None = None,
     balance: str | None = None,
+    min_replicas: int | None = None,
     stop: Stop | Mapping[str, Any] | None = None,
     evaluate: Evaluate | Mapping[str, Any] | None = None,
     record: Record | Mapping[str, Any] | None = None,
@@ -169,6 +170,8 @@ def run(
         balance: "batch" gives slower workers smaller batches, so that all finish together. With
             "deadline" a worker sends the micro-batches that it has finished in time.
             "batch + deadline" does both. Every worker keeps its weight in the objective.
+        min_replicas: With async-allreduce and async-diloco, the run pauses while failures leave
+            fewer nodes than this. By default a majority.
         stop: When to end, such as ``{"epochs": 5}``; see ``Stop``, which also has targets
             and ``patience``. By default after 5000 steps.
         evaluate: How often to evaluate; see ``Evaluate``. By default about a hundred times, or for
@@ -220,6 +223,7 @@ def run(
         "weight_decay": to_plain(weight_decay),
         "buffers": buffers,
         "balance": balance,
+        "min_replicas": to_plain(min_replicas),
         "execution": execution,
         "stop": stop or {"steps": DEFAULT_STEPS},
         "evaluate": evaluate,

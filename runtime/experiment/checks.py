@@ -83,6 +83,7 @@ def find_experiment_errors(experiment: ExperimentFields) -> Messages:
     yield from find_seed_errors(experiment.seed)
     yield from find_training_errors(experiment)
     yield from find_balance_errors(experiment)
+    yield from find_min_replica_errors(experiment)
     if not isinstance(experiment.algorithm, Gossip):
         yield from find_method_errors(experiment, experiment.algorithm)
     if experiment.fleet.attackers:
@@ -99,6 +100,25 @@ def find_experiment_errors(experiment: ExperimentFields) -> Messages:
         experiment.topology is None or experiment.fleet.workers > MAX_RECORDED_NODES
     ):
         yield f"record.nodes is for gossip on at most {MAX_RECORDED_NODES} nodes; remove it"
+
+
+def find_min_replica_errors(experiment: ExperimentFields) -> Messages:
+    """Yield an error if ``min_replicas`` is out of range, or would have no effect."""
+    count, workers = experiment.min_replicas, experiment.fleet.workers
+    if count is None:
+        return
+    if type(count) is not int or not 1 <= count <= workers:
+        yield f"min_replicas must be a whole number from 1 to the {workers} workers, not {count!r}."
+    if not experiment.can_lose_nodes:
+        yield (
+            "min_replicas applies only to async-allreduce, and to async-diloco without "
+            "step_counts. Remove it."
+        )
+    if uses_process_group(experiment.engine):
+        yield (
+            "min_replicas: torch.distributed cannot continue without a rank. Remove it, or use "
+            'engine = "ray" or "zmq".'
+        )
 
 
 def find_monitor_errors(experiment: ExperimentFields) -> Messages:
@@ -424,15 +444,20 @@ def find_contract_errors(experiment: ExperimentFields, method: Gossip) -> Messag
         yield f"{name}: an all-reduce sums dense vectors. Pass the work without compressed(...)."
     if fleet.lossy:
         yield f"{name}: an all-reduce needs every message. Remove the fleet's loss, or use dsgd."
+    if misses_rounds(fleet) and experiment.can_lose_nodes:
+        return
     if misses_rounds(fleet):
         yield (
             f"{name}: an all-reduce needs every node, so none can miss a round. Use on_outage = "
-            '"pause", in which all wait for it, or a method without all-reduce, such as dsgd.'
+            '"pause", in which all wait for it, or a method that goes on without it: '
+            "async-allreduce, async-diloco without step_counts, or dsgd."
         )
     if gone := [outage.worker for outage in fleet.outages if outage.to_s is None]:
+        other = "a method without all-reduce, such as dsgd"
+        fix = 'on_outage = "lose"' if experiment.can_lose_nodes else other
         yield (
             f"{name}: worker {gone[0]} never returns, and the all-reduce would wait for it. Give "
-            "its outage an end, or use a method without all-reduce, such as dsgd."
+            f"its outage an end, or use {fix}."
         )
 
 

@@ -84,6 +84,8 @@ class Experiment(ExperimentFields):
         weight_decay: The coefficient of L2 weight decay.
         buffers: Whether BatchNorm statistics and other buffers stay "local" or are "average"d.
         balance: What slow workers leave out: "batch", "deadline" or "batch + deadline".
+        min_replicas: With async-allreduce and async-diloco, the run pauses while failures leave
+            fewer nodes than this. By default a majority.
         execution: How a torch task's jobs are spread over the cores.
         input_rules: The version of the rules by which nodes are numbered and files are read.
 
@@ -328,6 +330,7 @@ class Experiment(ExperimentFields):
             "weight_decay": self.weight_decay or None,
             "buffers": self.buffers,
             "balance": self.balance,
+            "min_replicas": self.min_replicas,
             "optimizer": self.optimizer and self.optimizer.table(),
             "scheduler": self.scheduler and self.scheduler.table(),
             "execution": self.execution and settings_to_table(self.execution),

@@ -52,6 +52,7 @@ class ExperimentFields:
     weight_decay: float = 0.0
     buffers: str | None = None
     balance: str | None = None
+    min_replicas: int | None = None
     execution: Execution | None = None
     input_rules: int = rules.CURRENT
     notes: list[str] = field(default_factory=list, init=False)
@@ -83,6 +84,16 @@ class ExperimentFields:
     def has_unequal_jobs(self) -> bool:
         """Whether the nodes may finish different numbers of jobs in a round."""
         return training.has_unequal_jobs(self.algorithm)
+
+    @property
+    def can_lose_nodes(self) -> bool:
+        """Whether the method all-reduces, and can do so among some of its nodes."""
+        return training.can_lose_nodes(self.algorithm)
+
+    @property
+    def needed_replicas(self) -> int:
+        """``min_replicas``, or else a majority."""
+        return self.min_replicas or self.fleet.workers // 2 + 1
 
     @property
     def warmup_rounds(self) -> int:

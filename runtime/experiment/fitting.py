@@ -12,6 +12,7 @@ from offbeat.runtime.experiment.checks import MODES, is_compatible
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import (
     STEPPED_BY_METHOD,
+    can_lose_nodes,
     find_optimizer_use,
     has_gradient_rounds,
     has_unequal_jobs,
@@ -34,7 +35,7 @@ Method = Algorithm | Gossip
 DEFAULT_TOPOLOGY = "ring"
 GOSSIP_KEYS = "topology", "mode", "replicas"
 # The optimiser comes first, because it limits the work that a method takes.
-TRAINING_KEYS = "optimizer", "scheduler", "work", "balance"
+TRAINING_KEYS = "optimizer", "scheduler", "work", "balance", "min_replicas"
 ANY_SIZE = 1024  # of a model, for the shapes of messages
 
 
@@ -108,6 +109,8 @@ def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, 
         return bool(method.schedulable)
     if key == "balance":
         return value == "" or not has_unequal_jobs(method)
+    if key == "min_replicas":
+        return can_lose_nodes(method)
     if key == "work":
         return _takes_work(method, as_work(make_part(WORK, value, seed=0)), "optimizer" in table)
     if not isinstance(method, Gossip):

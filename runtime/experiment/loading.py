@@ -43,7 +43,7 @@ from offbeat.workers.work.configured import WorkSettings, configure_work
 from offbeat.workers.work.contract import WORK, OwnLoop, Work
 
 EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute times
-PLAIN_KEYS = "replicas", "seed", "clock", "pace", input_rules.KEY
+PLAIN_KEYS = "replicas", "min_replicas", "seed", "clock", "pace", input_rules.KEY
 TRAINING_LOOP = "training_loop"  # the table that marks the records of a user's own loop
 SEVERAL = "algorithm", "topology", "mode", "balance"  # keys for which a file may have a list
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]

@@ -145,6 +145,11 @@ def has_gradient_rounds(method: object) -> TypeGuard["AsyncAllReduce"]:
     return getattr(method, "_family", None) == "gradient rounds"
 
 
+def can_lose_nodes(method: object) -> bool:
+    """Return whether its rounds depend on timing, so that they may as well lack a node."""
+    return has_gradient_rounds(method) or (has_outer_rounds(method) and method.is_timed)
+
+
 def has_unequal_jobs(method: object) -> bool:
     """Return whether the nodes may finish different numbers of jobs in a round."""
     return has_outer_rounds(method) or has_gradient_rounds(method)

@@ -11,6 +11,7 @@ twice: 2 (a + (n - 1) M / (n B)).
 """
 
 import math
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -43,6 +44,7 @@ class AllReduceTiming:
         seed: The run's seed, for jitter.
         shared: The state of the links that messages share, if the fleet has any.
         is_direct: Whether the nodes add by parts, instead of following the steps.
+        nodes: The fleet's node at each place of the schedule; by default all.
     """
 
     def __init__(
@@ -52,13 +54,23 @@ class AllReduceTiming:
         seed: int,
         shared: Layers | None,
         is_direct: bool = False,
+        nodes: Sequence[int] | None = None,
     ) -> None:
-        self._schedule = schedule
+        self._nodes = nodes or range(schedule.n)
+        self.schedule = schedule
         self._fleet = fleet
         self._seed = seed
         self._shared = shared
         self._is_direct = is_direct
         self._routes = lru_cache(maxsize=None)(self._find_routes)
+
+    def select_nodes(self, nodes: Sequence[int]) -> "AllReduceTiming":
+        """Return the timing among these nodes of the fleet only."""
+        scheme = self.schedule.scheme
+        is_unfit = scheme == "halving" and len(nodes).bit_count() != 1
+        schedule = AllReduceSchedule("ring" if is_unfit else scheme, len(nodes))
+        links = self._fleet, self._seed, self._shared
+        return AllReduceTiming(schedule, *links, self._is_direct, nodes)
 
     def compute_end_times(
         self, start_s: NDArray, nbytes: int, round_: int, is_gathered: bool = False
@@ -72,7 +84,7 @@ class AllReduceTiming:
             is_gathered: Whether each node has its piece already, so that nothing is added.
         """
         fleet = self._fleet
-        schedule = self._schedule
+        schedule = self.schedule
         if not (fleet.links or fleet.latency_s or fleet.bandwidth or fleet.jitter_s):
             return np.full_like(start_s, start_s.max())
         generator = rng(self._seed, "all-reduce jitter", 0, round_)
@@ -127,7 +139,7 @@ class AllReduceTiming:
 
     def _find_routes(self, step: int) -> StepRoutes:
         fleet = self._fleet
-        src, dst, _, _ = self._schedule.list_transfers(step)
+        src, dst, _, _ = self.schedule.list_transfers(step)
         if self._is_direct:  # the step is the distance to the receiver
             dst = (src + step) % len(src)
         if fleet.links is None:
@@ -135,7 +147,7 @@ class AllReduceTiming:
             routes = [common] * len(src)
         else:
             pairs = zip(src.tolist(), dst.tolist(), strict=True)
-            routes = [fleet.links.route(i, j) for i, j in pairs]
+            routes = [fleet.links.route(self._nodes[i], self._nodes[j]) for i, j in pairs]
         table = [(route.latency_s, route.bandwidth, route.jitter_s) for route in routes]
         latency_s, bandwidth, jitter_s = np.array(table, float).T
         is_shared = any(route.shared for route in routes)

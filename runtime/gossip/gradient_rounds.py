@@ -4,6 +4,7 @@ A job is computed when it starts, together with the others that start at the sam
 Its trace row has the round in which it started and the one in which it was sent.
 """
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, Unpack
 
@@ -18,8 +19,8 @@ from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.gradient_round import Gradient, GradientRound
 from offbeat.runtime.gossip.node.shared_model import DROPPED, SharedModel
-from offbeat.runtime.gossip.outer_rounds import SCHEDULE_EVENT, SimulatedTransfer
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.outer_rounds import SCHEDULE_EVENT
+from offbeat.runtime.gossip.transfer_loop import TransferLoop
 from offbeat.runtime.run.records import Records, get_column
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.batching import update_jobs
@@ -36,11 +37,11 @@ class RunningJob(NamedTuple):
     buffers: NDArray | None
 
 
-class GradientRoundsLoop(SynchronousLoop):
-    """A ``SynchronousLoop`` that does not wait for late nodes. It takes the same arguments."""
+class GradientRoundsLoop(TransferLoop):
+    """A ``TransferLoop`` that does not wait for late nodes. It takes the same arguments."""
 
     # These attribute names are checkpoint keys.
-    _STATE = (*SynchronousLoop._STATE, "rounds", "jobs", "running", "next_start", "job_buffers")
+    _STATE = (*TransferLoop._STATE, "rounds", "jobs", "running", "next_start", "job_buffers")
 
     def __init__(
         self,
@@ -51,14 +52,12 @@ class GradientRoundsLoop(SynchronousLoop):
         **hooks: Unpack[LoopHooks],
     ) -> None:
         super().__init__(experiment, records, backend, initial, **hooks)
-        self._transfer = SimulatedTransfer(self)
         self._model = SharedModel(self.network, self.node)
         self.rounds = GradientRound(self.method, self.n, range(self.n), self._transfer)
         self.jobs = [1] * self.n  # each node's current or next job; as always, 0 is reserved
         self.running: dict[int, RunningJob] = {}
         self.next_start = [0] * self.n  # the round from which each node may start a job
         self.job_buffers: dict[int, NDArray] = {}  # to be sent with a node's gradient
-        self._rows: list[tuple[float, ...]] = []  # of the trace, in this round
         self._total: float | None = None  # where the schedule ends, if there is one
         self._recorded_totals: Mapping[int, float] = {}
         # In a replay, by node and job: the rounds in which it started and in which it was sent.
@@ -67,6 +66,8 @@ class GradientRoundsLoop(SynchronousLoop):
 
     def replay(self, trace: NDArray, events: Iterable[Mapping[str, Any]]) -> None:
         """Take each round's members from a trace, and the schedule's end from its ``events``."""
+        if self.network.dropping:  # the recorded times and the same outages give the same rounds
+            return
         names = "worker", "job", "read_step", "step"
         nodes, numbers, started, sent = (get_column(trace, n).astype(int).tolist() for n in names)
         jobs = list(zip(nodes, numbers, strict=True))
@@ -87,29 +88,35 @@ class GradientRoundsLoop(SynchronousLoop):
 
     # -- Rounds ----------------------------------------------------------------------------------
 
-    def _advance(self) -> bool:
+    def _run_round(self) -> None:
         rounds = self.rounds
         if self._recorded_totals:
             self._total = self._recorded_totals.get(self.round, self._total)
         elif self.lifecycle.tells_progress:
-            self._total = self.length.plan_round(self.round, self.time_s, rounds.finished).total
-        self._start_jobs(dict(enumerate(self.end_s.tolist())))
+            self._total = self.length.plan_round(self.round, self.time_s, self._used_batches).total
+        self._start_jobs({i: self.end_s.item(i) for i in self.members.nodes})
         sent_s = self.clock.end_s = np.array([self._find_send_time(i) for i in range(self.n)])
         self._run_jobs(sent_s)
         rounds.send([rounds.take_gradients(i) for i in range(self.n)], self.node.x)
         buffers = self._average_buffers()
         arrival_s = self._transfer.arrival_s
         self._run_jobs(arrival_s)
-        mean, _ = rounds.receive((arrival_s - sent_s).tolist())
+        mean, _ = rounds.receive((arrival_s - sent_s).tolist(), self._transfer.senders)
         self.arithmetic.set_buffers(buffers)
         if mean is not None:
-            self._model.step(mean, rounds.finished, self._total)
-        self.timer.add_step(None)
-        if self._rows:
-            self.records.block(np.array(sorted(self._rows), float))
-            self._rows = []
-        self.round += 1
-        return True
+            self._model.step(mean, self._used_batches, self._total)
+
+    @property
+    def _used_batches(self) -> int:
+        return self.rounds.finished + self.members.lost_gradients
+
+    def _discard_work(self, i: int) -> None:
+        self.next_start[i] = 0
+        self.rounds.contributors[i].unsent.clear()
+        self.job_buffers.pop(i, None)
+        if (job := self.running.pop(i, None)) is not None:
+            self.members.lost_s += min(job.end_s, self.members.fails_s.item(i)) - job.start_s
+            self.jobs[i] += 1
 
     def _find_send_time(self, i: int) -> float:
         """Return when node ``i`` has a gradient, or its deadline if that is earlier."""
@@ -118,7 +125,7 @@ class GradientRoundsLoop(SynchronousLoop):
         if job is None or self.rounds.contributors[i].unsent:
             return began_s
         deadline_s = began_s + self.rounds.find_deadline_s(i, job.start_s - began_s)
-        return max(began_s, min(job.end_s, deadline_s))
+        return max(began_s, min(job.end_s, deadline_s, self.members.fails_s.item(i)))
 
     def _average_buffers(self) -> NDArray | None:
         """Return the mean buffers. A node without a gradient sends the last mean."""
@@ -126,7 +133,7 @@ class GradientRoundsLoop(SynchronousLoop):
             return None
         rows = enumerate(self.worker_state[BUFFERS][:, :floats])
         sent = np.array([self.job_buffers.pop(i, row) for i, row in rows], self.network.dtype)
-        return sent.mean(axis=0)
+        return sent[self._transfer.senders].mean(axis=0)
 
     # -- Jobs ------------------------------------------------------------------------------------
 
@@ -155,7 +162,8 @@ class GradientRoundsLoop(SynchronousLoop):
 
     def _start_jobs(self, times_s: Mapping[int, float]) -> None:
         """Start a job at each of these nodes that is free to, at its time."""
-        if not (nodes := [i for i in times_s if self._may_start(i)]):
+        fails_s = self.members.fails_s
+        if not (nodes := [i for i in times_s if self._may_start(i) and times_s[i] < fails_s[i]]):
             return
         draws = np.array([self.network.find_first_draw(self.jobs[i]) for i in nodes])
         state = {name: rows[nodes] for name, rows in self.worker_state.items()}
@@ -167,6 +175,7 @@ class GradientRoundsLoop(SynchronousLoop):
             raise make_divergence_error(what, f"in round {self.round} ({self.time_s:.6g} s)")
         for row, i in enumerate(nodes):
             end_s = float(self.timing.clock.finish(i, self.jobs[i], times_s[i], 1))
+            end_s = end_s if end_s <= fails_s[i] else math.inf
             buffers = state[BUFFERS][row] if BUFFERS in state else None
             self.running[i] = RunningJob(
                 self.round, self.rounds.version, times_s[i], end_s, gradients[row], buffers
@@ -183,6 +192,6 @@ class GradientRoundsLoop(SynchronousLoop):
             self.job_buffers[i] = job.buffers[:floats]
             self.worker_state[BUFFERS][i, floats:] = job.buffers[floats:]
         sent_in = self.round + has_sent
-        self._rows.append((job.end_s, i, self.jobs[i], job.round, sent_in, job.start_s, job.end_s))
+        self._record_job(i, self.jobs[i], job.round, sent_in, job.start_s, job.end_s)
         self.jobs[i] += 1
         return job.end_s

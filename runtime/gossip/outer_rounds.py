@@ -10,16 +10,15 @@ from typing import Any, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.halves import round_to_bfloat16
 from offbeat.core.array_types import Array
 from offbeat.core.errors import make_divergence_error
-from offbeat.core.tensors import is_finite, to_numpy
+from offbeat.core.tensors import to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.node.outer_round import Action, OuterRound, Result, Update
+from offbeat.runtime.gossip.node.outer_round import Action, OuterRound
 from offbeat.runtime.gossip.node.vectors import copy_vector, stack_vectors
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.transfer_loop import TransferLoop
 from offbeat.runtime.run.records import Records, get_column
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.views import scale_rows
@@ -30,58 +29,10 @@ from offbeat.workers.work.contract import Work
 SCHEDULE_EVENT = "schedule"  # in a trace: from a "round" on, the ranks expected this "total"
 
 
-class SimulatedTransfer:
-    """The simulator's ``Transfer``: it averages at once, and charges the loop's clock and bytes.
+class OuterRoundsLoop(TransferLoop):
+    """A ``TransferLoop`` whose rounds have several jobs. It takes the same arguments."""
 
-    The errors of an all-reduce by parts are those of the loop, which saves them in its checkpoints.
-    """
-
-    _result: Result
-    arrival_s: NDArray  # at each node
-
-    def __init__(self, loop: SynchronousLoop) -> None:
-        self._loop = loop
-
-    def start(self, update: Update) -> None:
-        """Compute the mean of all nodes' updates, and when each node has it."""
-        loop, network = self._loop, self._loop.network
-        assert network.all_reduce is not None
-        reducer = loop.arithmetic.reducer if network.is_partitioned(update.round) else None
-        values = update.values
-        mean: Array = values.mean(0) if reducer is None else reducer.average_all(values)
-        extra_bytes = sum(network.reduced_sizes[1:]) * network.dtype.itemsize
-        is_gathered = bool(update.frames)
-        if is_gathered:
-            nbytes = sum(map(len, update.frames)) + loop.n * extra_bytes
-        elif reducer is not None:
-            nbytes = reducer.partition.nbytes + extra_bytes
-        elif update.is_bfloat16:
-            if not is_finite(mean):
-                raise make_divergence_error("a node's model", f"in round {update.round}")
-            mean = round_to_bfloat16(mean)
-            nbytes = 2 * len(mean) + extra_bytes
-        else:
-            nbytes = mean.nbytes + extra_bytes
-        halves = 1 if is_gathered else 2
-        loop.bytes += halves * (loop.n - 1) * nbytes
-        loop.messages += halves * network.all_reduce.messages // 2
-        self.arrival_s = loop.timer.find_transfer_end(loop.round, loop.end_s, nbytes, is_gathered)
-        self._result = Result(mean, (), update.reports)
-
-    def is_done(self, node: int) -> bool:
-        """Return whether the node's clock has passed the arrival."""
-        return bool(self._loop.end_s[node] >= self.arrival_s[node])
-
-    def take_result(self) -> Result:
-        """Return the result, and advance the clocks of the nodes that have waited for it."""
-        self._loop.clock.end_s = np.maximum(self._loop.end_s, self.arrival_s)
-        return self._result
-
-
-class OuterRoundsLoop(SynchronousLoop):
-    """A ``SynchronousLoop`` whose rounds have several jobs. It takes the same arguments."""
-
-    _STATE = (*SynchronousLoop._STATE, "pacers", "jobs")
+    _STATE = (*TransferLoop._STATE, "pacers", "jobs")
 
     def __init__(
         self,
@@ -93,24 +44,24 @@ class OuterRoundsLoop(SynchronousLoop):
     ) -> None:
         super().__init__(experiment, records, backend, initial, **hooks)
         steps = self.experiment.round_steps
-        transfer = SimulatedTransfer(self)
-        self._round = OuterRound(self.method, self.network, steps, range(self.n), transfer)
+        self._round = OuterRound(self.method, self.network, steps, range(self.n), self._transfer)
         self._round.vectors = self.node
         self.pacers = list(self._round.pacers.values())
         self.jobs = [1] * self.n  # the number of each node's next job; as always, 0 is reserved
-        self._rows: list[tuple[float, ...]] = []  # of the trace, in this round
         self._total: float | None = None  # where the schedule ends, if there is one
         self._recorded_steps: Counter[tuple[int, ...]] | None = None
         self._recorded_totals: Mapping[int, float] = {}
 
     def replay(self, trace: NDArray, events: Iterable[Mapping[str, Any]]) -> None:
         """Take the step counts from a trace, and the schedule's end from its ``events``."""
+        if self.network.dropping:  # the recorded times and the same outages give the same rounds
+            return
         columns = (get_column(trace, name).astype(int) for name in ("worker", "read_step", "step"))
         self._recorded_steps = Counter(zip(*(column.tolist() for column in columns), strict=True))
         ends = (event for event in events if event.get("event") == SCHEDULE_EVENT)
         self._recorded_totals = {end["round"]: end["total"] or np.inf for end in ends}
 
-    def _advance(self) -> bool:
+    def _run_round(self) -> None:
         k = self.round
         if (recorded := self._recorded_steps) is not None:
             for i, pacer in enumerate(self.pacers):
@@ -120,16 +71,25 @@ class OuterRoundsLoop(SynchronousLoop):
         elif progress := self.lifecycle.find_round_progress():
             self._total = progress.total
         self._train_round()
-        self.timer.add_step(None)
-        if self._rows:
-            self.records.block(np.array(sorted(self._rows), float))
-            self._rows = []
-        self.round += 1
-        return True
+        if self.network.dropping:
+            steps = self.pacers[0].run_steps + self.members.lost_gradients
+            for pacer in self.pacers:
+                pacer.spread_position(steps, len(self._transfer.senders), self.n)
+
+    def _heal(self, i: int, source: int) -> None:
+        super()._heal(i, source)
+        self.pacers[i].restore(self.pacers[source].state())
+        self.pacers[i].forget_steps()
+        node: Any = self.node
+        node.x = copy_vector(node.x)
+        node.x[i] = node.anchor[i]
+        if node.error is not None:
+            node.error = copy_vector(node.error)
+            node.error[i] = 0
 
     def _train_round(self) -> None:
         is_warming_up = self.pacers[0].is_warming_up
-        progress = self._find_progress(0)
+        progress = self._find_progress(self.members.nodes[0])
         if is_warming_up:
             assert self.experiment.warmup_work is not None
             gradients = self._compute_jobs(list(range(self.n)), self.experiment.warmup_work)
@@ -138,7 +98,7 @@ class OuterRoundsLoop(SynchronousLoop):
             self._take_local_steps()
             weights = self.task.worker_weights
             self._round.send(weight=1.0 if weights is None else weights)
-        buffers = self.arithmetic.average_buffers()
+        buffers = self.arithmetic.average_buffers(self._transfer.senders)
         self._take_local_steps()
         self.arithmetic.set_buffers(buffers)
         if is_warming_up:
@@ -158,14 +118,18 @@ class OuterRoundsLoop(SynchronousLoop):
 
     def _take_local_steps(self) -> None:
         """Let each node step until it has to send, wait or apply."""
-        nodes = list(range(self.n))
+        nodes = self.members.nodes
         x: Any = copy_vector(self.node.x)  # it may be the anchor, or the model that was sent
         self.node.x = x
-        while nodes := [i for i in nodes if self._round.choose_action(i) is Action.STEP]:
+        while nodes := [i for i in nodes if self._takes_step(i)]:
             updates = self._compute_jobs(nodes, self.work)
             if self.task.worker_weights is not None:  # they belong to a round's update
                 updates = scale_rows(updates, 1 / self.task.worker_weights[nodes])
             x[self._select(nodes)] -= updates
+
+    def _takes_step(self, i: int) -> bool:
+        is_up: bool = self.end_s.item(i) < self.members.fails_s.item(i)
+        return is_up and self._round.choose_action(i) is Action.STEP
 
     def _select(self, nodes: list[int]) -> slice | list[int]:
         """Return the index of these nodes' rows; a slice if possible, which copies nothing."""
@@ -195,12 +159,19 @@ class OuterRoundsLoop(SynchronousLoop):
 
     def _record_jobs(self, nodes: list[int]) -> None:
         times_s = self.end_s.copy()
+        absent = set(self.members.absent)  # the warm-up computes all rows
         for i in nodes:
+            if i in absent:
+                continue
             pacer = self.pacers[i]
             start_s = times_s.item(i)
             times_s[i] = end_s = self.timing.clock.finish(i, self.jobs[i], start_s, 1)
             sent_in = self.round + pacer.is_sending
-            self._rows.append((end_s, i, self.jobs[i], self.round, sent_in, start_s, end_s))
-            pacer.count_step(end_s - start_s)
+            if end_s > (fails_s := self.members.fails_s.item(i)):
+                times_s[i] = max(start_s, fails_s)
+                self.members.lost_s += times_s.item(i) - start_s
+            else:
+                self._record_job(i, self.jobs[i], self.round, sent_in, start_s, end_s)
+                pacer.count_step(end_s - start_s)
             self.jobs[i] += 1
         self.clock.end_s = times_s

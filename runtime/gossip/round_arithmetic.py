@@ -207,11 +207,11 @@ class RoundArithmetic:
 
     # -- Buffers -------------------------------------------------------------------------------
 
-    def average_buffers(self) -> NDArray | None:
-        """Return the mean of all nodes' buffers, where buffers are averaged."""
+    def average_buffers(self, nodes: list[int] | slice = slice(None)) -> NDArray | None:
+        """Return the mean of the nodes' buffers, where buffers are averaged."""
         if not (floats := self.network.mixed_buffers):
             return None
-        return self.worker_state[BUFFERS][:, :floats].astype(self.network.dtype).mean(axis=0)
+        return self.worker_state[BUFFERS][nodes, :floats].astype(self.network.dtype).mean(axis=0)
 
     def set_buffers(self, mean: NDArray | None) -> None:
         """Give all nodes the buffers that ``average_buffers`` returned."""

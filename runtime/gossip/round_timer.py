@@ -117,20 +117,30 @@ class RoundTimer:
         end_s = self.find_transfer_end(k, done_s - overlap_s, nbytes)
         self.clock.delay(end_s if self.costs is None else np.maximum(end_s, done_s.max()))
 
+    def select_all_reduce(self, nodes: Sequence[int] | None) -> AllReduceTiming:
+        """Return the timing of the all-reduce among ``nodes``, or among all."""
+        timing = self._all_reduce_timing
+        assert timing is not None
+        return timing if nodes is None or len(nodes) == self.n else timing.select_nodes(nodes)
+
     def find_transfer_end(
-        self, k: int, start_s: NDArray, nbytes: int, is_gathered: bool = False
+        self,
+        k: int,
+        start_s: NDArray,
+        nbytes: int,
+        is_gathered: bool = False,
+        nodes: Sequence[int] | None = None,
     ) -> NDArray:
         """Return when the nodes end the all-reduce of round ``k``, or only its gathering half."""
-        schedule = self.network.all_reduce
-        assert schedule is not None
-        assert self._all_reduce_timing is not None
-        end_s = self._all_reduce_timing.compute_end_times(start_s, nbytes, k, is_gathered)
+        timing = self.select_all_reduce(nodes)
+        schedule = timing.schedule
+        end_s = timing.compute_end_times(start_s, nbytes, k, is_gathered)
         if self.costs is None:
             return end_s
         # A node's processor handles one segment while the links carry the next. So the slower
         # of the two counts in full, and the other for one segment.
-        all_nodes_s = self.costs.count_sending_s(schedule.messages, 2 * (self.n - 1) * nbytes)
-        handling_s = (1 if is_gathered else 2) * all_nodes_s / self.n
+        all_nodes_s = self.costs.count_sending_s(schedule.messages, 2 * (schedule.n - 1) * nbytes)
+        handling_s = (1 if is_gathered else 2) * all_nodes_s / schedule.n
         begin_s = start_s.max()
         faster_s = np.clip(end_s - begin_s, 0, handling_s)
         segments = schedule.count_segments(nbytes) if self.network.partition is None else 1

@@ -162,6 +162,17 @@ class RoundPacer(Stateful):
         aligned_s = self.lead_s + ALIGNMENT_GAIN * (float(np.median(leads_s)) - self.lead_s)
         self.left_s = round_s - aligned_s - unnoticed_s
 
+    def forget_steps(self) -> None:
+        """Begin the round without earlier steps, as a node does that has copied another's state."""
+        self.steps = self.carried_steps = 0
+        self.sent_steps = None
+        self.durations_s = []
+
+    def spread_position(self, steps: int, members: int, nodes: int) -> None:
+        """After a round of only some ``members``, count the run's ``steps`` over all ``nodes``."""
+        self.run_position = steps / nodes
+        self.rate *= members / nodes
+
     def count_warmup_step(self, nodes: int) -> None:
         """Record a whole round of the warm-up, whose gradients a training loop has averaged."""
         self.rounds += 1
