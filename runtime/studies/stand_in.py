@@ -21,6 +21,7 @@ from offbeat.runtime.gossip.node.gradient_round import Report
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.units import read_bandwidth
 
 STAND_IN_PARAMETERS = 64
 MEASURED_SIZES = 2**20, 2**22  # vector sizes from which larger messages' sizes are extrapolated
@@ -132,7 +133,7 @@ def _scale_bandwidths(table: Table, factor: float) -> Table:
     def divide(rate: Any) -> Any:
         if isinstance(rate, Mapping):
             return {region: divide(one) for region, one in rate.items()}
-        return [*map(divide, rate)] if isinstance(rate, list) else rate / factor
+        return [*map(divide, rate)] if isinstance(rate, list) else read_bandwidth(rate) / factor
 
     slower = {key: divide(table[key]) for key in RATES & table.keys()}
     if "links" in table:

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -14,6 +14,7 @@ from offbeat.algorithms.base import ATTACKS
 from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_WORKERS, check_limit, check_memory, check_nesting
+from offbeat.core.logs import log
 from offbeat.core.randomness import rng
 from offbeat.core.registry import (
     Fraction,
@@ -27,7 +28,7 @@ from offbeat.core.registry import (
 from offbeat.workers.fleet.availability import AVAILABILITY, Absences, Availability, Paused
 from offbeat.workers.fleet.costs import GivenCosts
 from offbeat.workers.fleet.fleet_file import FILE_KEY, LINK_SETTINGS, expand_file
-from offbeat.workers.fleet.links import Delay, Links, Rate, network
+from offbeat.workers.fleet.links import Delay, Links, Rate, describe_machines, network
 from offbeat.workers.fleet.speeds import BLOCK, Clock, Constant, Law, parse
 from offbeat.workers.fleet.traces import recorded_workers
 
@@ -38,6 +39,7 @@ __all__ = ["Fleet", "Outage", "Timing", "outside"]
 
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 TRACE_PREFIX = "trace:"  # prefix of a fleet that is read from a trace
+MAX_MACHINES = 1024  # their latencies are a matrix
 WORKER_BYTES = 48  # a lower bound of the memory for a worker's speed and counters
 
 
@@ -72,11 +74,13 @@ class Fleet:
         speeds: Seconds per gradient, so larger is slower: a number, a list with one number per
             worker,
             a range (``"1..10"``), a distribution (``"lognormal(1.0)"``) or a ``Law``.
-        stragglers: ``"2x10"`` makes the last two workers ten times slower.
+        stragglers: ``"2x10"`` makes the last two workers ten times slower. Join several
+            groups by +, as in ``"2x2+2x4"``.
         fixed_cost: The share of a gradient's time that a smaller batch takes too, as on a GPU.
             Every micro-batch takes it. It matters only to ``balance``; by default it is 0.
-        latency_s: Seconds that a message takes, in each direction.
-        bandwidth: Bytes per second of each worker's link. By default unlimited.
+        latency_s: Seconds that a message takes, in each direction, or text such as "20ms".
+        bandwidth: Bytes per second of each worker's link, or text such as "1Gbit/s". By default
+            unlimited.
         jitter_s: Mean of an additional, exponentially distributed delay in each direction.
         loss: Probability that a gossip message is lost.
         links: A network model in place of the last four settings: a spec string such as
@@ -171,18 +175,19 @@ class Fleet:
 
     def factors(self) -> NDArray:
         """Return each worker's slowdown ``[n]``: that of the stragglers, and 1 for the others."""
-        factors = np.ones(self.workers)
-        if self.stragglers:
-            match = re.fullmatch(r"\s*(\d{1,18})\s*x\s*(\d+(?:\.\d+)?)\s*", self.stragglers)
+        groups = []
+        for text in re.split("[+,]", self.stragglers) if self.stragglers else ():
+            match = re.fullmatch(r"\s*(\d{1,18})\s*x\s*(\d+(?:\.\d+)?)\s*", text)
             if match is None or not float(match[2]):
                 raise ConfigError(
                     f'stragglers: cannot read "{self.stragglers}"; write 2x10 for two workers '
-                    "ten times slower"
+                    "ten times slower, or 2x2+2x4 for two groups"
                 )
-            if (count := int(match[1])) > self.workers:
-                raise ConfigError(f"stragglers: {count} of {self.workers} workers are too many")
-            factors[self.workers - count :] = float(match[2])
-        return factors
+            groups.append((int(match[1]), float(match[2])))
+        if (total := sum(count for count, _ in groups)) > self.workers:
+            raise ConfigError(f"stragglers: {total} of {self.workers} workers are too many")
+        counts, factors = zip((self.workers - total, 1.0), *groups, strict=True)
+        return np.repeat(factors, counts)
 
     def windows(self) -> dict[int, list[tuple[float, float]]]:
         """Return the sorted (start, end) seconds of each worker's listed outages."""
@@ -249,6 +254,7 @@ class Fleet:
 
         ``trace:PATH`` takes the workers and their times from a run folder or a trace file. A fleet
         file may stand in place of the workers and speeds, as in ``"fleet.toml workers=64"``.
+        With ``machines=2``, each half of the workers shares one link, and has no delays within.
 
         >>> str(Fleet.parse("16 lognormal(1.0) stragglers=2x10"))
         '16 lognormal(1.0) stragglers=2x10'
@@ -265,12 +271,12 @@ class Fleet:
         options = _parse_start(first, text)
         for pair in rest:
             key, _, value = pair.partition("=")
-            number = re.fullmatch(r"[\d.]+(e[+-]?\d+)?", value)
-            options[key.strip()] = float(value) if number else value.strip()
-            if key.strip() == "attackers":
-                options["attackers"] = [int(one) for one in re.findall(r"\d+", value)]
-            elif key.strip() == "workers" and re.fullmatch(r"[0-9]{1,18}", value.strip()):
-                options["workers"] = int(value)
+            value = value.strip()
+            if key == "stragglers" and key in options:
+                value = f"{options[key]}+{value}"
+            elif key in options:
+                log.warning('fleet: "%s" sets %s twice. Using %s; remove one.', text, key, value)
+            options[key] = _parse_value(key, value)
         return options
 
     def __str__(self) -> str:
@@ -288,6 +294,14 @@ class Fleet:
         if self.attackers:
             words.append(f"attackers={','.join(map(str, self.attackers))} attack={self.attack}")
         return " ".join(words)
+
+
+def _parse_value(key: str, value: str) -> object:
+    if key == "attackers":
+        return [int(one) for one in re.findall(r"\d+", value)]
+    if key in ("workers", "machines") and re.fullmatch(r"[0-9]{1,18}", value):
+        return int(value)
+    return float(value) if re.fullmatch(r"(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value) else value
 
 
 def _parse_start(start: str, text: str) -> dict[str, Any]:
@@ -320,11 +334,31 @@ def build_fleet(table: Mapping[str, Any]) -> Fleet:
     try:
         if isinstance(outages := options.get("outages"), list):
             options["outages"] = [Outage(**o) if isinstance(o, dict) else o for o in outages]
-        return Fleet(**options)
+        machines = options.pop("machines", None)
+        fleet = Fleet(**options)
+        return fleet if machines is None else _place_on_machines(fleet, machines)
     except ConfigError as error:
         if FILE_KEY not in table:
             raise
         raise ConfigError(f"the fleet of {table[FILE_KEY]}: {error}") from None
+
+
+def _place_on_machines(fleet: Fleet, machines: object) -> Fleet:
+    """Return the fleet whose link settings hold between that many machines."""
+    if type(machines) is not int or machines < 1 or fleet.workers % machines:
+        raise ConfigError(
+            f"fleet.machines: {fleet.workers} workers cannot be divided equally among {machines!r} "
+            "machines. Use a divisor, or describe unequal machines as the regions of links."
+        )
+    check_limit("fleet.machines", machines, MAX_MACHINES, "machines")
+    if fleet.links is not None:
+        raise ConfigError(
+            "fleet.machines cannot be combined with fleet.links. Set regions inside links instead."
+        )
+    link = {key: value for key in LINK_SETTINGS if (value := getattr(fleet, key))}
+    changes = {key: getattr(Fleet, key) for key in link}
+    changes["links"] = describe_machines(fleet.workers, machines, link)
+    return replace(fleet, **changes)
 
 
 def outside(sign: str, text: str) -> list[str]:

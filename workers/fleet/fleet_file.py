@@ -8,6 +8,7 @@ from typing import Any
 from offbeat.core.errors import ConfigError
 from offbeat.core.toml_files import load_toml
 from offbeat.workers.fleet.links import LINKS
+from offbeat.workers.fleet.units import quote_quantities
 
 __all__: list[str] = []
 
@@ -63,7 +64,7 @@ def _read_table(name: object) -> dict[str, Any]:
 
 def _change_links(links: object, changes: Mapping[str, Any]) -> object:
     if isinstance(links, str):
-        links = LINKS.parse(links).spec.table()
+        links = LINKS.parse(quote_quantities(links)).spec.table()
     if not isinstance(links, Mapping):  # the fleet reports that
         return links
     changed = {**links, **changes}

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from heapq import heappop, heappush
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import BeforeValidator, Discriminator, Field, Tag
 
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.input_rules import is_legacy
@@ -20,13 +20,19 @@ from offbeat.core.registry import File, Fraction, NonNegativeInt, Registry, Spec
 from offbeat.core.tables import read_table
 from offbeat.workers.fleet.availability import Members, named
 from offbeat.workers.fleet.speeds import MAX_DURATION_S
+from offbeat.workers.fleet.units import quote_quantities, read_bandwidth, read_seconds
 
 __all__ = ["Direct", "Links", "Route", "Routed", "direct", "graph", "network"]
 
 LINKS = Registry("network", group="offbeat.links")
 SERVER = -1  # the server's endpoint; that of region r's server is SERVER - 1 - r
-Delay = Annotated[float, Field(ge=0, le=MAX_DURATION_S, allow_inf_nan=False)]
-Rate = Annotated[float, Field(ge=1 / MAX_DURATION_S, allow_inf_nan=False)]
+MACHINE = "machine{}"  # the regions of ``describe_machines``
+Delay = Annotated[
+    float, Field(ge=0, le=MAX_DURATION_S, allow_inf_nan=False), BeforeValidator(read_seconds)
+]
+Rate = Annotated[
+    float, Field(ge=1 / MAX_DURATION_S, allow_inf_nan=False), BeforeValidator(read_bandwidth)
+]
 Sharing = Literal["fair", "tcp"]
 T = TypeVar("T")
 
@@ -240,6 +246,23 @@ def describe_switch(bandwidth: float, latency_s: float = 0.0) -> dict[str, Any]:
     }
 
 
+def describe_machines(workers: int, machines: int, link: Mapping[str, float]) -> dict[str, Any]:
+    """Return the table of a network in which the workers of each machine share one ``link``.
+
+    Messages within a machine take no time. A server is on the first machine.
+    """
+    size = workers // machines
+    names = [MACHINE.format(index) for index in range(machines)]
+    regions = {name: list(range(at * size, (at + 1) * size)) for at, name in enumerate(names)}
+    table: dict[str, Any] = {"name": "direct", "regions": regions, "server": names[0]}
+    for key, value in link.items():
+        if key == "bandwidth":
+            table |= {"shared": dict.fromkeys(names, value), "sharing": "tcp"}
+        else:
+            table[key] = [[0.0 if one == other else value for other in names] for one in names]
+    return table
+
+
 COLUMNS = {
     "source": ("source", "from"),
     "target": ("target", "to"),
@@ -353,5 +376,5 @@ def graph(
 def network(given: object) -> object:
     """Build a network from a spec string or a table; return any other value unchanged."""
     if isinstance(given, str):
-        return LINKS.parse(given)
+        return LINKS.parse(quote_quantities(given))
     return LINKS.table(given) if isinstance(given, Mapping) else given

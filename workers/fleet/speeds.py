@@ -17,7 +17,7 @@ from typing import Annotated, Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from offbeat.core import input_rules
 from offbeat.core.deprecation import old_names
@@ -25,6 +25,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX, NonNegative, Positive, Reads, Registry, Spec
 from offbeat.workers.fleet.traces import recorded_times, trace_file
+from offbeat.workers.fleet.units import DURATION, quote_quantities, read_seconds
 
 __all__ = [
     "Changing",
@@ -56,7 +57,8 @@ __all__ = [
 SPEEDS = Registry("speed law", group="offbeat.speeds", label="compute-time model")
 MAX_DURATION_S = 1e12  # the largest mean time of a job
 Duration = Annotated[float, Field(gt=0, le=MAX_DURATION_S, allow_inf_nan=False)]
-Seconds = Duration | list[Duration] | str
+Durations = list[Annotated[Duration, BeforeValidator(read_seconds)]]
+Seconds = Duration | Durations | str
 Per = Literal["job", "worker"]  # draw a time for each job, or once for each worker
 FIRST_BLOCK = 16  # durations drawn at once per worker at the start,
 BLOCK = 64  # and later
@@ -105,6 +107,10 @@ class Law:
         return clock if factors is None or (factors == 1).all() else Slowed(clock, factors)
 
 
+def _read_end(text: str) -> float:
+    return float(read_seconds(text) if re.fullmatch(DURATION, text.strip()) else text)
+
+
 def seconds(mean: Seconds, workers: int) -> NDArray:
     """Return each worker's seconds ``[n]`` from one number, a list, or a range.
 
@@ -118,7 +124,7 @@ def seconds(mean: Seconds, workers: int) -> NDArray:
     if isinstance(mean, str):
         low, dots, high = mean.partition("..")
         try:
-            ends = float(low), float(high if dots else low)
+            ends = _read_end(low), _read_end(high if dots else low)
         except ValueError:
             raise ConfigError(f'cannot read the seconds "{mean}"; write 2.5 or 1..10') from None
         if not (min(ends) > 0 and max(ends) <= MAX_DURATION_S):
@@ -269,7 +275,7 @@ def constant(mean: Seconds = 1.0) -> Law:
 
 
 @SPEEDS.register("list")
-def listed(seconds: list[Duration]) -> Law:
+def listed(seconds: Durations) -> Law:
     """A list with one constant time per worker."""
     return Law(seconds, lambda means, seed: Constant(means))
 
@@ -461,7 +467,7 @@ def parse(text: str | float | list[float]) -> Law:
     """
     if isinstance(text, str) and text.strip().startswith("["):
         try:
-            text = ast.literal_eval(text.strip())
+            text = ast.literal_eval(quote_quantities(text.strip()))
         except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             raise ConfigError(f'cannot read the speeds "{text}"; write [1.0, 2.5, ...]') from None
     if isinstance(text, list):
@@ -472,7 +478,7 @@ def parse(text: str | float | list[float]) -> Law:
             "the fleet again, as in offbeat.resume(folder, fleet=...)"
         )
     if isinstance(text, str) and not re.match(r"\s*[-+.]?\d", text):
-        return SPEEDS.parse(text)
+        return SPEEDS.parse(quote_quantities(text))
     return constant(mean=text.strip() if isinstance(text, str) else float(text))
 
 
