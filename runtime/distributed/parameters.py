@@ -19,14 +19,19 @@ from offbeat.runtime.compute.flat import list_trainable
 from offbeat.workers.tasks.contract import Task
 
 
+def flatten_memory(tensor: Tensor) -> Tensor:
+    """Return the entries in the order of their memory, in which channels-last needs no copy."""
+    return (tensor if tensor.is_contiguous() else tensor.permute(tensor.dim_order())).reshape(-1)
+
+
+def select_entries(flat: Tensor, count: int) -> Tensor:
+    """Return a view of about ``count`` evenly spread entries."""
+    return flat[:: -(-len(flat) // count) | 1]  # an odd stride meets many columns
+
+
 def sample_entries(tensors: Sequence[Tensor], count: int) -> Tensor:
     """Return about ``count`` evenly spread entries of each tensor, as rows padded with zeros."""
-    rows = []
-    for tensor in map(get_local, tensors):
-        if not tensor.is_contiguous():  # channels-last weights need no copy in this order
-            tensor = tensor.permute(tensor.dim_order())
-        stride = -(-tensor.numel() // count) | 1  # odd, so that it meets many columns
-        rows.append(tensor.reshape(-1)[::stride].float())
+    rows = [select_entries(flatten_memory(get_local(one)), count).float() for one in tensors]
     return pad_sequence(rows, batch_first=True)
 
 
@@ -49,6 +54,7 @@ class LoopParameters(ParameterVector):
 
     Attributes:
         is_offloaded: Whether copies of a model that is on a GPU are kept on the host.
+        is_rounded: Whether a parameter has fewer digits than the vector.
 
     Raises:
         ConfigError: There are none, or they are on several devices.
@@ -72,7 +78,7 @@ class LoopParameters(ParameterVector):
         super().__init__(shards, next(iter(shards.values())).device)
         self.dtypes = [p.dtype for p in self.trainable.values()]
         self.dtype = reduce(torch.promote_types, self.dtypes, torch.float32)
-        self._is_rounded = set(self.dtypes) != {self.dtype}
+        self.is_rounded = set(self.dtypes) != {self.dtype}
         self._preserved: dict[tuple[int, torch.Size], Tensor] = {}
         self._ignored_writes = 0
         self._ids = set(map(id, named.values()))
@@ -112,6 +118,15 @@ class LoopParameters(ParameterVector):
         """Return False if a parameter was resized in place, as an embedding with new tokens is."""
         pairs = zip(self.trainable.values(), self.shapes, strict=True)
         return all(get_local(p).shape == shape for p, shape in pairs)
+
+    def check_shapes(self) -> None:
+        """Raise ConfigError if a parameter was resized in place."""
+        for (name, p), shape in zip(self.trainable.items(), self.shapes, strict=True):
+            if get_local(p).shape != shape:
+                raise ConfigError(
+                    f'model: "{name}" was resized after DistributedOptimizer was created. Create '
+                    "the optimiser and a new DistributedOptimizer afterwards."
+                )
 
     def count_writes(self) -> int:
         """Return how often the parameters have been written to, except through ``.data``."""
@@ -154,7 +169,7 @@ class LoopParameters(ParameterVector):
 
     def read_since(self, start: Array) -> Tensor:
         """Return the parameters, with the digits of ``start`` that writing it has rounded away."""
-        if not self._is_rounded:
+        if not self.is_rounded:
             return self.read_parameters()
         return self.as_tensor(start) - self.subtract_from(start)
 
@@ -182,7 +197,7 @@ class LoopParameters(ParameterVector):
 
         Version counters would be cheaper, but miss what is written through ``.data``.
         """
-        if self.device.type != "cpu" or self._is_rounded:
+        if self.device.type != "cpu" or self.is_rounded:
             return bool(self.subtract_from(vector).any())  # the host waits once
         pairs = ((get_local(p).numpy(), piece.numpy()) for p, piece in self.pair_with(vector))
         return not all(np.array_equal(*pair) for pair in pairs)  # faster than torch.equal

@@ -14,6 +14,7 @@ from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import hash_state, is_offbeat_class
 from offbeat.runtime.distributed.anchors import find_fields
+from offbeat.runtime.distributed.fragments import divide_model
 from offbeat.runtime.distributed.parameters import LoopParameters, LoopTask
 from offbeat.runtime.distributed.ranks import find_island
 from offbeat.runtime.experiment.components import make_part
@@ -177,10 +178,10 @@ def _check_outer_options(setup: Setup, options: Options) -> None:
             f"fragments: {fragments} of them cannot take equal turns in {options.local_steps} "
             f"local steps. Set local_steps to a multiple of {fragments}."
         )
-    if fragments > (tensors := len(setup.parameters.sizes)):
+    if fragments > 1 and not all(divide_model(setup.parameters, fragments)):
         raise ConfigError(
-            f"fragments: each needs a tensor, and the model trains only {tensors}. Use at most "
-            "that many."
+            f"fragments: the {setup.parameters.dim} parameters of this rank are too few for "
+            f"{fragments} of them. Use fewer."
         )
 
 

@@ -41,6 +41,7 @@ class DetectorState(TypedDict):
 
     tensors: list[Tensor]
     is_first: bool
+    checksums: NotRequired[list[Tensor]]  # from format 3 on
 
 
 class AnchorState(TypedDict):

@@ -315,6 +315,12 @@ class Transport:
             return self.group.alltoall_base(target, source, received, sent)
         return dist.all_to_all_single(target, source, received, sent, self.group, async_op=True)
 
+    def start_all_gather(self, rows: list[Tensor], own: Tensor) -> dist.Work:
+        """Start to fill ``rows`` with each node's tensor. The caller keeps them all alive."""
+        if self._has_host_backend:
+            return self.group.allgather([rows], [own])
+        return dist.all_gather(rows, own, self.group, async_op=True)
+
     def open_for_threads(self) -> "Transport":
         """Return a transport on gloo connections that no script uses. All ranks must call it.
 
@@ -477,40 +483,47 @@ class PendingGather:
     def __init__(self, transport: Transport, frame: bytes) -> None:
         self._transport = transport
         self._frame = frame
-        self._frames: list[bytes] | None = None
-        self._start()
+        self._frames: list[bytes] = []
+        self._thread: Exchange | None = None
+        with transport.waiting_for(None, stops_host=False):
+            self._start()
 
     def _start(self) -> None:
         transport = self._transport
         size = Size(True, LENGTH_BYTES + transport.gather_capacity)
         content = len(self._frame).to_bytes(LENGTH_BYTES) + self._frame
-        own = transport._pack(content[: size.length], size)
-        self._rows = [torch.empty_like(own) for _ in transport.ranks]
-        self._exchange = transport.start_collective(dist.all_gather, self._rows, own)
+        self._own = transport._pack(content[: size.length], size)
+        self._rows = [torch.empty_like(self._own) for _ in transport.ranks]
+        self._request = transport.start_all_gather(self._rows, self._own)
 
     def _receive(self) -> None:
         transport = self._transport
-        with transport.waiting_for(None):
-            transport.finish_collective(self._exchange)
+        while not self._frames:
+            self._request.wait()
             rows = _read_bytes(self._rows)
-        lengths = [int.from_bytes(row[:LENGTH_BYTES]) for row in rows]
-        fits = max(lengths) <= transport.gather_capacity
-        transport.gather_capacity = Size(True, max(lengths)).predict_next().length
-        if fits:
-            pairs = zip(rows, lengths, strict=True)
-            self._frames = [row[LENGTH_BYTES : LENGTH_BYTES + length] for row, length in pairs]
-        else:
-            self._start()
+            lengths = [int.from_bytes(row[:LENGTH_BYTES]) for row in rows]
+            fits = max(lengths) <= transport.gather_capacity
+            transport.gather_capacity = Size(True, max(lengths)).predict_next().length
+            if fits:
+                pairs = zip(rows, lengths, strict=True)
+                self._frames = [row[LENGTH_BYTES : LENGTH_BYTES + length] for row, length in pairs]
+            else:
+                self._start()
+
+    def continue_on_thread(self) -> None:
+        """Let it go on without the caller. Its transport must be from ``open_for_threads``."""
+        self._thread = self._transport.start_thread(self._receive)
 
     def is_complete(self) -> bool:
-        """Return whether calling it would not wait."""
-        if self._frames is None and self._exchange.requests[0].is_completed():
-            self._receive()
-        return self._frames is not None
+        """Return whether its thread has received the bytes."""
+        return self._thread is not None and self._thread.requests[0].is_completed()
 
     def __call__(self) -> list[bytes]:
-        while self._frames is None:
-            self._receive()
+        if self._thread is None:
+            with self._transport.waiting_for(None):
+                self._receive()
+        else:
+            self._transport.finish_collective(self._thread)
         return self._frames
 
 

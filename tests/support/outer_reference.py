@@ -137,7 +137,7 @@ def record_events(optimizer):
     record(stepper, "_read_parameters", "read")
     record(stepper.round, "send", "send")
     record(stepper.round, "apply", "apply")
-    record(optimizer._replica.parameters, "write", "write")
+    record(stepper, "_write_parameters", "write")
     return events
 
 

@@ -32,6 +32,7 @@ from torch.distributed import distributed_c10d
 from torch.overrides import _get_current_function_mode_stack
 
 from offbeat.runtime.distributed.gradients import GradientAverager
+from offbeat.runtime.distributed.groups import get_group_store
 
 DTYPES = [torch.uint8, torch.bool, torch.int32, torch.int64]
 DTYPES += [torch.bfloat16, torch.float16, torch.float32, torch.float64]
@@ -368,7 +369,7 @@ def open_strict_world():
     Each rank is on a machine of its own. Restart the pool afterwards.
     """
     rank, size = dist.get_rank(), dist.get_world_size()
-    store = dist.PrefixStore("strict", dist.group.WORLD.get_group_store())
+    store = dist.PrefixStore("strict", get_group_store(dist.group.WORLD))
     dist.barrier()
     dist.destroy_process_group()
     with (

@@ -11,14 +11,15 @@ for another script.
 import math
 import time
 from collections.abc import Callable
+from copy import deepcopy
 
-import torch
 import torch.distributed as dist
 
 from offbeat.runtime.distributed.connection import Connection
 from offbeat.runtime.distributed.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.step_timer import CudaStepTimer, StepTimer
 from offbeat.runtime.distributed.steppers.diloco import (
     APPLY,
     MOVES,
@@ -44,7 +45,6 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         self._requested = 0
         self._has_edit = False
         self._is_relaying = False
-        self._busy_s = 0.0  # the clock without the waits, at the end of the last step
         self._restart_clock()
         for key in REQUEST_KEYS:
             self._store.add(key, 0)
@@ -52,6 +52,7 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
     def start(self) -> None:
         super().start()
         self._has_met = True  # whether the script has taken no step since all ranks met
+        self._may_save = True  # whether it can also save without another meeting
         self._met_state: Snapshot | None = None  # of that meeting, if the thread has moved on
         self._set_deadline()
 
@@ -60,14 +61,13 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         self._restart_clock()
         self._set_deadline()
 
-    def _restart_clock(self) -> float:
-        """Return the seconds since the last call, without those spent waiting for other ranks."""
-        device = self._parameters.device
+    def _restart_clock(self) -> None:
+        device, transport = self._parameters.device, self._connection.transport
+        self._timer: StepTimer | CudaStepTimer
         if self._follows_clock and device.type == "cuda":
-            torch.cuda.current_stream(device).synchronize()  # no transfer is on this stream
-        before_s = self._busy_s
-        self._busy_s = time.monotonic() - self._connection.transport.waited_s
-        return self._busy_s - before_s
+            self._timer = CudaStepTimer(lambda: transport.waited_s, device)
+        else:
+            self._timer = StepTimer(lambda: transport.waited_s)
 
     @property
     def fastest_step_s(self) -> float:
@@ -82,13 +82,14 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
     def _set_deadline(self) -> None:
         """Set the time from which the thread no longer leaves a move to the script."""
         step_s = self.fastest_step_s
-        left_s = self.pacer.left_s + self.pacer.is_sending * self._setup.local_steps * step_s
+        left_s = self.pacer.left_s + self.pacer.is_sending * self._setup.round_steps * step_s
         self._deadline_s = time.monotonic() + max(left_s, 0.0) + GRACE_STEPS * step_s
 
     # -- The script's side -----------------------------------------------------------------------
 
     def expect_step(self, has_batch: bool) -> None:
         """Let the round wait for an edit at a meeting, so that all ranks flag it together."""
+        self._may_save = False
         self._has_edit = has_batch and self._has_met and self.anchors.has_changed()
 
     def begin_step(self) -> None:
@@ -99,12 +100,12 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         super().begin_step()
 
     def end_step(self) -> None:
-        own = self._restart_clock(), not self._transfer.is_done(self._index)
+        own = self._timer.end_step(), not self._transfer.is_done(self._index)
         seconds, is_missing, has_moved = self._align_island(*own)
         self._finish_step(seconds, not (is_missing or has_moved), self._follows_clock)
         # With equal weights a round needs the steps of slow ranks, so it waits as long as it may.
         share = REQUEST_SHARE if self._method.weights == "steps" else math.inf
-        if self.pacer.is_sending and self.pacer.steps >= share * self._setup.local_steps:
+        if self.pacer.is_sending and self.pacer.steps >= share * self._setup.round_steps:
             self.request_last_move()
         self._set_deadline()
 
@@ -125,11 +126,12 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         """Wait for the mean, and apply it unless the user may have swapped in other weights."""
         has_changed, _ = self._align_island(self.anchors.detector.has_changed())
         self._receive_result()
-        if not has_changed and (self.pacer.is_sending or self.round.vectors.held is not None):
+        if not has_changed and (self.pacer.is_sending or self._is_held):
             with self._lending_parameters():
                 self._move_until(OPEN)
             self.anchors.detector.end_step()
-        self._has_met, self._met_state = True, None
+        self._has_met = self._may_save = True
+        self._met_state = None
 
     def _take_snapshot(self) -> Snapshot:
         """Return the same round on all ranks after a meeting, although some may have gone on."""
@@ -138,6 +140,10 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
         if self._next_move == SEND:
             self._make_move()
         return super()._take_snapshot()
+
+    def close(self) -> None:
+        super().close()
+        self._met_state = None
 
     # -- Requests --------------------------------------------------------------------------------
 
@@ -168,12 +174,11 @@ class AsyncDiLoCoStepper(DiLoCoStepper):
 
     def relay_moves(self, requested: int) -> None:
         """Make the moves that ``read_request`` returned, on the background thread."""
-        if self._method.gathers_updates:  # frames that did not fit are sent again from this poll
-            self._transfer.is_done(self._index)
         if not requested or self._count_moves() >= requested:
             return
-        if self._has_met:
-            self._met_state = self._take_snapshot()
+        if self._has_met and self._may_save and self._met_state is None:
+            tree, anchors = self._take_snapshot()
+            self._met_state = deepcopy(tree), anchors
         self._hold_parameters()
         self._is_relaying = True
         try:

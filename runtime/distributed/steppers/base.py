@@ -169,12 +169,12 @@ class RoundStepper(Stepper):
             self._exchange_start(has_changed=False)
         else:
             self._relay_round()
-            self._optimizers.steps += self._setup.local_steps - self._count_round_steps()
+            self._optimizers.steps += self._setup.round_steps - self._count_round_steps()
 
     def _count_round_steps(self) -> int:
         """Return the steps since the last round of a loop in which all ranks take equally many."""
         steps = self._optimizers.steps - self._setup.experiment.warmup_rounds
-        return steps % self._setup.local_steps
+        return steps % self._setup.round_steps
 
     def adopt_initial_weights(self) -> None:
         if not (self._has_started or self._optimizers.steps):

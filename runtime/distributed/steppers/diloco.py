@@ -1,4 +1,4 @@
-"""Feeds an ``OuterRound`` with the local steps of a training loop.
+"""Feeds an ``InPlaceRound`` with the local steps of a training loop.
 
 The parameters are read only when an update leaves, and written only when a mean is applied. A
 rank's part in a round is three moves:
@@ -10,7 +10,6 @@ rank's part in a round is three moves:
 None of them touches the parameters, so the background thread can make them too.
 """
 
-import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -19,13 +18,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch.distributed as dist
 
-from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, Diverged
-from offbeat.core.state import Tree, dump_state, load_state, move_arrays
-from offbeat.core.tensors import to_numpy
+from offbeat.core.state import Tree
 from offbeat.runtime.distributed.anchors import Anchors, Fields
 from offbeat.runtime.distributed.connection import Connection
+from offbeat.runtime.distributed.fragments import InPlaceFragment
 from offbeat.runtime.distributed.groups import connect_by_gloo, disconnect
+from offbeat.runtime.distributed.in_place_round import InPlaceRound
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state_dicts import (
@@ -39,9 +38,8 @@ from offbeat.runtime.distributed.steppers.all_reduce import WarmupStepper
 from offbeat.runtime.distributed.steppers.base import FAILED_ROUND, RoundStepper, Stepper
 from offbeat.runtime.distributed.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.transport import Transport
-from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.runtime.gossip.node.outer_round import Action, OuterRound
+from offbeat.runtime.gossip.node.outer_round import Action
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
@@ -49,7 +47,6 @@ if TYPE_CHECKING:
 OPEN, SEND, APPLY = MOVES = range(3)
 Snapshot = tuple[Tree, AnchorState]
 
-# "held" is the model that the parameters started from, if the round has moved on without them.
 FIELDS = Fields(("anchor", "x", "sent", "held"), ("u", "error"), ("anchor", "u"))
 
 
@@ -75,12 +72,10 @@ class DiLoCoStepper(RoundStepper):
         self._prefix = f"rounds/{connection.ranks.members[0]}"
         self._store = dist.PrefixStore(self._prefix, connection.store)
         self._network = network = Network(setup.experiment)
-        self._device = network.device  # of the round's vectors; None for the host
         if setup.transfers_on_host:
             group, parameters = connection.ranks.group, setup.parameters
             gloo = connect_by_gloo(group, self._store)
             self._transport = Transport(group, parameters.device, parameters.dtype, gloo)
-            self._device = None
         self._transfer = CollectiveTransfer(self._transport, network, connection.counts.update)
         network.release_start()
         self._method = _find_round_method(network)
@@ -89,23 +84,28 @@ class DiLoCoStepper(RoundStepper):
         self._finish_opening: Callable[[], None] | None = None
         self._sends = 0  # since its creation, so loading a state does not change it
         self._has_failed = False
+        self._fragments: list[InPlaceFragment] = []
+        self._lent: list[InPlaceFragment] = []  # those that a move may still read
         self.start()
 
     def start(self) -> None:
-        steps = self._setup.local_steps
-        self.round = OuterRound(self._method, self._network, steps, [self._index], self._transfer)
+        for old in self._fragments:  # there may be no room for both
+            vars(old.vectors).clear()
+        self.round = InPlaceRound(
+            self._method, self._network, self._setup, self._index, self._transfer
+        )
+        self._fragments = self.round.fragments
         self.pacer = self.round.pacers[self._index]
-        self.round.vectors = MethodNode(self._place(self._parameters.read_parameters()), {}, False)
-        self._method.init(self.round.vectors)
-        self.round.vectors.held = None
         self._unread_steps = 0  # those that the parameters have, and the round's model has not
         self.anchors = Anchors(self._parameters, FIELDS, None)
 
-    def _place(self, vector: Array) -> Array:
-        return to_numpy(vector) if self._device is None else vector
-
     def _differs_from_start(self) -> bool:
-        return self._parameters.differ_from(self.round.vectors.x)
+        return any(fragment.differs_from_parameters() for fragment in self._fragments)
+
+    @property
+    def _is_held(self) -> bool:
+        """Whether the round has moved on without the parameters."""
+        return self.round.vectors.held is not None
 
     @property
     def current(self) -> Stepper:
@@ -114,8 +114,10 @@ class DiLoCoStepper(RoundStepper):
     def _count_warmup_step(self) -> None:
         self.pacer.count_warmup_step(self._nodes)
         if not self.pacer.is_warming_up:
-            self._read_parameters()
-            self.round.vectors.anchor = self.round.vectors.x
+            self._parameters.reshard()
+            for fragment in self._fragments:
+                fragment.start_reading()
+                fragment.update(lambda node, _: setattr(node, "anchor", node.x))
             self.anchors = Anchors(self._parameters, FIELDS, None)
 
     # -- The script's side -----------------------------------------------------------------------
@@ -125,7 +127,7 @@ class DiLoCoStepper(RoundStepper):
         self.adopt_initial_weights()
         self.anchors.detector.begin_step()
         if self._parameters.device.type == "cpu":  # a GPU is asked only once per round
-            self.anchors.reset_changed(self.round.vectors, self._optimizers)
+            self.anchors.reset_changed(self._fragments, self._optimizers)
 
     def end_step(self) -> None:
         self._finish_step(0.0, has_result=False, is_paced=self._method.step_counts is not None)
@@ -138,12 +140,14 @@ class DiLoCoStepper(RoundStepper):
         """
         self.pacer.count_step(seconds)
         self._unread_steps += 1
+        for fragment in self._fragments:
+            fragment.unread_steps += 1
         self._optimizers.add_weight()
         ends_round = not is_paced and not self._count_round_steps()
         action = self.round.choose_action(self._index, has_result)
         applies = action in (Action.APPLY, Action.WAIT)
         sends = ends_round or (is_paced and action is Action.SEND)
-        if applies or sends or self.round.vectors.held is not None:
+        if applies or sends or self._is_held:
             with self._lending_parameters():
                 if applies:
                     self._move_until(OPEN)
@@ -158,24 +162,33 @@ class DiLoCoStepper(RoundStepper):
     @contextmanager
     def _lending_parameters(self) -> Iterator[None]:
         """Give the round the local steps before the block, and load its model afterwards."""
-        vectors = self.round.vectors
-        self.anchors.reset_changed(vectors, self._optimizers)
-        was_held = vectors.held is not None
+        self.anchors.reset_changed(self._fragments, self._optimizers)
         self._read_parameters()
-        before = weakref.ref(vectors.x)
-        yield
-        if was_held or vectors.x is not before():
-            self._parameters.write(vectors.x)
+        try:
+            yield
+        finally:
+            self._lent = []
+            for fragment in self._fragments:
+                fragment.finish_reading()
+        if any(fragment.has_moved for fragment in self._fragments):
+            self._write_parameters()
 
     def _read_parameters(self) -> None:
-        parameters, vectors = self._parameters, self.round.vectors
-        parameters.reshard()
-        if vectors.held is None:
-            vectors.x = self._place(parameters.read_since(vectors.x))
-        else:
-            vectors.x = vectors.x - self._place(parameters.subtract_from(vectors.held))
-        vectors.held = None
+        self._parameters.reshard()
+        self._lent = list(self._fragments)
         self._unread_steps = 0
+        for fragment in self._fragments if self._is_held else [self.round.fragment]:
+            self._read_if_lent(fragment)
+
+    def _read_if_lent(self, fragment: InPlaceFragment) -> None:
+        if fragment in self._lent:
+            self._lent.remove(fragment)
+            fragment.start_reading()
+
+    def _write_parameters(self) -> None:
+        for fragment in self._fragments:
+            if fragment.has_moved:
+                fragment.write_parameters()
 
     def _update_between_steps(self, make_moves: Callable[[], None]) -> None:
         self.anchors.detector.begin_step()
@@ -188,7 +201,7 @@ class DiLoCoStepper(RoundStepper):
 
     def settle(self) -> None:
         self._receive_result()
-        if self.round.vectors.held is not None:
+        if self._is_held:
             self._update_between_steps(lambda: None)
 
     # -- The moves -------------------------------------------------------------------------------
@@ -213,8 +226,8 @@ class DiLoCoStepper(RoundStepper):
 
     def _hold_parameters(self) -> None:
         """Let the round move on without the parameters."""
-        if self.round.vectors.held is None:
-            self.round.vectors.held = self.round.vectors.x
+        for fragment in () if self._is_held else self._fragments:
+            fragment.vectors.held = fragment.vectors.x
 
     def _relay_round(self) -> None:
         self._hold_parameters()
@@ -232,25 +245,31 @@ class DiLoCoStepper(RoundStepper):
     def _open(self) -> None:
         self._connection.exchanges.count_exchange()
         is_averaging = bool(self.anchors.unequal)
-        finish = self.anchors.start_averaging(
-            self.round.vectors, self._transport, prefers_edits=self._method.is_timed
-        )
+        finish = self._start_averaging()
         self._finish_opening = partial(self._wait, finish) if is_averaging else finish
+
+    def _start_averaging(self) -> Callable[[], None]:
+        for fragment in self._fragments if self.anchors.unequal else ():
+            self._read_if_lent(fragment)
+            fragment.finish_reading()
+            fragment.has_moved = True
+        return self.anchors.start_averaging(self._fragments, self._transport, self._method.is_timed)
 
     def _send(self) -> None:
         assert self._finish_opening is not None
         self._finish_opening()
         self._finish_opening = None
         self._transfer.flags = np.array(self.anchors.take_flags(self._nodes), self._network.dtype)
+        self._read_if_lent(self.round.fragment)
         self.round.send(weight=self._optimizers.take_mean_weight() or 1.0)
         self._sends += 1
 
     def _apply(self) -> None:
         self._receive_result()
         self.round.apply()
-        self.anchors.stop_frozen(self.round.vectors)
+        self.anchors.stop_frozen(self._fragments)
         if not self._method.max_delay:  # all ranks are here, so this need not wait for the next
-            self.anchors.start_averaging(self.round.vectors, self._transport)()
+            self._start_averaging()()
 
     def _receive_result(self) -> None:
         transfer = self._transfer
@@ -265,7 +284,7 @@ class DiLoCoStepper(RoundStepper):
             wait()
 
     def _check_not_failed(self) -> None:
-        if self._has_failed:
+        if self._has_failed or any(fragment.is_torn for fragment in self._fragments):
             raise ComputeError(FAILED_ROUND)
 
     # -- Checkpoints -----------------------------------------------------------------------------
@@ -275,7 +294,7 @@ class DiLoCoStepper(RoundStepper):
         self._check_not_failed()
         self._receive_result()
         tree = {
-            "vectors": {name: dump_state(one) for name, one in self.round.vectors.fields().items()},
+            **self.round.state(),
             "pacer": self.pacer.state(),
             **self._transfer.state(),
             "unread_steps": self._unread_steps,
@@ -289,12 +308,9 @@ class DiLoCoStepper(RoundStepper):
     def restore(self, state: Entry) -> None:
         tree = migrate_round(convert_to_arrays(state["node"]), state["format"])
         self.start()
-        vectors = {name: load_state(None, one) for name, one in tree["vectors"].items()}
-        if self._device is not None:
-            vectors = move_arrays(vectors, self._device)
-        vars(self.round.vectors).update(vectors)
         if tree["pacer"] is not None:
             self.pacer.restore(tree["pacer"])
+        self.round.restore(tree)
         self._transfer.restore(tree)
         self._unread_steps = tree["unread_steps"]
         self.anchors = Anchors(self._parameters, FIELDS, state["anchors"])
@@ -304,4 +320,4 @@ class DiLoCoStepper(RoundStepper):
         if self._setup.transfers_on_host:
             disconnect(self._transport.group)
         self._transport.close_for_threads()
-        del self.round, self._transfer, self._transport
+        del self.round, self._fragments, self.anchors, self._transfer, self._transport

@@ -20,6 +20,7 @@ from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.anchors import Anchors, find_fields
 from offbeat.runtime.distributed.connection import Connection
+from offbeat.runtime.distributed.fragments import Fragment
 from offbeat.runtime.distributed.node import DistributedNode
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.scaling import unscale_gradients
@@ -211,6 +212,7 @@ class LocalStepGossipStepper(GossipStepper):
 
     def _watch_edits(self, state: AnchorState | None = None) -> None:
         fields = find_fields(self.node.method)
+        self._fragments = [Fragment(self._parameters, range(self._parameters.dim), self.node.node)]
         self.anchors = None if fields is None else Anchors(self._parameters, fields, state)
 
     def begin_step(self) -> None:
@@ -242,16 +244,16 @@ class LocalStepGossipStepper(GossipStepper):
         super()._run_round(gradients, weight)
         if (anchors := self.anchors) is None:
             return
-        anchors.stop_frozen(self.node.node)
+        anchors.stop_frozen(self._fragments)
         if anchors.fields.shared:
             transport = self._connection.transport
             flags = transport.compute_mean(torch.tensor(anchors.take_flags(self.node.n)))
             anchors.note_flags(flags.tolist(), self.node.n)
-            anchors.start_averaging(self.node.node, transport)()
+            anchors.start_averaging(self._fragments, transport)()
         self._follow_model(anchors)
 
     def _reset_anchors(self, anchors: Anchors) -> None:
-        if anchors.reset_changed(self.node.node, self._optimizers) and not anchors.fields.models:
+        if anchors.reset_changed(self._fragments, self._optimizers) and not anchors.fields.models:
             self._restart_or_refuse()
         self._follow_model(anchors)
 
@@ -259,6 +261,11 @@ class LocalStepGossipStepper(GossipStepper):
         """Make the node's model its point again, after ``anchors`` has replaced it."""
         if "x" in anchors.fields.models and self.node.job is not None:
             self.node.job = self.node.job._replace(points=(self.node.node.x,))
+
+    def close(self) -> None:
+        super().close()
+        self.anchors = None
+        self._fragments = []
 
 
 class GradientGossipStepper(GossipStepper):

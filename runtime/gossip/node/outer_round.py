@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.compression.halves import round_to_bfloat16
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
@@ -144,21 +145,20 @@ class OuterRound:
             decoded = [self._encode(node, row, frames) for node, row in rows]
             return decoded[0] if x.ndim == 1 else stack_vectors(decoded)
 
-        weights = np.array([pacer.weight for pacer in self.pacers.values()]) * weight
+        weights = np.array(self._list_weights()) * weight
         factor: Any = weights.item(0)
         if x.ndim > 1:
             factor = load_vector(weights.astype(self._network.dtype)[:, None], get_device(x))
-        values = self.method.make_update(self.vectors, factor, compress)
+        values = self._make_update(factor, compress)
         is_bfloat16 = not (self.method.exact or self.method.adds_by_parts or frames)
         self._start_transfer(values, frames, is_bfloat16, buffers)
 
     def apply(self) -> Sequence[Array]:
         """Take the outer step, which ends the round, and return the mean buffers."""
-        mean, buffers, reports = self._take_result()
-        factor = self.method.normalize_weights(count_reported_steps(reports), self._local_steps)
-        self.method.apply_global_mean(self.vectors, mean if factor == 1 else factor * mean)
-        self._finish(reports)
-        return buffers
+        result = self._take_result()
+        self._apply_mean(result.mean, self._normalize_weights(result))
+        self._finish(result.reports)
+        return result.buffers
 
     def send_gradient(self, gradient: Array, buffers: Sequence[Array] = ()) -> None:
         """Start the transfer of a step of the warm-up."""
@@ -171,9 +171,27 @@ class OuterRound:
         self._finish(reports)
         return buffers
 
+    # A training loop overrides the next five, to work in place and on fragments of the model.
+
+    def _list_weights(self) -> list[float]:
+        return [pacer.weight for pacer in self.pacers.values()]
+
+    def _normalize_weights(self, result: Result) -> float:
+        steps = count_reported_steps(result.reports)
+        return self.method.normalize_weights(steps, self._local_steps)
+
+    def _choose_compressor(self) -> Compressor:
+        return self.method.compressor
+
+    def _make_update(self, weight: Any, compress: Callable[[Array], Array]) -> Array:
+        return self.method.make_update(self.vectors, weight, compress)
+
+    def _apply_mean(self, mean: Any, factor: float) -> None:
+        self.method.apply_global_mean(self.vectors, mean if factor == 1 else factor * mean)
+
     def _encode(self, node: int, update: Array, frames: list[bytes]) -> Array:
         """Append an update's frame to ``frames``, and return the update as it is decoded."""
-        compressor, k = self.method.compressor, self.number
+        compressor, k = self._choose_compressor(), self.number
         try:
             message = compress_message(compressor, update, self._network.seed, "update", node, k)
         except ConfigError:
@@ -198,9 +216,9 @@ class OuterRound:
         reports[self._nodes] = [pacer.start_sending() for pacer in self.pacers.values()]
         self._transfer.start(Update(self.number, values, frames, is_bfloat16, buffers, reports))
 
-    def _take_result(self) -> tuple[Any, Sequence[Array], NDArray]:
+    def _take_result(self) -> Result:
         mean, buffers, reports = self._transfer.take_result()
-        return load_vector(mean, get_device(self.vectors.x)), buffers, reports
+        return Result(load_vector(mean, get_device(self.vectors.x)), buffers, reports)
 
     def _finish(self, reports: NDArray) -> None:
         for pacer in self.pacers.values():

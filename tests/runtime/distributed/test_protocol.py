@@ -15,7 +15,7 @@ from outer_reference import LR, record_events, replay_events
 from simulated_ranks import LIMIT_S, Simulation, Store, Transport
 
 import offbeat
-from offbeat.runtime.distributed import claims, groups
+from offbeat.runtime.distributed import claims, groups, step_timer
 from offbeat.runtime.distributed.data.dealers import ReservingDealer
 from offbeat.runtime.distributed.data.feeds import SamplerFeed
 from offbeat.runtime.distributed.data.sampler import BatchPlan
@@ -33,6 +33,7 @@ def simulate(seed):
     with (
         patch.multiple(claims, time=simulation.time, ThreadPoolExecutor=lambda _: simulation),
         patch.object(groups, "time", simulation.time),
+        patch.object(step_timer, "time", simulation.time),
         patch.object(async_diloco, "time", simulation.time),
         patch.multiple(dist, get_rank=lambda: 0, PrefixStore=lambda _, store: store),
     ):
@@ -162,7 +163,7 @@ class Rank:
         self.model, inputs, targets = make_problem()
         self.batch = inputs[transport.index], targets[transport.index]
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=LR)
-        setup = make_setup(self.model, self.optimizer, method, None, Options(local_steps=4), N)
+        setup = make_setup(self.model, self.optimizer, method, None, Options(local_steps), N)
         self.parameters = setup.parameters
         self.optimizers = OptimizerSet(setup.parameters)
         self.optimizers.add(0, self.optimizer)
