@@ -3,26 +3,40 @@
 import os
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
+from offbeat.core import system
 from offbeat.core.errors import ConfigError
+from offbeat.core.toml_files import load_toml
 from offbeat.runtime.cli.options import Keys
 from offbeat.runtime.cli.threads import release_torch_threads
+from offbeat.runtime.distributed.launch_settings import HANG_TIMEOUT_S, TIMEOUT_S, LaunchSettings
+from offbeat.runtime.engines.zmq.hosts import Hosts, read_hosts
 from offbeat.runtime.engines.zmq.routes.direct import is_direct
+from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.join.placement import Placement
+from offbeat.runtime.join.supervisor import MAX_RESTARTS, Supervisor
 
 ADDRESS = "{address}"  # among a script's arguments, stands for the address
 RUNNER = "offbeat.runtime.join.script"
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 
+def _for_host_file(text: str, least: float | None = None) -> Any:
+    return typer.Option(help=text, min=least, rich_help_panel="For DistributedOptimizer")
+
+
 def launch(
     address: Annotated[
-        str, typer.Argument(help="The server: tcp://host:5555; or a gossip experiment's file.")
+        str,
+        typer.Argument(
+            help="For DistributedOptimizer, the host file. For offbeat.join, the server "
+            "(tcp://host:5555) or a gossip experiment's file."
+        ),
     ],
-    script: Annotated[Path, typer.Option(help="A training script that calls offbeat.join.")],
+    script: Annotated[Path, typer.Option(help="The training script.")],
     arguments: Annotated[
         list[str] | None,
         typer.Argument(help="The script's arguments, after --. {address} becomes the address."),
@@ -32,40 +46,143 @@ def launch(
     ] = "",
     folder: Keys = None,
     hosts: Annotated[Path | None, typer.Option(help="For gossip, the host file.")] = None,
-    out: Annotated[Path | None, typer.Option(help="For gossip, this node's run folder.")] = None,
+    out: Annotated[
+        Path | None, typer.Option(help="This machine's or gossip node's run folder.")
+    ] = None,
     nproc_per_node: Annotated[
-        int, typer.Option(min=1, help="Start this many processes with torchrun, as one node.")
+        int, typer.Option(min=1, help="Start this many processes, one per GPU, as one node.")
     ] = 1,
     device: Annotated[
         str, typer.Option(help="cuda:K shows the script only the K-th GPU, or group of GPUs.")
     ] = "cpu",
+    min_replicas: Annotated[
+        int | None, _for_host_file("Pause with fewer machines than this (default: a majority).", 1)
+    ] = None,
+    run: Annotated[
+        str | None, _for_host_file("A name for this run. Machines with another cannot join it.")
+    ] = None,
+    timeout_s: Annotated[
+        float | None,
+        _for_host_file(f"Go on without a machine that is silent so long ({TIMEOUT_S:g}).", 0.1),
+    ] = None,
+    hang_timeout_s: Annotated[
+        float | None,
+        _for_host_file(f"Restart a script whose batch takes longer ({HANG_TIMEOUT_S:g}).", 1),
+    ] = None,
+    max_restarts: Annotated[
+        int | None,
+        _for_host_file(f"Restarts of a script that keeps failing at once ({MAX_RESTARTS}).", 0),
+    ] = None,
+    bind: Annotated[
+        str | None, _for_host_file("Where to listen, if not at the port in the host file.")
+    ] = None,
+    metrics: Annotated[
+        str | None, _for_host_file("Serve Prometheus metrics at this port, or host:port.")
+    ] = None,
 ) -> None:
-    """Run a training script as a worker or gossip node, under torchrun if it has several GPUs."""
+    """Run a training script as one machine of a run, with a process for each of its GPUs."""
     script = script.expanduser()
     if not script.is_file():
         raise ConfigError(f"--script: there is no file {script}")
-    paths = (str(one.expanduser().absolute()) if one else "" for one in (folder, hosts, out))
+    paths = [str(one.expanduser().absolute()) if one else "" for one in (folder, hosts, out)]
+    options = {
+        "min_replicas": min_replicas,
+        "run": run,
+        "timeout_s": timeout_s,
+        "hang_timeout_s": hang_timeout_s,
+        "bind": bind,
+        "metrics": metrics,
+    }
+    given = {key: value for key, value in options.items() if value is not None}
+    release_torch_threads()
+    if is_host_file(address):
+        listed = read_hosts(Path(address).expanduser())
+        given |= {"keys": paths[0], "folder": paths[2]}
+        settings = make_launch_settings(listed, name, nproc_per_node, **given)
+        processes, node = settings.processes[settings.index], listed.node(name)
+        os.environ |= settings.to_environment()
+        _show_gpus(node.device if device == "cpu" else device, processes)
+        words = [str(script), *map(_expand_home, arguments or ())]
+        restarts = MAX_RESTARTS if max_restarts is None else max_restarts
+        raise typer.Exit(Supervisor(words, processes, restarts).run())
+    if given or max_restarts is not None:
+        option = next(iter(given), "max_restarts").replace("_", "-")
+        raise ConfigError(
+            f'--{option} is for a script with DistributedOptimizer, but "{address}" is not a host '
+            "file. Write: offbeat launch hosts.toml --name NAME --script train.py"
+        )
     place = address
     if "://" not in address:
         if is_direct(address) and not hosts:
             raise ConfigError(
-                f'"{address}" is not a server\'s address. Write tcp://host:5555, or pass --hosts '
-                "with a gossip experiment."
+                f'"{address}" is not a server\'s address or a host file. Write tcp://host:5555, or '
+                "pass --hosts with a gossip experiment."
             )
         path = Path(address).expanduser().absolute()
         # offbeat.join reads a plain path as a gossip experiment, so a mailbox becomes a URL.
         place = str(path) if hosts or path.is_file() else f"file://{path}"
-    release_torch_threads()
     os.environ |= Placement(place, name, *paths).to_environment()
-    if device.startswith("cuda:"):
-        os.environ[VISIBLE_GPUS] = select_gpus(device, nproc_per_node, os.environ.get(VISIBLE_GPUS))
+    _show_gpus(device, nproc_per_node)
     words = [_expand_home(word).replace(ADDRESS, place) for word in arguments or ()]
     command = [sys.executable, "-P", "-m", RUNNER, str(script), *words]
     if nproc_per_node > 1:
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
-        options = ["--local-addr=127.0.0.1", f"--nproc-per-node={nproc_per_node}"]
-        command = [*torchrun, *options, "--", *command]
+        flags = ["--local-addr=127.0.0.1", f"--nproc-per-node={nproc_per_node}"]
+        command = [*torchrun, *flags, "--", *command]
     os.execv(sys.executable, command)
+
+
+def is_host_file(address: str) -> bool:
+    """Return whether ``address`` is the path of a host file, and not of an experiment."""
+    path = Path(address).expanduser()
+    return "://" not in address and path.is_file() and "hosts" in load_toml(path)
+
+
+def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) -> LaunchSettings:
+    """Return the settings of the node ``name``. Hosts that specify none have so many ``processes``.
+
+    Raises:
+        ConfigError: They cannot work.
+    """
+    system.require_posix("offbeat launch")
+    nodes = hosts.nodes()
+    names = [node.name for node in nodes]
+    if not name:
+        raise ConfigError(f"--name: say which machine this is, as in --name {names[0]}")
+    node = hosts.node(name)
+    if hosts.mailbox:
+        raise ConfigError(
+            "through: a folder or a bucket cannot carry the rounds of DistributedOptimizer. Use "
+            'through = "relay://host:5556", or open a port on each machine.'
+        )
+    is_open = given.get("keys") and not hosts.through
+    defaults = {
+        "bind": f"tcp://*:{node.port}" if is_open else node.endpoint,
+        "min_replicas": len(nodes) // 2 + 1,
+    }
+    counts = [host.nproc_per_node or processes for host in hosts.hosts for _ in range(host.slots)]
+    endpoints = [one.endpoint for one in nodes]
+    settings = LaunchSettings(names, endpoints, counts, names.index(name), **defaults | given)
+    if settings.min_replicas > len(nodes):
+        raise ConfigError(
+            f"--min-replicas is {settings.min_replicas}, but the host file has {len(nodes)} "
+            "machines. Lower it, or list more."
+        )
+    if settings.keys:  # before the script has spent minutes on its model
+        keys.identity(Path(settings.keys), name)
+        for other in set(names) - {name}:
+            keys.public(Path(settings.keys), other)
+    elif not all(map(keys.loopback, [settings.bind, *endpoints])):
+        raise ConfigError(
+            f"--keys: machines on a network need keys. Run offbeat keys new {name}, admit each "
+            "other machine with offbeat keys authorize NAME KEY, and pass --keys FOLDER."
+        )
+    return settings
+
+
+def _show_gpus(device: str, processes: int) -> None:
+    if device.startswith("cuda:"):
+        os.environ[VISIBLE_GPUS] = select_gpus(device, processes, os.environ.get(VISIBLE_GPUS))
 
 
 def _expand_home(argument: str) -> str:

@@ -10,8 +10,7 @@ from offbeat.runtime.cli import ABOUT
 GROUPS = {  # heading -> command -> the first line of its help, which a test keeps in step
     "First steps": {
         "advise": "Find the method and settings that train your model soonest on your cluster.",
-        "demo": "Show the three core methods and balancing, with tables and pictures, "
-        "in about a minute.",
+        "demo": "Race the methods with stragglers, slow links and a failure, in about a minute.",
         "new": "Write a starter experiment, or a custom method with its tests.",
     },
     "Single runs": {
@@ -41,9 +40,8 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
     "Clusters": {
         "serve": "Start or resume a parameter server that workers join.",
         "join": "Work for a server until its run ends, reconnecting if needed.",
-        "launch": "Run a training script as a worker or gossip node, under torchrun if it has "
-        "several GPUs.",
-        "peer": "Run one node of a gossip run. After a restart it rejoins the run.",
+        "launch": "Run a training script as one machine of a run, with a process for each of its "
+        "GPUs.",
         "relay": "Forward encrypted traffic between machines that cannot accept connections.",
         "status": "Show the progress of a server and its workers, or of a peer and its neighbours.",
         "keys": "Create and authorise the keys of a networked run.",
@@ -61,7 +59,7 @@ Usage: offbeat COMMAND ...
 
 Start with advise, or without a model of your own with demo:
 
-  offbeat advise torch:model.py "8 stragglers=2x4 bandwidth=1.25e7\""""
+  offbeat advise model.py "8 50ms stragglers=2x4 bandwidth=1Gbit/s\""""
 
 
 def main() -> None:

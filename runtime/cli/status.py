@@ -1,8 +1,10 @@
 """``offbeat status``: asks a running server or peer for its progress, and prints it."""
 
 import json
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -15,17 +17,21 @@ from rich.table import Table
 from offbeat.core.errors import ComputeError
 from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api.shown import build_table
-from offbeat.runtime.cli.options import Address, Keys
+from offbeat.runtime.cli.options import Keys
+from offbeat.runtime.engines.zmq.hosts import HostNode, read_hosts
 from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.experiment.engines import Liveness
 
 STATUS_TIMEOUT_S = 5.0  # timeout of a status request
+MAX_ASKED = 32  # nodes of a host file at a time
 
 
 def status(
-    address: Address,
+    address: Annotated[
+        str, typer.Argument(help="A server or peer: tcp://host:5555; or a host file, for any peer.")
+    ],
     folder: Keys = None,
     name: Annotated[
         str, typer.Option(help="Which key to use (default: the server's, or the only one).")
@@ -37,6 +43,8 @@ def status(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
     """Show the progress of a server and its workers, or of a peer and its neighbours."""
+    if "://" not in address and (path := Path(address).expanduser()).is_file():
+        address, other = _find_live_node(path, folder, name)
     with StatusClient(address, folder, name, other) as ask:
         if as_json:
             typer.echo(json.dumps(ask()))
@@ -68,12 +76,57 @@ def _build_peer_table(status: dict[str, Any]) -> Table:
     return build_table(heads, rows, 3, title)
 
 
+def _build_machine_table(status: dict[str, Any]) -> Table:
+    means = "".join(f", {name} {mean:.4g}" for name, mean in status["means"].items())
+    why = status["why"] and f": {status['why']}"
+    title = f"{status['node']}: {status['state']} at step {status['step']:,}{means}{why}"
+    rows = [
+        [
+            *(replace_unprintable(row[key]) for key in ("node", "state", "why")),
+            f"{row['steps']:,}",
+            f"{row['seconds_waited']:.1f}",
+            f"{row['bytes'] / 1e6:,.1f}",
+        ]
+        for row in status["machines"]
+    ]
+    heads = ("machine", "state", "why", "steps", "waited s", "MB sent")
+    return build_table(heads, rows, 3, replace_unprintable(title))
+
+
+def _find_live_node(path: Path, folder: Path | None, name: str) -> tuple[str, str]:
+    """Return the address and the name of the node of a host file that replies first."""
+
+    def ask_node(node: HostNode) -> tuple[str, str]:
+        with StatusClient(node.endpoint, folder, name, node.name, cancelled) as ask:
+            ask()
+        return node.endpoint, node.name
+
+    nodes, cancelled = read_hosts(path).nodes(), threading.Event()
+    with ThreadPoolExecutor(min(len(nodes), MAX_ASKED)) as pool:
+        try:
+            for future in as_completed([pool.submit(ask_node, node) for node in nodes]):
+                if not isinstance(future.exception(), ComputeError):
+                    return future.result()
+        finally:
+            cancelled.set()
+    raise ComputeError(
+        f"{path}: no machine replies within {STATUS_TIMEOUT_S:.0f} s. Check that one is running, "
+        "and that the key of --keys and --name is authorised there."
+    )
+
+
 class StatusClient:
     """A connection to a server or peer; ``with`` gives a function that fetches the status."""
 
     def __init__(
-        self, address: str, folder: Path | None, name: str, other: str = keys.SERVER
+        self,
+        address: str,
+        folder: Path | None,
+        name: str,
+        other: str = keys.SERVER,
+        cancelled: threading.Event | None = None,
     ) -> None:
+        self._cancelled = cancelled or threading.Event()
         own = None
         if folder:
             key = keys.public(folder, other)
@@ -103,7 +156,7 @@ class StatusClient:
     def _ask(self) -> dict[str, Any]:
         (parcel,) = wire.split_message("ask", messages.StatusRequest())
         end_s = time.monotonic() + STATUS_TIMEOUT_S
-        while time.monotonic() < end_s:
+        while time.monotonic() < end_s and not self._cancelled.is_set():
             if not self._socket.poll(50, zmq.POLLOUT):
                 continue
             if sockets.send(self._socket, wire.pack(parcel, "", self._name, incarnation=0)):
@@ -123,6 +176,8 @@ class StatusClient:
 
 def build_status_table(status: dict[str, Any]) -> Table:
     """Return a server's or a peer's status as a table."""
+    if "machines" in status:
+        return _build_machine_table(status)
     if "neighbours" in status:
         return _build_peer_table(status)
     title = (

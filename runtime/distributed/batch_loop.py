@@ -2,7 +2,8 @@
 
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -17,9 +18,11 @@ from offbeat.runtime.distributed.data.dealers import Dealer, ReservingDealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.meetings import Meetings, Reason
 from offbeat.runtime.distributed.monitor import LoopName, ScriptMonitor
+from offbeat.runtime.distributed.progress import Progress, ProgressWriter
 from offbeat.runtime.distributed.records import Recorder, RunStats, summarize_statuses
 from offbeat.runtime.distributed.run_position import RunPosition
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.status import Status
 from offbeat.runtime.distributed.steppers.base import Stepper
 
 MAX_LOADERS = 8  # that keep their positions
@@ -29,6 +32,7 @@ PUBLISH_S = 0.2  # between two statuses of a plain loop
 class BatchLoop:
     """One rank's way through the steps of the run. ``Epoch`` uses its tickets and feeds too."""
 
+    _has_log = False
     _shared: SharedClaims
     _stop_step: float  # of those claims, as the first rank of the island has seen it
 
@@ -52,6 +56,7 @@ class BatchLoop:
         self._recorder = Recorder(self._status)
         self.warns_of_plain_loop = setup.is_timed  # a trainer gives its own advice
         self._published_s = 0.0
+        self._progress: ProgressWriter | None = None
         self._store_numbers = itertools.count()
         self._start_lock_step()
         meetings.before.append(self._publish_all)
@@ -61,6 +66,17 @@ class BatchLoop:
         """Return unused keys. All ranks must call it equally often."""
         store = self._connection.thread_store if for_threads else self._connection.store
         return dist.PrefixStore(f"loop/{next(self._store_numbers)}", store)
+
+    def get_place(self) -> tuple[int, int]:
+        """Return this process's rank among those of all machines, and their number."""
+        return dist.get_rank(), dist.get_world_size()
+
+    def find_run_step(self) -> int:
+        """Return the step from which the script's loop goes on."""
+        return self.position.step
+
+    def check_not_started(self, call: str) -> None:
+        """Raise ConfigError if it is too late for a call that prepares the loop."""
 
     # -- A step of the run -----------------------------------------------------------------------
 
@@ -338,4 +354,35 @@ class BatchLoop:
     def read_stats(self) -> RunStats:
         """Return what all ranks have published."""
         self.publish()
-        return summarize_statuses(self._connection.board.read_all().values())
+        return summarize_statuses(self._read_statuses())
+
+    def _read_statuses(self) -> list[Status]:
+        return list(self._connection.board.read_all().values())
+
+    def open_log(self, folder: Path | None, track: Sequence[str], metrics: str) -> None:
+        """Have the first rank write the run's records. All ranks must call it."""
+
+        def open_on_first_rank() -> None:
+            from offbeat.runtime.distributed.run_log import RunLog
+
+            self.close_log(is_finished=False)
+            if dist.get_rank() == self._connection.all_ranks[0]:
+                described = self._setup.settings, self._list_names()
+                run_log = RunLog(folder, *described, metrics=metrics, track=track)
+                self._progress = ProgressWriter(run_log, self._read_progress)
+
+        self._connection.ranks.run_on_all(open_on_first_rank)
+        self._has_log = True
+
+    def close_log(self, is_finished: bool) -> None:
+        """Complete the run's records, if this rank writes them."""
+        progress, self._progress = self._progress, None
+        if progress is not None:
+            progress.close(is_finished)
+
+    def _list_names(self) -> list[str]:
+        return [f"rank {rank}" for rank in self._connection.all_ranks]
+
+    def _read_progress(self) -> Progress:
+        statuses = dict(zip(self._list_names(), self._read_statuses(), strict=True))
+        return Progress(max(one.run_step for one in statuses.values()), statuses, {})

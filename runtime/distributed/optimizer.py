@@ -4,6 +4,7 @@ import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, NoReturn, Self, TypeVar, overload
 
 import torch
@@ -219,8 +220,63 @@ class DistributedOptimizer(Optimizer):
 
     @property
     def run_step(self) -> int:
-        """The steps of the run that this rank has passed through. It is part of the state."""
-        return self._replica.loop.position.step
+        """The steps of the run that this rank has passed through. It is part of the state.
+
+        Under ``offbeat launch``, the first read joins the other machines, and returns their step.
+        """
+        return self._replica.loop.find_run_step()
+
+    @property
+    def rank(self) -> int:
+        """This process among those of all machines, also under ``offbeat launch``."""
+        return self._replica.loop.get_place()[0]
+
+    @property
+    def world_size(self) -> int:
+        """The processes of all machines, whether or not they are alive."""
+        return self._replica.loop.get_place()[1]
+
+    def register_state(self, **objects: Any) -> None:
+        """Name the objects that a returning machine copies from a peer, as ``scheduler=scheduler``.
+
+        Each needs ``state_dict`` and ``load_state_dict``. They do not become part of this
+        optimiser's state dict. Only ``offbeat launch`` uses them.
+
+        Raises:
+            ConfigError: A state holds more than tensors and plain values, or the loop has begun.
+        """
+        from offbeat.runtime.distributed.peers.island import gather_tensors
+        from offbeat.runtime.distributed.peers.state_codec import encode_state
+
+        loop = self._get_open_replica("register_state()").loop
+        loop.check_not_started("register_state()")
+        for name, one in objects.items():
+            if not (hasattr(one, "state_dict") and hasattr(one, "load_state_dict")):
+                raise ConfigError(
+                    f"register_state(): {name} has no state_dict() and load_state_dict(). Put it "
+                    "into an object that has them."
+                )
+            if any(one is own for own in (self, self._inner, self._replica.parameters.module)):
+                raise ConfigError(f"register_state(): {name} is always copied. Leave it out.")
+            encode_state(gather_tensors(one.state_dict()), f"register_state(): {name}")
+        loop.position.objects.update(objects)
+
+    def log_to(
+        self, folder: str | Path | None, *, track: Sequence[str] = (), metrics: str | int = ""
+    ) -> None:
+        """Write what ``stats`` has, for ``offbeat watch`` and ``report``. Every rank must call it.
+
+        Args:
+            folder: The run folder, which a restarted script continues. Under ``offbeat launch``,
+                each machine writes its ``--out``, or else a folder of its name in this one.
+            track: Trackers to log to as well, such as ``["tensorboard"]``.
+            metrics: A port, or "host:port", at which to serve Prometheus metrics.
+
+        Raises:
+            ConfigError: The folder holds another run, or a tracker or the port is not available.
+        """
+        path = None if folder is None else Path(folder).expanduser().absolute()
+        self._get_open_replica("log_to()").loop.open_log(path, track, str(metrics))
 
     @property
     def is_asynchronous(self) -> bool:
@@ -411,6 +467,7 @@ class DistributedOptimizer(Optimizer):
                 also of another rank, world size or graph.
         """
         replica = self._get_open_replica("load_state_dict()")
+        replica.loop.check_not_started("load_state_dict()")
         checkpoints.load_state(replica, self._inner, self._settings, state_dict)
 
     def __getstate__(self) -> NoReturn:

@@ -10,7 +10,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import use_device
-from offbeat.runtime.distributed.groups import get_group_settings
+from offbeat.runtime.distributed.groups import borrow_group
+from offbeat.runtime.distributed.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.transport import choose_wire_device
 
 T = TypeVar("T")
@@ -166,7 +167,7 @@ def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
     by_member = [tuple(one) for one in ranks.gather(island)]
     islands = sorted(set(by_member))
     members = set(ranks.members)
-    if len(islands) == 1 and len(island) > 1:
+    if len(islands) == 1 and len(island) > 1 and read_launch_settings() is None:
         raise ConfigError(
             f"model: ranks {island} already train it together, with DistributedDataParallel or "
             "fully_shard, so there is nobody to gossip with. Pass the model without that wrapper, "
@@ -196,5 +197,4 @@ def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
             f"model: the groups {[*map(list, islands)]} over which it is wrapped cannot be matched "
             "rank by rank. Use consecutive ranks for each."
         )
-    group, _ = dist.new_subgroups_by_enumeration(columns, **get_group_settings(ranks.group))
-    return group
+    return borrow_group(columns, ranks.group)

@@ -1,7 +1,7 @@
 """The numbers of ``optimizer.record``, and their means over all ranks."""
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from numbers import Real
 from typing import NamedTuple
 
@@ -47,10 +47,25 @@ def summarize_statuses(statuses: Collection[Status]) -> RunStats:
     for name in sorted({name for one in statuses for name in one.records}):
         rows = [one.records[name] for one in statuses if name in one.records]
         recent_sum, recent_count, total, count = map(sum, zip(*rows, strict=True))
-        stats.means[name] = recent_sum / recent_count
+        if recent_count:
+            stats.means[name] = recent_sum / recent_count
         stats.sums[name] = total
         stats.counts[name] = count
     return stats
+
+
+def merge_statuses(current: Sequence[Status], earlier: Sequence[Status] = ()) -> Status:
+    """Return the status of a machine, given those of its ``current`` and ``earlier`` processes."""
+    counted = [current[0], *earlier]
+    merged = Status(run_step=current[0].run_step)
+    for field in "steps", "seconds_waited", "late", "dropped":
+        setattr(merged, field, sum(getattr(one, field) for one in counted))
+    rows = [pair for one in current for pair in one.records.items()]
+    rows += [(name, (0.0, 0, *row[2:])) for one in earlier for name, row in one.records.items()]
+    for name, row in rows:
+        old = merged.records.get(name, (0.0, 0, 0.0, 0))
+        merged.records[name] = old[0] + row[0], old[1] + row[1], old[2] + row[2], old[3] + row[3]
+    return merged
 
 
 class Recorder:

@@ -16,6 +16,7 @@ from offbeat.runtime.distributed.background import BackgroundThread
 from offbeat.runtime.distributed.batch_loop import BatchLoop
 from offbeat.runtime.distributed.connection import Connection
 from offbeat.runtime.distributed.groups import return_group
+from offbeat.runtime.distributed.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.meetings import Meetings
 from offbeat.runtime.distributed.monitor import ScriptMonitor
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
@@ -88,12 +89,20 @@ class Replica:
             old._successor = self
             self.optimizers.after_step = old.optimizers.after_step
             position = old.loop.position
-        self.stepper = stepper = _make_stepper(
-            setup, connection, self.optimizers, optimizer, position
-        )
+        self.stepper: Stepper
+        make_loop: Callable[..., BatchLoop] = BatchLoop
+        if (launch := read_launch_settings()) is None:
+            self.stepper = _make_stepper(setup, connection, self.optimizers, optimizer, position)
+        else:
+            from offbeat.runtime.distributed.peers.loop import PeerLoop
+            from offbeat.runtime.distributed.peers.steppers import make_peer_stepper
+
+            self.stepper = make_peer_stepper(launch, setup, connection, self.optimizers, position)
+            make_loop = partial(PeerLoop, self.stepper.session)
+        stepper = self.stepper
         self.monitor = monitor = ScriptMonitor(connection, parameters.device, self._leave)
         self.meetings = Meetings(setup, connection, self.optimizers, stepper, monitor)
-        self.loop: BatchLoop = BatchLoop(
+        self.loop: BatchLoop = make_loop(
             setup, connection, stepper, self.meetings, monitor, position
         )
         self.own_parameters: Tensor | None = None
@@ -290,6 +299,7 @@ class Replica:
         self._cleanup.close()
         with self.connection.lock:
             self.stepper.close()
+        self.loop.close_log(is_finished=communicates)
         self.optimizers.in_use.clear()
 
     def _leave(self) -> None:

@@ -36,6 +36,8 @@ class RunPosition:
         counts_calls: Whether calls of ``batches`` advance ``step``, and not the optimiser's steps.
         is_resumed: Whether a state was loaded, and no epoch has started since.
         feeds: In the order of their first use.
+        objects: Those of the script that a machine copies from a peer, by name.
+        history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
     """
 
     def __init__(self) -> None:
@@ -48,6 +50,8 @@ class RunPosition:
         self.epochs = EpochHistory()
         self.epoch_batches = 0  # that this rank has taken in all asynchronous epochs
         self.feeds: list[Feed] = []
+        self.objects: dict[str, Any] = {}
+        self.history: tuple[str, int, int, int] | None = None
         self._saved: dict[str, Any] = {}  # the positions of loaders without a feed, by name
 
     def find_feed(self, loader: Iterable[Any]) -> Feed | None:
@@ -85,7 +89,8 @@ class RunPosition:
         """Return it as JSON, which no library for checkpoints takes apart."""
         feeds = self._saved | {feed.name: feed.state() for feed in self.feeds}
         step = self.step + self.is_in_step  # its batch has been taken
-        return json.dumps({"step": step, "epochs": asdict(self.epochs), "feeds": feeds})
+        state = {"step": step, "epochs": asdict(self.epochs), "feeds": feeds}
+        return json.dumps(state | ({"history": self.history} if self.history else {}))
 
     def restore(self, text: str) -> None:
         """Load what ``state`` returned."""

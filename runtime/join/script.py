@@ -24,18 +24,28 @@ def _exit_once(number: int, frame: FrameType | None) -> None:
     raise SystemExit(INTERRUPTED)
 
 
-def main() -> None:
-    """Run the script in ``sys.argv`` as ``__main__``."""
-    del sys.argv[0]
+def run_script() -> None:
+    """Run the script in ``sys.argv`` as ``__main__``, and end with the code of offbeat's errors."""
     script = os.path.abspath(sys.argv[0])
     sys.path.insert(0, os.path.dirname(os.path.realpath(script)))
-    signal.signal(signal.SIGTERM, _exit_once)
-    allow_replacement(is_supervised=True)
     try:
         runpy.run_path(script, run_name="__main__")
     except OffbeatError as error:
+        sys.last_value = error  # exit handlers must not wait for other machines
         print(f"offbeat: {error}", file=sys.stderr)
         sys.exit(error.exit_code)
+    except SystemExit as error:
+        if error.code:
+            sys.last_value = error
+        raise
+
+
+def main() -> None:
+    """Run the script that follows in ``sys.argv``."""
+    del sys.argv[0]
+    signal.signal(signal.SIGTERM, _exit_once)
+    allow_replacement(is_supervised=True)
+    run_script()
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.utils.data import IterableDataset, Sampler
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.launch_settings import read_launch_settings
 
 # Half-open ranges of places in the order. With N samples, epoch e has those from e N to (e + 1) N.
 Ranges = list[tuple[int, int]]
@@ -35,7 +36,7 @@ class SharedBatchSampler(Sampler[list[int]]):
         shuffle: Whether each epoch has a new random order.
         seed: The seed of those orders.
         drop_last: Whether to leave out the samples that do not fill an epoch's last step.
-        num_replicas: The number of ranks that train; by default the world size.
+        num_replicas: The number of ranks that train; by default those of all machines.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -56,6 +57,8 @@ class SharedBatchSampler(Sampler[list[int]]):
                 "SharedBatchSampler: dataset needs a length and an index. For a stream, give each "
                 "rank a plain DataLoader over its own part."
             )
+        if num_replicas is None and (launch := read_launch_settings()):
+            num_replicas = launch.world_size
         if num_replicas is None and not dist.is_initialized():
             raise ConfigError(
                 "SharedBatchSampler: torch.distributed is not initialised. Call "

@@ -33,7 +33,7 @@ class MeanSteps:
         everything = [*parameters.trainable.values(), *parameters.frozen.values()]
         self._indices = {id(p): index for index, p in enumerate(everything)}
         # Some optimisers, such as Prodigy, keep state in their groups. A sender's copy is old.
-        self._state_names: set[str] = set()
+        self.state_names: set[str] = set()
 
     def _list_entries(self) -> Iterator[tuple[str, dict[str, Any], str]]:
         """Yield the name, the group and the key of each setting. A parameter names its group."""
@@ -46,7 +46,7 @@ class MeanSteps:
                     is_flag = value is None or value is True or value is False
                     if is_flag or key in ("params", "param_names"):
                         continue
-                    if (name := f"{first}.{key}") not in self._state_names:
+                    if (name := f"{first}.{key}") not in self.state_names:
                         yield name, group, key
 
     def read_settings(self) -> Settings:
@@ -63,9 +63,9 @@ class MeanSteps:
         before = self.read_settings()
         yield
         after = self.read_settings()
-        self._state_names.update(name for name in after if before.get(name) != after[name])
+        self.state_names.update(name for name in after if before.get(name) != after[name])
         for (name, group, key), value in zip(entries, own, strict=True):
-            if name not in self._state_names:
+            if name not in self.state_names:
                 group[key] = value
 
     @torch.no_grad()

@@ -98,7 +98,7 @@ class RoundThread:
         self._like = torch.zeros(1, dtype=parameters.dtype, device=self.device).expand(
             parameters.dim
         )
-        self._queue_limit = _choose_queue_limit(parameters.dim * parameters.dtype.itemsize)
+        self._queue_limit = choose_queue_limit(parameters.dim * parameters.dtype.itemsize)
         self.means: deque[Mean] = deque()
         self.follows_clock = False
         self.started_s: float | None = None
@@ -367,7 +367,8 @@ class RoundThread:
             self._held = []
 
 
-def _choose_queue_limit(mean_bytes: int) -> int:
+def choose_queue_limit(mean_bytes: int) -> int:
+    """Return how many means a rank may store for its script."""
     free = min([psutil.virtual_memory().available, *read_container_memory_limits()])
     share = QUEUE_SHARE / int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     return min(max(int(share * free / max(mean_bytes, 1)), MIN_QUEUE), MAX_QUEUE)

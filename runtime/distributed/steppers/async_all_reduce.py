@@ -12,58 +12,38 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from offbeat.core.parameter_vector import get_dense
-from offbeat.runtime.distributed.anchors import ROUNDING, SAMPLED_ENTRIES
+from offbeat.runtime.distributed.anchors import ROUNDING
 from offbeat.runtime.distributed.connection import Connection
 from offbeat.runtime.distributed.late_gradients.digests import compute_digest
-from offbeat.runtime.distributed.late_gradients.mean_steps import MeanSteps
-from offbeat.runtime.distributed.late_gradients.notes import DENSE, MISSING, OVERFLOW, BatchInfo
 from offbeat.runtime.distributed.late_gradients.thread import RoundThread
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.parameters import sample_entries
 from offbeat.runtime.distributed.run_position import RunPosition
-from offbeat.runtime.distributed.scaling import unscale_gradients
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.state_dicts import Entry
-from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
+from offbeat.runtime.distributed.steppers.base import Closure
+from offbeat.runtime.distributed.steppers.mean_gradient import MeanGradientStepper
 from offbeat.runtime.distributed.transport import wait_for_stream
-from offbeat.runtime.experiment.training import has_gradient_rounds
 from offbeat.runtime.gossip.node.gradient_round import Gradient
 
 DIGEST_STEPS = 50  # between two comparisons of the replicas
 
 
-class AsyncAllReduceStepper(Stepper):
+class AsyncAllReduceStepper(MeanGradientStepper):
     """The stepper of "async-allreduce". ``position`` is that of the script."""
 
     def __init__(
         self, setup: Setup, connection: Connection, optimizers: OptimizerSet, position: RunPosition
     ) -> None:
-        super().__init__(setup, connection, optimizers)
-        method = setup.experiment.algorithm
-        assert has_gradient_rounds(method)
-        self._method = method
-        self._position = position
-        self._ranks = connection.ranks
-        self._trainable = setup.parameters.parameters()
+        super().__init__(setup, connection, optimizers, position)
         # Ranks that claim only after a round get one batch of each step, exactly as under DDP.
-        self.claims_ahead = bool(method.usual_delay)
-        self.steps = MeanSteps(setup.parameters, optimizers, method.max_grad_norm)
+        self.claims_ahead = bool(self._method.usual_delay)
         self._thread = RoundThread(setup, connection, position)
         self._stop_thread = weakref.finalize(self, self._thread.stop)
         self._version = 0  # the means that it has applied
         self._sample = self._sample_model()  # of the model after the last of them
-        self._free_s = time.monotonic()  # when the script last stopped waiting
         self._loop_thread: int | None = None
-        # The current batch:
-        self._samples = 0
-        self._reached: dict[int, int] = {}  # parameters with a new gradient, and its ``_version``
-        self._gradient: Tensor | None = None
-        self._layouts: dict[int, int] = {}
-        self._has_sent = False
-        # With overlap:
-        self._previous: Tensor | None = None  # the model before the last step
-        self._exact: Tensor | None = None  # the model, while the parameters are extrapolated
 
     # -- Between batches -------------------------------------------------------------------------
 
@@ -78,26 +58,9 @@ class AsyncAllReduceStepper(Stepper):
             return  # the script accumulates gradients
         self._restore_exact()
         self._apply_means()
-        if has_batch and self._previous is not None:
-            self._exact = self._parameters.read_parameters()
-            self._parameters.write(self._method.extrapolate(self._exact, self._previous))
+        if has_batch:
+            self._extrapolate()
         self._thread.started_s = time.monotonic() if has_batch else None
-
-    def count_samples(self, samples: int | None) -> None:
-        self._samples += samples or 0
-
-    def _restore_exact(self) -> None:
-        if self._exact is None or self._previous is None:
-            return
-        self._parameters.reshard()
-        exact, self._exact = self._exact, None
-        ahead = self._method.extrapolate(exact, self._previous)
-        if self._parameters.differ_from(ahead) and ahead.isfinite().all():
-            self._connection.board.fail_on_all_ranks(
-                "overlap: the weights were changed during a batch, when they are only an estimate. "
-                "Change them in register_step_post_hook of the wrapped optimiser, or turn it off."
-            )
-        self._parameters.write(exact)
 
     def _apply_means(self) -> None:
         """Step on all means that have arrived; in an island, at any of its ranks."""
@@ -117,85 +80,24 @@ class AsyncAllReduceStepper(Stepper):
 
     # -- A batch ---------------------------------------------------------------------------------
 
-    def on_gradient(self, index: int) -> None:
-        gradient = self._trainable[index].grad
-        self._reached[index] = 0 if gradient is None else gradient._version
-        if self._gradient is not None:
-            self._connection.warn_once(
-                "step(): two optimisers share a round, so a backward pass between their steps does "
-                "not see the first one's. Detach or freeze what each loss does not train."
-            )
-
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        """Note the gradient. Optimisers that one backward pass has served share a round."""
         if self._thread.follows_clock and self._loop_thread not in (None, threading.get_ident()):
             self._connection.board.fail_on_all_ranks(
                 "async-allreduce: drawing a batch updates the model, so another thread must not "
                 "prefetch from the optimiser's loop. Wrap the loader in the prefetcher instead."
             )
-        loss = evaluate_closure(closure)
-        optimizers = self._optimizers
-        own = optimizers.find_indices(optimizers.in_use[number])
-        is_scaled = hasattr(wrapper, "found_inf")
-        if not (is_scaled or self._ranks.is_in_island):
-            self._warn_of_local_clipping(own)
-        has_overflow = not unscale_gradients(wrapper, self._parameters)
-        if is_scaled:
-            has_overflow = bool(self._ranks.find_island_maxima(has_overflow)[0])
-        self._read_gradient(own, has_overflow)
-        waiting = [optimizers.find_indices(one) for one in optimizers.list_waiting(number)]
-        if waiting and self._layouts and all(one.isdisjoint(self._reached) for one in waiting):
-            self._hand_over()  # as in a GAN, whose next pass needs this step
-        return loss
-
-    def end_step(self) -> None:
-        if self._layouts or not self._has_sent:
-            self._hand_over()
-        self._gradient, self._has_sent = None, False
-        self._reached.clear()
-
-    def _warn_of_local_clipping(self, indices: set[int]) -> None:
-        index = next((index for index in self._reached if index in indices), None)
-        if index is None or self.steps.max_grad_norm is not None:
-            return
-        gradient = self._trainable[index].grad
-        if gradient is not None and gradient._version != self._reached[index]:
-            self._connection.warn_on_first_rank(
-                "async-allreduce: the script changes its gradient before step(), where it is not "
-                "the mean yet and has a larger norm. To clip as under DDP, use "
-                '"async-allreduce(max_grad_norm=1.0)" in place of clip_grad_norm_.'
-            )
-
-    def _read_gradient(self, indices: set[int], has_overflow: bool) -> None:
-        """Copy the gradients of some parameters, since the script may reset them after a step."""
-        parameters = self._parameters
-        gradients = {at: g for at in indices if (g := self._trainable[at].grad) is not None}
-        for index, gradient in gradients.items():
-            layout = gradient.sparse_dim() if gradient.is_sparse else DENSE
-            self._layouts[index] = OVERFLOW if has_overflow else layout
-        if len(indices) == len(self._trainable) and not has_overflow:
-            self._gradient = parameters.read_gradient()
-            return
-        if self._gradient is None:
-            self._gradient = parameters.allocate().zero_()
-        pieces = parameters.split(self._gradient)
-        for index, gradient in () if has_overflow else gradients.items():
-            pieces[index].copy_(get_dense(gradient))
+        return super().step(wrapper, number, closure)
 
     def _hand_over(self) -> None:
         thread = self._thread
-        assert self._gradient is not None
-        values, version = self._gradient.to(thread.device), self._version
+        (samples,) = self._ranks.find_island_maxima(self._samples if thread.follows_clock else 0)
+        values, info = self._take_gradient(counts_samples=bool(samples))
+        values, version = values.to(thread.device), self._version
         wait_for_stream(values.device)
         seconds = time.monotonic() - self._free_s
-        layouts = dict.fromkeys(range(len(self._trainable)), MISSING) | self._layouts
-        self._gradient, self._layouts, self._has_sent = None, {}, True
         self._restore_exact()
         # A rank that has stalled catches up first, because afterwards the rounds expect it again.
         self._apply_means()
-        (samples,) = self._ranks.find_island_maxima(self._samples if thread.follows_clock else 0)
-        unusual = {index: layout for index, layout in layouts.items() if layout != DENSE}
-        info = BatchInfo(self._position.step, self.steps.read_settings(), unusual, bool(samples))
         rounds = thread.add_gradient(Gradient(values, version, seconds, int(samples) or 1), info)
         del values
         (leaders_rounds,) = self._ranks.find_island_maxima(rounds * self._ranks.leads_island)

@@ -119,6 +119,8 @@ class Host:
         slots: How many nodes run on it; 0 if it only hosts the server.
         ssh: How the launcher logs in, as user@host; by default its address.
         streams: Parallel TCP connections to each of its nodes. Use 8 for a fast but distant host.
+        nproc_per_node: The processes, one per GPU, in each of its nodes that runs a script with
+            ``DistributedOptimizer``; by default the option of ``offbeat launch``.
     """
 
     name: Name
@@ -128,6 +130,7 @@ class Host:
     slots: Annotated[int, Field(ge=0, le=MAX_SLOTS)] = 1
     ssh: Annotated[str, AfterValidator(_remote)] | None = None
     streams: Annotated[int, Field(ge=1, le=MAX_STREAMS)] = 1
+    nproc_per_node: Annotated[int, Field(ge=1, le=MAX_SLOTS)] | None = None
 
     @property
     def remote(self) -> str:

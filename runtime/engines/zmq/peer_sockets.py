@@ -1,6 +1,7 @@
 """The sockets of one peer: a ROUTER to listen on, and two DEALERs per neighbour."""
 
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -68,9 +69,9 @@ class PeerSockets(Listener):
                 self._dealers[j, for_heartbeats] = dealer
                 events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
                 events |= zmq.EVENT_CONNECTED if len(self._routes[j].streams) > 1 else 0
-                self.limiter.watch(
-                    dealer, sockets.FAILED if for_heartbeats else events, (j, for_heartbeats)
-                )
+                if for_heartbeats:
+                    events = sockets.FAILED | zmq.EVENT_DISCONNECTED
+                self.limiter.watch(dealer, events, (j, for_heartbeats))
                 self._connect(j, for_heartbeats)
         self.listen(protocol, bind, 0)
 
@@ -79,6 +80,18 @@ class PeerSockets(Listener):
         if sent := not sockets.send(self._dealers[j, for_heartbeats], frames):
             self.protocol.bytes_out += sockets.size(frames)
         return sent
+
+    def send_outbox(self) -> None:
+        """Send the protocol's messages and replies."""
+        protocol = self.protocol
+        while protocol.outbox or (protocol.held and protocol.feed(time.monotonic())):
+            posts, protocol.outbox = protocol.outbox, []
+            for j, is_heartbeat, frames in posts:
+                if not self.post(j, is_heartbeat, frames):
+                    protocol.counts["unreachable"] += 1  # the channel retransmits it
+        replies, protocol.replies = protocol.replies, []
+        for reply in replies:  # not retransmitted: the sender's next message triggers another
+            self.route(*reply)
 
     def room(self, j: int) -> int:
         """Return how many more messages the connection to neighbour ``j`` can take."""
@@ -115,8 +128,13 @@ class PeerSockets(Listener):
         for route in self._routes.values():
             route.close()
 
-    def probe(self, now_s: float) -> Iterator[tuple[int, int | None]]:
-        """Yield (neighbour, None) for each new connection, and (neighbour, event) for a refusal."""
+    def probe(
+        self, now_s: float, on_closed: Callable[[int], None] | None = None
+    ) -> Iterator[tuple[int, int | None]]:
+        """Yield (neighbour, None) for each new connection, and (neighbour, event) for a refusal.
+
+        It calls ``on_closed`` with each neighbour whose connection for heartbeats has ended.
+        """
         for j in [j for j, when_s in self._retry_at_s.items() if now_s >= when_s]:
             del self._retry_at_s[j]
             for for_heartbeats in (False, True):
@@ -131,7 +149,10 @@ class PeerSockets(Listener):
         for (j, for_heartbeats), event, value in self.limiter.read_events():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ZeroMQ does not retry after this
                 self._retry_at_s.setdefault(j, now_s + AUTH_RETRY_S)
-            if for_heartbeats:
+            if for_heartbeats and event == zmq.EVENT_DISCONNECTED:
+                if on_closed is not None:
+                    on_closed(j)
+            elif for_heartbeats:
                 yield j, event
             elif event == zmq.EVENT_CONNECTED:
                 sockets.limit_kernel_queue(value)

@@ -238,6 +238,7 @@ class Cluster:
         self.trains = False
         self.run_until(lambda: all(node.rounds.is_ready and node.has_model for node in nodes))
         assert len({node.dump_model() for node in nodes}) == 1
+        node = next(iter(nodes))
         expected = np.full(11, node.start)
         for row in node.history:
             expected += sum(make_values(update) for update in row if update % 11 != 1) / len(row)

@@ -1,0 +1,46 @@
+"""How ``offbeat launch`` tells a script's processes about their machine and the others."""
+
+import os
+
+import msgspec
+
+VARIABLE = "OFFBEAT_LAUNCH"
+TIMEOUT_S = 10.0
+HANG_TIMEOUT_S = 300.0
+
+
+class LaunchSettings(msgspec.Struct, frozen=True):
+    """The host file and the options of the command. The lists have an entry for each machine."""
+
+    names: list[str]
+    endpoints: list[str]
+    processes: list[int]
+    index: int  # of this machine
+    bind: str
+    min_replicas: int
+    run: str = ""
+    keys: str = ""
+    folder: str = ""
+    metrics: str = ""
+    timeout_s: float = TIMEOUT_S
+    hang_timeout_s: float = HANG_TIMEOUT_S
+
+    @property
+    def name(self) -> str:
+        """That of this machine."""
+        return self.names[self.index]
+
+    @property
+    def world_size(self) -> int:
+        """The processes of all listed machines."""
+        return sum(self.processes)
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the variable that ``read_launch_settings`` reads."""
+        return {VARIABLE: msgspec.json.encode(self).decode()}
+
+
+def read_launch_settings() -> LaunchSettings | None:
+    """Return None unless ``offbeat launch`` has started this process with a host file."""
+    text = os.environ.get(VARIABLE)
+    return msgspec.json.decode(text, type=LaunchSettings) if text else None

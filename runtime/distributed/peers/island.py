@@ -1,0 +1,139 @@
+"""The processes of one machine. The first talks to the peers, about whole tensors.
+
+So machines may have different numbers of GPUs. All processes must make each call.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from numpy.typing import NDArray
+from torch import Tensor
+
+from offbeat.core.parameter_vector import get_local
+from offbeat.core.tensors import dtype_of
+from offbeat.runtime.distributed.groups import open_host_group
+from offbeat.runtime.distributed.parameters import LoopParameters
+from offbeat.runtime.distributed.peers.ledger import Fingerprint
+from offbeat.runtime.distributed.torch_internals import map_leaves
+
+T = TypeVar("T")
+
+TOLERANCE = 1e-5  # of the norm, since different processors may round differently
+HALF_TOLERANCE = 1e-3  # for parameters of 16 bits
+SUM_ERROR = 1e-6  # of a tensor's sum, if it is added in another order
+NORM_STEPS = 100  # between two measurements of the norm
+
+
+def is_sharded(tensor: object) -> bool:
+    """Return whether it is a ``DTensor``."""
+    return hasattr(tensor, "device_mesh")
+
+
+def gather_tensors(tree: T) -> T:
+    """Return a tree with whole tensors on the host in place of sharded ones."""
+
+    def gather(tensor: Any) -> Tensor:
+        return tensor.detach().full_tensor().cpu() if is_sharded(tensor) else tensor
+
+    return map_leaves(Tensor, gather, tree)
+
+
+def shard_like(whole: Any, example: Any) -> Any:
+    """Return ``whole`` with the sharding of ``example``, if that has one and the same shape."""
+    if not (is_sharded(example) and isinstance(whole, Tensor) and whole.shape == example.shape):
+        return whole
+    from torch.distributed.tensor import distribute_tensor
+
+    return distribute_tensor(whole, example.device_mesh, example.placements)
+
+
+class Island:
+    """Converts between this process's part of the ``parameters`` and the whole.
+
+    Attributes:
+        sizes: The lengths of the whole tensors.
+        zeros: A whole vector that takes no memory.
+        norm: That of the model, at a recent fingerprint.
+    """
+
+    def __init__(self, parameters: LoopParameters) -> None:
+        self._parameters = parameters
+        self._tensors: list[Any] = parameters.parameters()
+        self._is_sharded = any(map(is_sharded, self._tensors))
+        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self._group = open_host_group() if self.size > 1 else None
+        self.sizes = [p.numel() for p in self._tensors]
+        dtype = dtype_of(torch.empty(0, dtype=parameters.dtype))
+        self.zeros = np.broadcast_to(np.zeros(1, dtype), sum(self.sizes))
+        self._copies = self._add(np.array(parameters.sizes, float)) / np.maximum(self.sizes, 1)
+        self._fingerprints = 0
+        self.norm = 0.0
+
+    def share(self, compute: Callable[[], T]) -> T:
+        """Return what ``compute`` returns in the first process. The others do not call it."""
+        box: list[Any] = [None if self.rank else compute()]
+        if self._group is not None:
+            dist.broadcast_object_list(box, 0, self._group)
+        return box[0]
+
+    def is_any(self, *flags: bool) -> list[bool]:
+        """Return for each flag whether any process has set it."""
+        return list(map(bool, self._add(np.array(flags, float))))
+
+    def _add(self, numbers: NDArray) -> NDArray:
+        if self._group is not None:
+            dist.all_reduce(torch.from_numpy(numbers), group=self._group)
+        return numbers
+
+    def gather_vector(self, local: Tensor | NDArray) -> NDArray:
+        """Return the whole vector in the first process, and ``zeros`` in the others."""
+        local = torch.as_tensor(local)
+        if not self._is_sharded:
+            return self.zeros if self.rank else local.cpu().numpy()
+        from torch.distributed.tensor import DTensor
+
+        pieces = []
+        for p, piece in self._parameters.pair_with(local):
+            if isinstance(p, DTensor):
+                piece = DTensor.from_local(
+                    piece, p.device_mesh, p.placements, shape=p.shape, stride=p.stride()
+                ).full_tensor()
+            if not self.rank:
+                pieces.append(piece.cpu().reshape(-1))
+        return self.zeros if self.rank else torch.cat(pieces).numpy()
+
+    def scatter_vector(self, whole: NDArray | None) -> Tensor:
+        """Return a copy of this process's part of the first one's vector, on the host."""
+        vector = torch.from_numpy(np.array(self.zeros if whole is None else whole))
+        if self._group is not None:
+            dist.broadcast(vector, 0, self._group)
+        if not self._is_sharded:
+            return vector
+        pairs = zip(vector.split(self.sizes), self._tensors, strict=True)
+        shards = (get_local(shard_like(piece.view(p.shape), p)) for piece, p in pairs)
+        return torch.cat([shard.cpu().reshape(-1) for shard in shards])
+
+    def _add_by_tensor(self, numbers: Sequence[Tensor]) -> NDArray:
+        own = torch.stack(list(numbers)).cpu().double().numpy()
+        return self._add(own) / np.maximum(self._copies, 1)
+
+    def measure_norm(self, pieces: Sequence[Tensor]) -> float:
+        """Return the norm of a whole vector, given this process's piece of each tensor."""
+        dtype = self._parameters.dtype
+        squares = [torch.linalg.vector_norm(one, dtype=dtype) ** 2 for one in pieces]
+        return math.sqrt(self._add_by_tensor(squares).sum())
+
+    def take_fingerprint(self, pieces: Sequence[Tensor], version: int) -> Fingerprint:
+        """Return the fingerprint of a whole model, which is given likewise."""
+        if self._fingerprints % NORM_STEPS == 0 or not 0 < self.norm < math.inf:
+            self.norm = self.measure_norm(pieces)
+        self._fingerprints += 1
+        sums = self._add_by_tensor(
+            [one.sum(dtype=self._parameters.dtype) for one in pieces]
+        ).tolist()
+        share = HALF_TOLERANCE if any(one.itemsize == 2 for one in pieces) else TOLERANCE
+        return Fingerprint(version, sum(sums), share * self.norm + SUM_ERROR * sum(map(abs, sums)))

@@ -1,0 +1,165 @@
+"""What takes the place of a store: facts that every machine derives from the rounds' notes."""
+
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+
+from offbeat.runtime.distributed.data.sampler import Ranges, merge_ranges
+from offbeat.runtime.distributed.late_gradients.notes import BatchInfo
+from offbeat.runtime.distributed.status import Status
+
+COMPARED_VERSIONS = 64  # of the model, whose fingerprints are remembered for stragglers
+OUTLIER_FACTOR = 10  # times the longest of the others, from which a long update is corrupt
+NEVER = 2**53  # a step
+
+
+class Fingerprint(msgspec.Struct, frozen=True, array_like=True):
+    """The sum of a model's entries, and by how much rounding may have changed that."""
+
+    version: int
+    total: float
+    tolerance: float
+
+
+class Distance(msgspec.Struct, frozen=True, array_like=True):
+    """How far local steps have led from the shared model."""
+
+    norm: float
+    steps: int
+    is_long: bool  # compared with that model
+
+
+class Note(msgspec.Struct, array_like=True):
+    """One machine's part in a round, beside its values."""
+
+    status: Status
+    bytes_sent: int
+    has_model: bool
+    is_overdue: bool  # whether its script has been away for too long to wait for
+    next_step: int  # it will send no batch of an earlier step
+    meeting: int  # the last step at which its script has waited for all batches before it
+    is_closed: bool
+    has_exited: bool  # so it cannot give its model to a peer
+    wants_stop: bool
+    wants: dict[str, int]  # how many batches of each sampler to reserve for it
+    # Of its update:
+    batches: int = 0  # of all its processes
+    used: dict[str, list[int]] = {}
+    fault: str = ""
+    fingerprint: Fingerprint | None = None
+    distance: Distance | None = None
+    report: list[float] = []
+    infos: list[BatchInfo] = []
+    frame: bytes = b""  # compressed values that cannot be added on their way
+
+
+class Ledger(msgspec.Struct):
+    """The run after some round. Batches of a sampler have the numbers of its ``BatchPlan``."""
+
+    batches: int  # that the model has been trained on
+    met: int  # the step of the last meeting that is complete
+    starts: dict[str, Ranges]  # the samples that were used before each sampler's batch 0
+    used: dict[str, Ranges] = {}
+    reserved: dict[str, dict[int, list[int]]] = {}  # by sampler and machine
+    version: int = 0  # the rounds that have changed the model
+    fingerprints: dict[int, dict[int, Fingerprint]] = {}  # by version and machine
+    statuses: dict[int, Status] = {}  # the last of each machine that has ever been a member
+    bytes_sent: dict[int, int] = {}
+    members: list[int] = []
+    sources: list[int] = []  # those of them that could send a snapshot soon
+    stop_step: int = NEVER
+    has_ended: bool = False
+
+    def find_rejected(self, notes: Mapping[int, Note]) -> dict[int, str]:
+        """Return the machines whose updates must be left out, and why."""
+        rejected = {node: note.fault for node, note in notes.items() if note.fault}
+        sound = {node: note for node, note in notes.items() if not note.fault}
+        for node in self._find_diverged(sound):
+            rejected[node] = "its model differs from that of the others"
+        distances = {node: note.distance for node, note in sound.items() if note.distance}
+        for node, own in distances.items():
+            others = [one for key, one in distances.items() if key != node and one.norm]
+            limits = [OUTLIER_FACTOR * one.norm * max(own.steps / one.steps, 1) for one in others]
+            if own.is_long and own.norm > max(limits, default=math.inf):
+                rejected[node] = "its model has moved far further than those of the others"
+        return rejected
+
+    def _find_diverged(self, notes: Mapping[int, Note]) -> Iterator[int]:
+        """The largest group of equal models is right; in a tie, that of the first machine."""
+        new = {node: note.fingerprint for node, note in notes.items() if note.fingerprint}
+        for version in {one.version for one in new.values()}:
+            fresh = {node: one for node, one in new.items() if one.version == version}
+            votes = self.fingerprints.get(version, {}) | fresh
+            groups = [
+                {node for node, other in votes.items() if _is_close(one, other)}
+                for _, one in sorted(votes.items())
+            ]
+            best = max(groups, key=len)
+            have_all_voted = all(node in votes for node, note in notes.items() if note.has_model)
+            if 2 * len(best) > len(votes) or have_all_voted:
+                yield from fresh.keys() - best
+
+    def add_round(
+        self, notes: Mapping[int, Note], rejected: Mapping[int, str], processes: Sequence[int]
+    ) -> None:
+        """Add a round's notes. A rejected batch counts as used, since it may be the cause."""
+        self.batches += sum(note.batches for note in notes.values())
+        self.members = list(notes)
+        holders = {
+            node: one for node, one in notes.items() if one.has_model and node not in rejected
+        }
+        self.sources = [node for node, one in holders.items() if not one.is_overdue]
+        for node, note in notes.items():
+            self.statuses[node] = note.status
+            self.bytes_sent[node] = note.bytes_sent
+            if note.fingerprint is not None and node not in rejected:
+                self.fingerprints.setdefault(note.fingerprint.version, {})[node] = note.fingerprint
+        for version in sorted(self.fingerprints)[:-COMPARED_VERSIONS]:
+            del self.fingerprints[version]
+        for name in sorted(
+            {*self.reserved, *(name for one in notes.values() for name in one.wants)}
+        ):
+            self._deal_batches(name, notes, processes)
+
+        complete = min(note.next_step for note in notes.values())
+        meetings = [note.meeting for note in notes.values() if self.met < note.meeting <= complete]
+        if meetings:
+            self.met = max(meetings)
+            self.fingerprints.clear()  # all may load other weights now
+        if self.stop_step == NEVER and any(note.wants_stop for note in notes.values()):
+            self.stop_step = max(note.status.run_step for note in notes.values()) + 1
+        is_closed = any(note.is_closed for note in notes.values())
+        self.has_ended |= is_closed and (
+            all((one.is_closed and one.has_model) or one.is_overdue for one in notes.values())
+            or all(note.has_exited for note in holders.values())
+        )
+
+    def _deal_batches(self, name: str, notes: Mapping[int, Note], processes: Sequence[int]) -> None:
+        """Reserve the lowest free numbers in turn. Those of a lost machine are free again."""
+        done = {batch for note in notes.values() for batch in note.used.get(name, ())}
+        used = merge_ranges([*self.used.get(name, ()), *((batch, batch + 1) for batch in done)])
+        self.used = self.used | {name: used}  # a script may still read the earlier one
+        before = self.reserved.get(name, {})
+        reserved = self.reserved[name] = {
+            node: [batch for batch in before.get(node, ()) if batch not in done] for node in notes
+        }
+        taken = {batch for own in reserved.values() for batch in own}
+        free = (batch for batch in _iterate_gaps(used) if batch not in taken)
+        wants = {node: note.wants.get(name, 0) for node, note in notes.items()}
+        while short := [node for node in notes if len(reserved[node]) < wants[node]]:
+            for node in short:
+                reserved[node] += itertools.islice(free, processes[node])
+
+
+def _is_close(first: Fingerprint, second: Fingerprint) -> bool:
+    return abs(first.total - second.total) <= min(first.tolerance, second.tolerance)
+
+
+def _iterate_gaps(ranges: Ranges) -> Iterator[int]:
+    position = 0
+    for start, end in ranges:
+        yield from range(position, start)
+        position = end
+    yield from itertools.count(position)

@@ -1,0 +1,251 @@
+"""A peer's links to all others, on a thread that does nothing slow and so keeps its heartbeat."""
+
+import hashlib
+import json
+import random
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from logging import WARNING
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import zmq
+
+from offbeat.core import system
+from offbeat.core.errors import Refused
+from offbeat.core.logs import Reminder, log_event
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress
+from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
+from offbeat.runtime.engines.zmq.protocol import messages
+from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
+from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, Neighbour
+from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
+from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
+from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
+from offbeat.runtime.engines.zmq.transport import sockets
+from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
+from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.run.lock import RunLock
+
+TICK_S = 0.1  # however long the timeout is, so that a closed connection is noticed at once
+MAX_HEARTBEAT_S = 0.5
+FLUSH_S = 2.0  # for the last messages to be acknowledged
+LINGER_MS = 200
+
+
+class LinkEvent(NamedTuple):
+    """A link has come up, or has gone down for the reason ``why``."""
+
+    node: int
+    is_up: bool
+    why: str = ""
+
+
+class RejoiningProtocol(PeerProtocol):
+    """The protocol of a process that has no file in which to count its incarnations."""
+
+    def drop_link(self, node: int) -> None:
+        """Take a link down without waiting for the timeout."""
+        if self.neighbours[node].up:
+            self._mark_down(self.neighbours[node])
+
+    def _on_rival(self, neighbour: Neighbour, incarnation: int) -> None:
+        """The news has come to this peer's address, so the rival is an earlier process."""
+        if incarnation >= self.incarnation:
+            for node in self.neighbours:
+                self.drop_link(node)
+            self._set_incarnation(incarnation + 1)
+
+
+class PeerLinks:
+    """Reliable, ordered and authenticated links. One other thread sends and receives on them.
+
+    Args:
+        peers: The names and addresses of all nodes.
+        me: This one's index.
+        bind: Where it listens.
+        keys: The folder of keys, or None.
+        settings: What all must agree on, one per line.
+        timeout_s: The silence after which a link is down.
+        max_item_bytes: The longest item of a message.
+        on_input: Called when ``receive`` has something new.
+        describe: Returns the reply to ``offbeat status``.
+
+    Attributes:
+        is_established: Set it once a peer's other settings or keys are that peer's problem.
+    """
+
+    def __init__(
+        self,
+        peers: Sequence[PeerAddress],
+        me: int,
+        bind: str,
+        keys: Path | None,
+        settings: str,
+        timeout_s: float,
+        max_item_bytes: int,
+        on_input: Callable[[], None],
+        describe: Callable[[], dict[str, Any]],
+    ) -> None:
+        self._on_input = on_input
+        self._describe = describe
+        liveness = Liveness(timeout_s / Liveness(1.0).down_after_s)
+        liveness.tick_s = min(liveness.tick_s, TICK_S)
+        liveness.heartbeat_s = min(liveness.heartbeat_s, MAX_HEARTBEAT_S)
+        kinds = messages.make_peer_kinds(np.broadcast_to(np.uint8(0), max_item_bytes))
+        others = [node for node in range(len(peers)) if node != me]
+        self._protocol = RejoiningProtocol(
+            hashlib.blake2b(settings.encode(), digest_size=8).hexdigest(),
+            settings,
+            me,
+            [peer.name for peer in peers],
+            others,
+            kinds,
+            liveness,
+            incarnation=1,
+            nonce=random.SystemRandom().randrange(1, MAX_NONCE),
+            saved=False,
+            joins=True,
+            now_s=time.monotonic(),
+            resend_s=sockets.PIECE_S,
+        )
+        with ExitStack() as stack:
+            self._wake = stack.enter_context(closing(system.Wakeup()))
+            self._route = make_incoming_route(bind, keys, peers[me].name)
+            stack.callback(self._route.close)
+            most_bytes = count_inflight_bytes(kinds)
+            self._sockets = PeerSockets(peers, me, liveness, most_bytes, len(others), keys)
+            stack.callback(self._sockets.close)
+            self._sockets.open(self._protocol, self._route.endpoint, LINGER_MS)
+            self._route.open(self._sockets.endpoint, RunLock(None), liveness.suspect_after_s)
+            self._resources = stack.pop_all()
+        self.is_established = False
+        self._incoming: deque[LinkEvent | Envelope | Exception] = deque()
+        self._outgoing: deque[tuple[Send, int]] = deque()
+        # A message that was meant for a link is dropped if that has had an event in the meantime.
+        self._events_queued: Counter[int] = Counter()
+        self._events_read: Counter[int] = Counter()
+        self._end_s: float | None = None
+        self._key_reminder = Reminder()
+        self._thread = threading.Thread(target=self._run, name="offbeat links", daemon=True)
+        self._thread.start()
+
+    @property
+    def bytes_sent(self) -> int:
+        """The size of all messages so far."""
+        return self._protocol.bytes_out
+
+    def send(self, sends: Iterable[Send]) -> None:
+        """Queue messages, whose arrays are of uint8."""
+        self._outgoing.extend([(send, self._events_read[send.to]) for send in sends])
+        if self._outgoing:
+            self._wake.set()
+
+    def receive(self) -> Iterator[LinkEvent | Envelope]:
+        """Yield what has arrived, or raise the error that has ended the thread."""
+        while self._incoming:
+            item = self._incoming.popleft()
+            if isinstance(item, Exception):
+                raise item
+            if isinstance(item, LinkEvent):
+                self._events_read[item.node] += 1
+            yield item
+
+    def close(self) -> None:
+        """Deliver the queued messages, tell the peers, and close the sockets."""
+        self._end_s = time.monotonic() + FLUSH_S
+        self._wake.set()
+        self._thread.join()
+        self._resources.close()
+
+    def _run(self) -> None:
+        try:
+            self._serve()
+            self._protocol.leave(messages.Stage.LEFT, time.monotonic())
+            self._sockets.send_outbox()
+        except Exception as error:
+            self._incoming.append(error)
+            self._on_input()
+
+    def _is_finished(self) -> bool:
+        if self._end_s is None or self._outgoing:
+            return False
+        is_sending = any(one.link.pending for one in self._protocol.neighbours.values())
+        return not is_sending or time.monotonic() > self._end_s
+
+    def _serve(self) -> None:
+        protocol = self._protocol
+        tick_s = 0.0
+        while not self._is_finished():
+            self._sockets.drain(self._sockets.send_outbox)
+            now_s = time.monotonic()
+            if now_s >= tick_s:
+                tick_s = now_s + protocol.liveness.tick_s
+                self._check_connections(now_s)
+                protocol.tick(now_s)
+            if not protocol.has_started and (self.is_established or protocol.list_reachable(now_s)):
+                protocol.begin(StartMode.JOIN, now_s)
+            self._forward_inputs(now_s)
+            while self._outgoing:
+                send, events = self._outgoing.popleft()
+                if events == self._events_queued[send.to]:
+                    fields = send.kind, send.number, send.items
+                    protocol.send(Envelope(send.to, protocol.me, 0, 0, *fields), now_s)
+            self._answer_requests()
+            self._sockets.send_outbox()
+            if protocol.error is not None:
+                raise protocol.error
+            left_s = FEED_S if protocol.held else tick_s - time.monotonic()
+            sockets.wait(self._sockets.router, self._wake, left_s)
+
+    def _forward_inputs(self, now_s: float) -> None:
+        protocol = self._protocol
+        for event, node in protocol.events:
+            neighbour = protocol.neighbours[node]
+            why = "its connection was closed"
+            if not protocol.has_heard(neighbour, now_s) and neighbour.is_active:
+                why = f"it was silent for {protocol.liveness.down_after_s:g} s"
+            if event == "down":  # queued messages are useless now, and TCP may retry for long
+                self._sockets.reconnect(node, False)
+            self._events_queued[node] += 1
+            self._incoming.append(LinkEvent(node, event == "up", why))
+        self._incoming.extend(protocol.inbox)
+        if protocol.events or protocol.inbox:
+            protocol.events, protocol.inbox = [], []
+            self._on_input()
+
+    def _check_connections(self, now_s: float) -> None:
+        protocol = self._protocol
+        self._sockets.tell(f"{protocol.name}: ")
+        self._sockets.check()
+        self._route.check()
+        if self._sockets.authenticator is not None:
+            for name in self._sockets.authenticator.revoked():
+                text = f"the key of {name} is no longer authorised"
+                log_event("key_revoked", text, WARNING, member=name)
+        for node, event in self._sockets.probe(now_s, protocol.drop_link):
+            name = protocol.neighbours[node].name
+            if event is None:
+                protocol.retransmit(node, now_s)
+            elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and not protocol.has_started:
+                raise Refused(
+                    f"{name} does not admit {protocol.name}, whose key is not authorised there. "
+                    f"On {name}, run: offbeat keys authorize {protocol.name} KEY"
+                )
+            elif not self.is_established and self._key_reminder.due(now_s):
+                text = f"the handshake with {name} fails. If it is running, check --keys on both."
+                log_event("key_refused", text, WARNING, count=1, neighbour=name)
+
+    def _answer_requests(self) -> None:
+        protocol = self._protocol
+        for request in protocol.requests:
+            if request.kind == "ask":
+                (reply,) = split_message("status", messages.Status(json.dumps(self._describe())))
+                self._sockets.route(request.address, pack(reply, protocol.run, protocol.name, 0))
+        protocol.requests.clear()

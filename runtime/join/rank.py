@@ -1,0 +1,44 @@
+"""One process of a ``Supervisor``. The first also hosts the store of their process group.
+
+python -m offbeat.runtime.join.rank SUPERVISOR_PID LISTENING_SOCKET SCRIPT ARGUMENT...
+"""
+
+import os
+import signal
+import sys
+import threading
+
+from offbeat.core import system
+from offbeat.runtime.join.script import run_script
+
+_stores: list[object] = []  # exit handlers still use it
+
+
+def _end_forks_with_this_process() -> None:
+    """A loader's workers inherit its connections, and would hide its death from the peers."""
+    pid, main_thread = os.getpid(), threading.get_ident()
+
+    def watch_parent() -> None:
+        if os.getppid() == pid and threading.get_ident() == main_thread:
+            system.exit_with_parent(pid)
+
+    system.call_after_fork(watch_parent)
+
+
+def main() -> None:
+    """Run the script in ``sys.argv`` as ``__main__``."""
+    supervisor, listener = map(int, sys.argv[1:3])
+    del sys.argv[:3]
+    system.exit_with_parent(supervisor)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor turns Ctrl-C into SIGTERM
+    _end_forks_with_this_process()
+    if os.environ["RANK"] == "0":
+        from torch.distributed import TCPStore
+
+        address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+        _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
+    run_script()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,113 @@
+"""Starts the processes of one machine for ``offbeat launch``, and again if one of them fails.
+
+They get the variables of torchrun, for a process group of this machine alone. That group unpickles
+what it receives, so its store and its connections are on the loopback interface only.
+"""
+
+import logging
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from types import FrameType
+
+import psutil
+
+from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
+
+log = logging.getLogger("offbeat")
+
+RUNNER = "offbeat.runtime.join.rank"
+LOOPBACK = "127.0.0.1"
+INTERRUPTED = 130
+POLL_S = 0.05
+STABLE_S = 60.0  # of running, after which earlier failures no longer count
+MAX_RESTARTS = 10  # in a row
+
+
+class Supervisor:
+    """Runs ``processes`` copies of a script, which is the first of the ``arguments``."""
+
+    def __init__(self, arguments: Sequence[str], processes: int, max_restarts: int) -> None:
+        self._arguments = arguments
+        self._count = processes
+        self._max_restarts = max_restarts
+        self._children: list[subprocess.Popen[bytes]] = []
+        self._is_stopping = False
+
+    def run(self) -> int:
+        """Return the exit code, once the script has finished, was stopped, or cannot succeed."""
+        for number in signal.SIGTERM, signal.SIGINT:
+            signal.signal(number, self._on_signal)
+        restarts = failures = 0
+        while True:
+            began_s = time.monotonic()
+            code = self._run_once(restarts)
+            if self._is_stopping:
+                return INTERRUPTED
+            if code in (0, INTERRUPTED, *FINAL_CODES):
+                return code
+            failures = 1 if time.monotonic() - began_s > STABLE_S else failures + 1
+            why = f"signal {-code}" if code < 0 else f"exit code {code}"
+            if failures > self._max_restarts:
+                log.error("the script has ended with %s, and --max-restarts is used up", why)
+                return max(code, 1)
+            log.warning("the script has ended with %s, and is started again", why)
+            restarts += 1
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        is_impatient = self._is_stopping and number == signal.SIGINT
+        self._is_stopping = True
+        for child in self._children:
+            if is_impatient:
+                child.kill()
+            else:
+                child.terminate()
+
+    def _run_once(self, restarts: int) -> int:
+        self._children = []
+        try:
+            self._start_children(restarts)
+            if self._is_stopping:  # the signal came before they were there
+                return INTERRUPTED
+            while True:
+                codes = [child.poll() for child in self._children]
+                failed = [code for code in codes if code and code != INTERRUPTED]
+                if failed or None not in codes:
+                    final = [code for code in failed if code in FINAL_CODES]
+                    return next(filter(None, [*final, *failed, *codes]), 0)
+                time.sleep(POLL_S)
+        finally:
+            for child in self._children:
+                child.kill()
+                child.wait()
+
+    def _start_children(self, restarts: int) -> None:
+        interface = next(
+            name
+            for name, addresses in psutil.net_if_addrs().items()
+            if any(one.address == LOOPBACK for one in addresses)
+        )
+        with socket.create_server((LOOPBACK, 0)) as listener:
+            variables = {
+                **({"OMP_NUM_THREADS": "1"} if self._count > 1 else {}),  # as under torchrun
+                **os.environ,
+                "GLOO_SOCKET_IFNAME": interface,
+                "NCCL_SOCKET_IFNAME": interface,
+                "MASTER_ADDR": LOOPBACK,
+                "MASTER_PORT": str(listener.getsockname()[1]),
+                "WORLD_SIZE": str(self._count),
+                "LOCAL_WORLD_SIZE": str(self._count),
+                "GROUP_RANK": "0",
+                "TORCHELASTIC_USE_AGENT_STORE": "True",  # so that the script opens no port
+                "TORCHELASTIC_RESTART_COUNT": str(restarts),
+            }
+            runner = [sys.executable, "-u", "-P", "-m", RUNNER]
+            command = [*runner, str(os.getpid()), str(listener.fileno()), *self._arguments]
+            for rank in range(self._count):
+                own = variables | {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+                files = [] if rank else [listener.fileno()]
+                self._children.append(subprocess.Popen(command, env=own, pass_fds=files))

@@ -1,0 +1,115 @@
+"""Machines on the loopback interface, each an ``offbeat launch`` of ``launched_script``."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+SCRIPT = Path(__file__).with_name("launched_script.py")
+OFFBEAT = [sys.executable, "-m", "offbeat"]
+TIMEOUT_S = 150
+
+
+def find_free_ports(count):
+    with ExitStack() as stack:
+        sockets = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
+        ]
+        return [one.getsockname()[1] for one in sockets]
+
+
+class Machines:
+    def __init__(self, folder):
+        self.folder = folder
+        self.hosts = folder / "hosts.toml"
+        self.processes = {}
+
+    def configure(self, names, *flags, sizes=None, through="", **options):
+        self.flags, self.options = flags, options
+        lines = [f'through = "{through}"'] if through else []
+        for name, port in zip(names, find_free_ports(len(names)), strict=True):
+            lines += ["[[hosts]]", f'name = "{name}"', 'address = "127.0.0.1"']
+            lines += [] if through else [f"port = {port}"]
+            lines += [f"nproc_per_node = {sizes[name]}"] if sizes else []
+        self.hosts.write_text("\n".join(lines))
+
+    def spawn(self, name, command):
+        with (self.folder / f"{name}.log").open("a") as log:
+            self.processes[name] = subprocess.Popen(
+                list(map(str, command)),
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                env=os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"},
+            )
+
+    def start(self, names, *flags, **options):
+        for name in names:
+            command = [*OFFBEAT, "launch", self.hosts, "--name", name, "--script", SCRIPT]
+            arguments = [self.folder, name, json.dumps(self.options | options)]
+            self.spawn(name, [*command, *self.flags, *flags, "--", *arguments])
+
+    def start_torchrun(self, name, ranks, **options):
+        torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
+        address = ["--master-addr=127.0.0.1", f"--master-port={find_free_ports(1)[0]}"]
+        arguments = [self.folder, name, json.dumps(self.options | options)]
+        self.spawn(name, [*torchrun, *address, SCRIPT, *arguments])
+
+    def signal(self, names, number):
+        for name in names:
+            with suppress(ProcessLookupError):
+                os.killpg(self.processes[name].pid, number)
+
+    def kill(self, names):
+        self.signal(names, signal.SIGKILL)
+        for name in names:
+            self.processes[name].wait()
+
+    def order(self, name, order):
+        (self.folder / f"{name}.{order}").touch()
+
+    def read_log(self, name):
+        return (self.folder / f"{name}.log").read_text()
+
+    def read(self, names, event):
+        paths = [self.folder / f"{name}.jsonl" for name in names]
+        lines = [line for one in paths if one.exists() for line in one.read_text().split("\n")[:-1]]
+        return [row for row in map(json.loads, lines) if row["event"] == event]
+
+    def describe(self):
+        return "\n".join(f"-- {name}\n{self.read_log(name)[-3000:]}" for name in self.processes)
+
+    def wait_until(self, is_done):
+        end_s = time.monotonic() + TIMEOUT_S
+        while True:
+            is_running = any(one.poll() is None for one in self.processes.values())
+            if is_done():
+                return
+            assert is_running and time.monotonic() < end_s, self.describe()
+            time.sleep(0.2)
+
+    def wait_for_log(self, name, text):
+        self.wait_until(lambda: text in self.read_log(name))
+
+    def wait_for_batches(self, names, count=40):
+        """Wait for more batches than a machine takes without a round."""
+        ends = {name: len(self.read(name, "batch")) + count for name in names}
+        self.wait_until(lambda: all(len(self.read(name, "batch")) >= ends[name] for name in names))
+
+    def wait_for_exit(self, names, code=0):
+        self.wait_until(lambda: all(self.processes[name].poll() is not None for name in names))
+        assert {self.processes[name].returncode for name in names} == {code}, self.describe()
+
+    def finish(self, names):
+        """Stop the run, check that all have one model, and return the first one's last event."""
+        if "steps" not in self.options:
+            self.order(names[0], "stop")
+        self.wait_for_exit(names)
+        first, *others = (self.read(name, "end")[-1] for name in names)
+        assert all(one["weights"] == first["weights"] for one in others), self.describe()
+        return first
