@@ -1,196 +1,121 @@
-"""Follow `offbeat.advise` in four cases of ``race.py``, with its CNN at 200 steps of 50 ms.
+"""Check that the method of `offbeat.advise` is within 20% of the best in each case of ``race.py``.
 
-The advice is given the nominal speeds and links, and measures the methods' costs. The loop that it
-prints then runs on the race's real ranks, and is lengthened if it misses the race's target. The
-contenders' times come from the results file; runs that it lacks are made.
-
-The stages "costs" and "real" need an idle machine. The stage "search" counts processor time.
+The advice gets the race's model, DDP's tuned rate, and the nominal speeds and links. Its budget
+counts processor time. Its winner then enters the race with the advised settings, and all are timed
+to DDP's loss. Runs that the race's results file lacks are made, which needs an idle machine. With
+--simulated, offbeat's contenders run in the simulator instead, and PyTorch's hooks are left out.
 """
 
-import json
+import math
 import os
 import time
-from contextlib import closing
-from functools import partial
 from pathlib import Path
-from statistics import fmean
-from typing import Any
 from unittest.mock import patch
 
 os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 
-import torch
-import torch.distributed as dist
 from common import arguments, finish, where
-from race_cluster import enter_cluster, run_ranks
+from race import FIELDS, Race
+from race_cluster import enter_cluster
 from race_prediction import build_fleet
 from race_problems import PROBLEMS, compute_loss
+from race_report import print_table
 from race_results import Results
-from race_search import DDP_STEPS, LENGTHS, SEEDS, Search
-from race_settings import DDP, POWER_SGD, RANKS, Run
-from race_training import Device, build_loader, warm_up
-from race_zmq import Sleeper, shape_loopback
-from shaped_links import SERVER_PORT
+from race_settings import CONTENDERS, DDP, RANKS, Contender, Outcome, Run
 
 import offbeat
-from offbeat.runtime.advice.cluster import complete_fleet
-from offbeat.runtime.advice.recipe import format_loop
-from offbeat.runtime.advice.trials import Trials
-from offbeat.runtime.advice.workload import Workload
-from offbeat.runtime.studies.lines import CellsFile
+from offbeat.runtime.advice.workload import DEFAULT_TOPOLOGY
 
-NAME = "cnn"
-PROBLEM = PROBLEMS[NAME]
-MINUTES = 20  # enough for the race's length on one core
+STEPS = 600
 MAX_LAG = 0.2  # behind the best contender
-MAX_ERROR = 0.25  # of the predicted speed-up
-USUAL_RIVALS = [DDP, POWER_SGD, "post-local SGD, period 8", "motef", "choco", "async-diloco"]
-RIVALS = {
-    "neither": USUAL_RIVALS,
-    "stragglers": [*USUAL_RIVALS, "balanced allreduce"],
-    "slow links": USUAL_RIVALS,
-    "both": USUAL_RIVALS,
-}
 
 
-def describe_run(case: str, seed: int = 0) -> Run:
-    return Run(NAME, DDP, case, PROBLEM.lr, DDP_STEPS, seed)
-
-
-def describe_workload(case: str) -> dict[str, Any]:
-    train, held_out = PROBLEM.load_data()
-    model = PROBLEM.build_model(0)
-    return {
-        "task": offbeat.TorchTask(model, compute_loss, train, test=held_out, batch=PROBLEM.batch),
-        "fleet": build_fleet(describe_run(case)),
-        "optimizer": {"name": PROBLEM.optimizer, "lr": PROBLEM.lr, **PROBLEM.options},
-        "stop": {"steps": DDP_STEPS},
-    }
-
-
-def measure_costs(folder: Path) -> None:
-    """Make the measurements with which the advice starts. All cases share them."""
-    workload = Workload(describe_workload("neither"))
-    with closing(CellsFile(folder / "trials")) as file:
-        complete_fleet(Trials(workload, file, 60 * MINUTES, lambda *_: None))
-    print(workload.fleet.costs, *workload.notes, sep="\n")
-
-
-def ask_advice(case: str, folder: Path) -> offbeat.Advice:
+def ask_advice(ddp: Run, minutes: float, folder: Path) -> offbeat.Advice:
+    problem = PROBLEMS[ddp.problem]
+    train, held_out = problem.load_data()
+    data = {"test": held_out, "batch": problem.batch, "partition": problem.partition}
     with patch("offbeat.runtime.advice.trials.perf_counter", time.process_time):
-        advice = offbeat.advise(**describe_workload(case), minutes=MINUTES, folder=folder)
-    print(f"\n{case}: {advice.verdict}", *map(" | ".join, advice.tabulate()), sep="\n", flush=True)
-    if advice.winner is None or advice.reference.steps != DDP_STEPS:
-        raise SystemExit("This machine needs a larger budget for the race's length.")
+        advice = offbeat.advise(
+            offbeat.TorchTask(problem.build_model(0), compute_loss, train, **data),
+            build_fleet(ddp),
+            optimizer={"name": problem.optimizer, "lr": ddp.lr, **problem.options},
+            scheduler=f"cosine(warmup={problem.warmup_share * STEPS})",
+            stop={"steps": STEPS},
+            minutes=minutes,
+            folder=folder,
+        )
+    print(f"\n{ddp.case}: {advice.verdict}", flush=True)
     return advice
 
 
-def train_rank(code: str, run: Run) -> tuple[float, float] | None:
-    """Run the advised loop. The first rank returns the held-out loss and the seconds."""
-    train, _ = PROBLEM.load_data()
-    warm_up(NAME)
-    model = PROBLEM.build_model(run.seed)
-    device = Device(run, model)
-    starts_s = []
-
-    def compute_batch_loss(model: torch.nn.Module, rows: torch.Tensor) -> torch.Tensor:
-        starts_s.append(time.monotonic())
-        inputs, targets = train[rows]
-        device.start_pass(len(rows))
-        return compute_loss(model(inputs), targets)
-
-    loader = build_loader(run._replace(steps=LENGTHS[-1]), None)
-    names = {"model": model, "loader": loader, "compute_loss": compute_batch_loss}
-    names |= {"torch": torch, "offbeat": offbeat}
-    exec(code, names)
-    with names["optimizer"].averaged():
-        seconds = torch.tensor(time.monotonic() - starts_s[0])
-        dist.all_reduce(seconds, dist.ReduceOp.MAX)
-        return None if dist.get_rank() else (PROBLEM.evaluate_model(model)[0], float(seconds))
-
-
-def train_with_server(table: dict[str, Any], run: Run) -> tuple[float, float]:
-    """Run the advised experiment on ZeroMQ, and return the held-out loss and the seconds."""
-    images, labels = PROBLEM.load_data()[0].tensors
-    ranks = torch.arange(len(images)) * RANKS // len(images)
-    data = torch.utils.data.TensorDataset(torch.column_stack([images.flatten(1), ranks]), labels)
-    network = torch.nn.Sequential(
-        torch.nn.Unflatten(1, tuple(images.shape[1:])), PROBLEM.build_model(run.seed)
+def enter_winner(advice: offbeat.Advice, ddp: Run) -> Run:
+    """Return the winner's run in the race, and add it to the contenders if it is new."""
+    if advice.winner is advice.reference:
+        return ddp
+    setting = advice.winner.settings[0]
+    has_server = advice.code is None
+    contender = Contender(
+        method=setting.algorithm,
+        topology=DEFAULT_TOPOLOGY if DEFAULT_TOPOLOGY in (advice.code or "") else None,
+        local_steps=setting.local_steps,
+        is_balanced=setting.balance is not None,
+        is_on_zmq=has_server,
+        steps_on_server=has_server and setting.local_steps == 1,
     )
-    model = Sleeper(network, run)
-    task = offbeat.TorchTask(model, compute_loss, data, batch=PROBLEM.batch, partition="contiguous")
-    shape_loopback(run.bandwidth)
-    engine = f"zmq(bind='tcp://127.0.0.1:{SERVER_PORT}', suspect_after_s=10)"
-    changes = {"fleet": f"{RANKS} real", "engine": engine, "seed": run.seed}
-    changes["evaluate"] = table["stop"] | {"samples": 256}  # only at the ends, as in the race
-    result = offbeat.run(task, **table | changes)
-    return PROBLEM.evaluate_model(result.model().model[1])[0], result.final["time_s"]
-
-
-def follow_advice(advice: offbeat.Advice, case: str, target: float, path: Path) -> float:
-    """Return the real seconds to ``target``, as a mean over the seeds. ``path`` keeps the runs."""
-    winner = advice.winner
-    workload = Workload(describe_workload(case))
-    stored = json.loads(path.read_text()) if path.exists() else {}
-    warm_up(NAME)
-    for steps in [winner.steps, *(one for one in LENGTHS if one > 1.05 * winner.steps)]:
-        code = format_loop(workload, winner.settings[0], steps)
-        table = workload.describe_run(winner.settings[0], steps, seed=0)
-        outcomes = stored.setdefault(f"{case}: {table}", [])
-        for seed in SEEDS[len(outcomes) :]:
-            run = describe_run(case, seed)
-            if code is None:
-                outcomes.append(train_with_server(table, run))
-            else:
-                outcomes.append(run_ranks(partial(train_rank, code, run), RANKS, run.bandwidth))
-            path.write_text(json.dumps(stored))
-        loss, seconds = map(fmean, zip(*outcomes, strict=True))
-        print(f"real: {steps} steps, loss {loss:.4f} for {target:.4f}, {seconds:.1f} s", flush=True)
-        if loss <= target:
-            return seconds
-    return float("inf")
+    known = (name for name, one in CONTENDERS.items() if one == contender)
+    name = next(known, f"{setting.algorithm}, {setting.local_steps} steps")
+    CONTENDERS[name] = contender
+    lr = ddp.lr * setting.rate / (RANKS if contender.steps_on_server else 1)
+    return ddp._replace(contender=name, lr=lr)
 
 
 def main() -> None:
     args = arguments(
         __doc__,
-        results={"type": Path, "default": Path("race.jsonl"), "help": "the rivals' runs"},
-        out={"type": Path, "default": Path("runs/race-advice"), "help": "keeps every run"},
-        until={"choices": ["costs", "search", "real"], "default": "real", "help": "the last stage"},
-        cases={"nargs": "+", "choices": list(RIVALS), "default": list(RIVALS)},
+        model={"choices": ["transformer", "cnn"], "default": "transformer"},
+        cases={"nargs": "+", "choices": list(FIELDS), "default": list(FIELDS)},
+        minutes={"type": float, "default": 10.0, "help": "the budget of each advice"},
+        simulated={"action": "store_true", "help": "race in the simulator"},
+        untimed={"action": "store_true", "help": "stop after the advice"},
+        results={"type": Path, "default": Path("race.jsonl"), "help": "the runs of race.py"},
+        out={"type": Path, "default": Path("runs/race-advice"), "help": "keeps the trials"},
     )
     if args.quick:
         raise SystemExit("This benchmark has no quick form. Select one case with --cases.")
-    measure_costs(args.out)
-    if args.until == "costs":
-        return
-    if args.until == "real":
+    if not args.simulated:
         enter_cluster(RANKS)
-    print(f"{where()}, torch {torch.__version__}")
-    advised = {case: ask_advice(case, args.out) for case in args.cases}
-    if args.until == "search":
-        return
-    search = Search(NAME, Results(args.results).measure_run)
-    figures = {}
-    targets = {}
-    for case, advice in advised.items():
-        times_s = {name: search.time_contender(name, case).seconds for name in RIVALS[case]}
+    print(where())
+    results = Results(args.results)
+
+    def measure(run: Run) -> Outcome:
+        if not args.simulated:
+            return results.measure_run(run)
+        case = "untimed" if run.case == "one rank" else run.case
+        outcome = results.measure_run(run._replace(case=case, is_simulated=True))
+        return outcome._replace(step_s=outcome.seconds / run.steps)
+
+    race = Race(measure, args.model, STEPS, seeds=1)
+    rows = []
+    lags = {}
+    for case in args.cases:
+        ddp = race.plan_run(DDP, case)
+        advice = ask_advice(ddp, args.minutes, args.out)
+        if args.untimed:
+            continue
+        hooks = {name for name, one in CONTENDERS.items() if one.hook and name != DDP}
+        names = [name for name in FIELDS[case] if not (args.simulated and name in hooks)]
+        times_s = {name: race.reach_target(race.plan_run(name, case)).seconds for name in names}
         best = min(times_s, key=times_s.get)
-        real_s = times_s[DDP]
-        if advice.winner is not advice.reference:
-            real_s = follow_advice(advice, case, search.target, args.out / "real.json")
+        advised = enter_winner(advice, ddp)
+        seconds = race.reach_target(advised).seconds
+        lags[case] = seconds / times_s[best] - 1
         predicted = advice.reference.seconds / advice.winner.seconds
-        real = times_s[DDP] / real_s
-        figures[case] = {
-            "advised": advice.winner.name,
-            "seconds": round(real_s, 1),
-            f"seconds of {best}": round(times_s[best], 1),
-            "predicted speed-up": round(predicted, 2),
-            "real speed-up": round(real, 2),
-        }
-        targets[f"{case}: near the best"] = real_s <= (1 + MAX_LAG) * times_s[best]
-        targets[f"{case}: predicted"] = abs(predicted - real) <= MAX_ERROR * real
-    finish(figures, targets)
+        lag = f"{lags[case]:+.0%}" if math.isfinite(seconds) else "not reached"
+        speeds = f"{predicted:.2f}, {times_s[DDP] / seconds:.2f}"
+        rows.append([case, advised.contender, best, lag, speeds])
+        print(*rows[-1], sep=" | ", flush=True)
+    print_table(["Case", "Advice", "The race's best", "Behind it", "Speed: predicted, found"], rows)
+    finish(lags, {case: lag <= MAX_LAG for case, lag in lags.items()})
 
 
 if __name__ == "__main__":

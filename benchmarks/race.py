@@ -33,7 +33,7 @@ from race_cluster import enter_cluster
 from race_problems import PROBLEMS
 from race_report import Point, Standing, Standings, draw_race, find_best_speeds, print_standings
 from race_results import Postponed, Results
-from race_search import SEEDS, TUNING_SEED, Measure, extrapolate_seconds, tune_rate
+from race_search import SEEDS, TUNING_SEED, Measure, extrapolate_seconds, tune_run
 from race_settings import CASES, CONTENDERS, DDP, POWER_SGD, RANKS, SLOWDOWN, Run
 from race_training import SETTLING_STEPS
 
@@ -89,7 +89,7 @@ class Race:
         run = Run(problem, name, case, PROBLEMS[problem].lr, self.steps, TUNING_SEED)
         trial = run._replace(contender=DDP) if "allreduce" in CONTENDERS[name].method else run
         trial = trial._replace(is_simulated=CONTENDERS[trial.contender].depends_on_time)
-        return run._replace(lr=tune_rate(self.measure, simplify_run(trial)).lr, seed=SEEDS[0])
+        return run._replace(lr=tune_run(self.measure, simplify_run(trial)).lr, seed=SEEDS[0])
 
     def measure_loss(self, run: Run) -> float:
         run = simplify_run(run)

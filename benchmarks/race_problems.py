@@ -198,7 +198,7 @@ class Problem(NamedTuple):
 
 
 ADAMW = {"betas": (0.9, 0.99)}
-PROBLEMS = {  # those of ``race_core.py`` and ``advice.py``
+PROBLEMS = {  # those of the quick race and ``race_core.py``
     "transformer": Problem(
         OneBlockTransformer, partial(load_text, SHORT_CONTEXT), 16, "AdamW", ADAMW, 0.04
     ),

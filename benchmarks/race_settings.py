@@ -61,7 +61,7 @@ class Contender(NamedTuple):
 
     @property
     def is_asynchronous(self) -> bool:
-        return self.method.startswith(("async-", "dylu")) or self.steps_on_server
+        return self.method.startswith(("async-", "dylu", "delayed-")) or self.steps_on_server
 
     @property
     def depends_on_time(self) -> bool:
@@ -95,7 +95,7 @@ CONTENDERS = {
     "async-diloco, int4, 2 steps, no momentum": Contender(
         method="async-diloco(compressor=int4, lr=1, momentum=0)", local_steps=2
     ),
-    # Those of ``advice.py`` and ``race_core.py``:
+    # Those of the quick race and ``race_core.py``:
     "async-diloco": Contender(method="async-diloco", local_steps=8),
     "motef": Contender(method="motef(lr={lr}, gamma=0.5)", topology=GRAPH),
     "choco": Contender(method="choco(gamma=0.5, order='overlapped')", topology=GRAPH),

@@ -1,5 +1,6 @@
-"""``offbeat.advise``: measures, screens, tunes and ranks, and writes the results."""
+"""``offbeat.advise``: answers from the clock, then from trials, and writes the results."""
 
+import textwrap
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -9,48 +10,60 @@ from typing import Any
 import tomli_w
 
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
-from offbeat.runtime.advice.candidates import MIN_GAIN, screen_candidates
-from offbeat.runtime.advice.cluster import complete_fleet, fits_memory
-from offbeat.runtime.advice.recipe import format_command, format_loop
-from offbeat.runtime.advice.result import NO_CONVERGENCE, Advice, judge_candidates, render_page
-from offbeat.runtime.advice.search import Search, choose_length
+from offbeat.runtime.advice.page import render_page
+from offbeat.runtime.advice.recipe import format_command, format_loop, make_relative
+from offbeat.runtime.advice.result import Advice, choose_for_loop, describe_memory, describe_verdict
+from offbeat.runtime.advice.search import Search
+from offbeat.runtime.advice.timing import complete_fleet
 from offbeat.runtime.advice.trials import Trials
 from offbeat.runtime.advice.workload import Workload
 from offbeat.runtime.api.shown import ProgressBar, open_progress
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.components import component_to_table
 from offbeat.runtime.experiment.loading import read_toml
+from offbeat.runtime.experiment.method_costs import LARGE_MODEL
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.lines import CellsFile, Table
 from offbeat.workers.fleet.fleet import Fleet
-from offbeat.workers.tasks import Task
+from offbeat.workers.tasks import Task, TorchTask
+from offbeat.workers.tasks.torch.device import get_task_device
 from offbeat.workers.tasks.torch.task_file import SCRIPT_MODULE
 
 MINUTES = 10.0
 FOLDER = "runs/advice"
 PAGE = "advice.html"
 WINNER = "winner.toml"
+SAFE = "safe.toml"
+DEVICES = "cpu", "cuda", "mps", "xpu"
 
 
 def advise(
-    task: Task | str | Path | Mapping[str, Any],
+    task: Task | str | Path | float | Mapping[str, Any],
     fleet: Fleet | str | Path | int | Mapping[str, Any] | None = None,
     *,
     minutes: float = MINUTES,
     folder: str | Path = FOLDER,
     progress: Callable[[float], None] | bool = True,
+    device: str | None = None,
+    on_safe_answer: Callable[[Advice], None] | None = None,
     **settings: Any,
 ) -> Advice:
-    """Find the method and settings that reach the loss of tuned all-reduce soonest on a cluster.
+    """Find the method and settings that reach the loss of your DDP run soonest on a cluster.
+
+    The methods that learn like DDP are ranked by the clock alone. The budget is then spent on
+    training those that trade samples for time.
 
     Args:
-        task: The task, as for ``run``, or the path of an experiment file.
-        fleet: The cluster, as for ``run``; by default the file's. Its step time, fixed cost and
-            the methods' costs are measured on this machine, unless it has them.
-        minutes: The budget. No trial starts after it is spent.
+        task: The task, as for ``run``; the path of an experiment file; or a count of parameters,
+            such as "7B".
+        fleet: The cluster, as for ``run``; by default the file's. Its step time and fixed cost are
+            measured on this machine, unless it has them.
+        minutes: The budget. No trial starts after it is spent. 0 gives only the safe answer.
         folder: Where the page, the winner's experiment and the trials are written. A call
             continues from the trials that it has.
         progress: Whether to show a progress bar, or a function of the share of the budget spent.
+        device: What the advised command trains on, such as "cuda". By default it is the task's
+            GPU, or CUDA if this machine has it, or else the CPU.
+        on_safe_answer: Called with the answer of the clock, before anything is trained.
         **settings: Keys of an experiment: ``optimizer``, ``scheduler``, ``weight_decay``, ``seed``,
             the ``topology`` of gossip, and the ``stop`` of an all-reduce run. Of ``work``, only the
             clipping is used.
@@ -59,12 +72,13 @@ def advise(
         The verdict, the ranking, and how to run the winner.
 
     Raises:
-        ConfigError: A setting is invalid, or the model fails or does not learn.
-        Diverged: Even all-reduce diverges at every learning rate.
+        ConfigError: A setting is invalid, or the model fails.
         StorageError: The folder cannot be written.
     """
-    if isinstance(minutes, bool) or not (isinstance(minutes, int | float) and 0 < minutes < 1e6):
-        raise ConfigError(f"minutes must be a positive number, not {minutes!r}.")
+    if isinstance(minutes, bool) or not (isinstance(minutes, int | float) and 0 <= minutes < 1e6):
+        raise ConfigError(f"minutes must be a positive number or 0, not {minutes!r}.")
+    if device not in (None, *DEVICES):
+        raise ConfigError(f"device must be one of {', '.join(DEVICES)}, not {device!r}.")
     given = {key: one for key, one in {"fleet": fleet, **settings}.items() if one is not None}
     folder = Path(folder)
     with _report_model_errors(), open_progress(progress, "advise") as bar:
@@ -76,15 +90,18 @@ def advise(
                 bar(share)
 
         workload = Workload(read_settings(task) | given)
+        device = _choose_device(workload, device)
         with closing(CellsFile(folder / "trials")) as file:
-            advice = _rank_candidates(Trials(workload, file, 60 * minutes, show), folder)
-    try:
-        _write_winner(advice, workload, folder / WINNER)
-        write_atomically(
-            advice.page, render_page(advice, component_to_table(workload.reference.task)).encode()
-        )
-    except OSError as error:
-        raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
+            trials = Trials(workload, file, 60 * minutes, show)
+            complete_fleet(trials)
+            search = Search(trials)
+            advice = _write_advice(search, workload, folder / SAFE, device)
+            if on_safe_answer is not None:
+                on_safe_answer(advice)
+            if minutes:
+                search.run()
+    advice = _write_advice(search, workload, folder / WINNER, device)
+    _write_file(advice.page, render_page(advice))
     return advice
 
 
@@ -124,51 +141,55 @@ def _report_model_errors() -> Iterator[None]:
         ) from error
 
 
-def _rank_candidates(trials: Trials, folder: Path) -> Advice:
-    workload = trials.workload
-    has_memory = fits_memory(workload.reference.task.dim, workload.fleet.workers)
-    step_s = complete_fleet(trials)
-    steps = choose_length(trials, step_s) if has_memory else None
-    candidates = screen_candidates(trials, steps or workload.steps)
-    if steps is None:
-        winner = None
-        limit = f"{trials.budget_s / 60:g} minutes" if has_memory else "this machine's memory"
-        verdict = f"The model is too large to train within {limit}. {NO_CONVERGENCE}"
+def _choose_device(workload: Workload, given: str | None) -> str | None:
+    """Return the kind of device of the advised command; None for a NumPy task."""
+    import torch
+
+    task = workload.reference.task
+    if workload.has_model and not isinstance(task, TorchTask):
+        if given not in (None, "cpu"):
+            raise ConfigError(f"device: only a torch task can train on {given}. Remove device.")
+        return None
+    own = get_task_device(task).partition(":")[0]
+    if given == "cpu" and own != "cpu":
+        raise ConfigError(f"device: the task is on {own}. Remove its device to train on the CPU.")
+    return given or ("cuda" if own == "cpu" and torch.cuda.is_available() else own)
+
+
+def _write_advice(search: Search, workload: Workload, path: Path, device: str | None) -> Advice:
+    """Write the user's whole job with the best method so far, and return the advice."""
+    winner = search.winner
+    verdict = describe_verdict(search, workload)
+    table = workload.describe_run(winner.settings[0], winner.steps, workload.seed)
+    head = "".join(f"# {line}\n" for line in textwrap.wrap(verdict, 98))
+    first = ""
+    if workload.has_model and isinstance(workload.task, str | Mapping):
+        table = {"task": workload.task, **table}
     else:
-        if steps < workload.steps:
-            workload.notes.append(
-                f"To fit the budget, allreduce took {steps:,} steps instead of {workload.steps:,}. "
-                "Times and settings are for that length; a longer run may rank differently."
-            )
-        search = Search(trials, candidates, steps)
-        search.run()
-        spread = workload.fleet.costs.spread if workload.fleet.costs else None
-        if spread and spread > MIN_GAIN - 1:
-            workload.notes.append(
-                f"Measured times varied by {spread:.0%}. A smaller lead is a tie."
-            )
-        winner, verdict = judge_candidates(candidates, spread or 0.0, search.is_complete)
-    ranking = sorted(candidates, key=lambda one: (one is not winner, one.seconds, one.batch_s))
+        head += '# task = "torch:model.py"  # add yours\n'
+        first = f"# First add your task to {path.name}.\n"
+    _write_file(path, head + tomli_w.dumps(files.rewrite_paths(table, make_relative)))
+
+    ranking = [*search.plain, *filter(None, [search.merged]), *search.rivals]
+    ranking.sort(key=lambda one: (one is not winner, one.seconds, one.batch_s))
+    looped = choose_for_loop(search)
+    memory = [describe_memory(looped, workload)] if workload.parameters >= LARGE_MODEL else []
     return Advice(
-        verdict, ranking, candidates[0], winner, workload.fleet, workload.notes, folder / PAGE
+        verdict,
+        ranking,
+        search.plain[0],
+        winner,
+        workload.fleet,
+        [*workload.notes, *memory],
+        page=path.with_name(PAGE),
+        experiment=path,
+        command=first + format_command(table, path, workload.fleet, device),
+        code=format_loop(workload, looped.settings[0], looped.steps, looped.replicas),
     )
 
 
-def _write_winner(advice: Advice, workload: Workload, path: Path) -> None:
-    """Write the experiment of the winner's first fresh seed, and add how to run it."""
-    winner = advice.winner
-    if winner is None:
-        if path.exists():
-            advice.notes.append(f"{path} is from an earlier command.")
-        return
-    table = winner.lines[0]["settings"]
-    head = f"# {advice.verdict}\n"
-    if isinstance(workload.task, str | Mapping):
-        table = {"task": workload.task, **table}
-        advice.command = format_command(table, path)
-    else:
-        head += '# task = "torch:model.py"  # add yours, which was made in Python\n'
-        advice.command = f"# First add your task to {path}.\n{format_command(table, path)}"
-    write_atomically(path, (head + tomli_w.dumps(table)).encode())
-    advice.experiment = path
-    advice.code = format_loop(workload, winner.settings[0], winner.steps)
+def _write_file(path: Path, text: str) -> None:
+    try:
+        write_atomically(path, text.encode())
+    except OSError as error:
+        raise StorageError(f"{path.parent}: cannot be written ({error.strerror})") from None

@@ -1,50 +1,65 @@
-"""The methods that ``advise`` tries, and what the clock alone says about them."""
+"""The methods that ``advise`` compares, and what the clock alone says about them."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.advice.trials import Trials
 from offbeat.runtime.advice.workload import REFERENCE, Setting
-from offbeat.runtime.api import api
-from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.studies.lines import Line
-from offbeat.runtime.studies.stand_in import build_stand_in
+from offbeat.workers.fleet.fleet import Fleet
 
 BALANCED = "balanced allreduce"
-LOCAL_STEPS = 4, 8, 16, 32, 64, 128
-MIN_ROUNDS = 12  # of local steps in a trial of full length
-TIMED_ROUNDS = 40
-MIN_GAIN = 1.1  # in speed, below which a change is not worth its loss in quality
+MIN_LOCAL_STEPS = 4
+MAX_LOCAL_STEPS = 128
+MIN_ROUNDS = 12  # of local steps in the user's run
+MIN_GAIN = 1.1  # in speed, below which a change is not worth its risk
+QUANTISERS = "int8", "int4"
 
 
 def _vary(name: str, *algorithms: str, local_steps: int = 1, rate: float = 1.0) -> list[Setting]:
     return [Setting(name, one, local_steps, rate=rate) for one in algorithms or [name]]
 
 
-# The variants of each candidate. Rates are relative to that of tuned all-reduce.
-CANDIDATES = [
-    [REFERENCE],
+# These learn about as much from a sample as DDP, at its rate. An earlier one wins a tie.
+SAFE = [
+    REFERENCE,
+    *_vary("async-allreduce"),
+    *_vary("async-allreduce(compressor=int8)"),
+    *_vary("async-allreduce(compressor=int4)"),
+    *_vary("allreduce(compressor=int8)"),
+    *_vary("allreduce(compressor=int4)"),
+]
+# The variants of those that may need more samples, the most promising first. The clock chooses
+# the compressor in place of {}, and the local steps of those that take several.
+RIVALS = [
+    _vary("async-allreduce with overlap", "async-allreduce(compressor={}, overlap=true)"),
+    _vary(
+        "async-diloco",
+        "async-diloco(compressor={})",
+        "async-diloco(compressor={}, lr=1, momentum=0)",
+        "async-diloco(compressor={}, weights=equal)",
+        local_steps=MIN_LOCAL_STEPS,
+    ),
     [Setting(BALANCED, "allreduce", balance=one) for one in ("batch(weights=samples)", "batch")],
+    _vary("pure"),
+    _vary("motef", "motef(gamma=0.5)", "motef(gamma=0.7, lam=0.2)", rate=0.5),
     _vary(
         "diloco",
-        "diloco(momentum=0.6, allreduce='ring')",
-        "diloco(momentum=0.9, allreduce='ring')",
-        local_steps=LOCAL_STEPS[0],
-    ),
-    _vary(
-        "async-diloco", "async-diloco", "async-diloco(weights='equal')", local_steps=LOCAL_STEPS[0]
+        "diloco(compressor={}, momentum=0.6, allreduce=ring)",
+        "diloco(compressor={}, momentum=0.9, allreduce=ring)",
+        local_steps=MIN_LOCAL_STEPS,
     ),
     _vary("dsgd", "dsgd(order='combine-then-adapt')", "dsgd"),
     _vary("choco", "choco(gamma=0.5, order='overlapped')", "choco(gamma=0.2, order='overlapped')"),
-    _vary("motef", "motef(gamma=0.5)", "motef(gamma=0.7, lam=0.2)", rate=0.5),
-    _vary("pure"),
     _vary("shuffled"),
     _vary(
         "delayed-nesterov",
         "delayed-nesterov(lr=1, momentum=0.3, grace_s=0, dylu=true)",
         "delayed-nesterov(momentum=0.6, grace_s=0, dylu=true)",
-        local_steps=LOCAL_STEPS[0],
+        local_steps=MIN_LOCAL_STEPS,
     ),
 ]
 
@@ -56,86 +71,106 @@ class Candidate:
     Args:
         settings: Its variants that are still in the race, the best first.
         batch_s: The seconds in which the workers process one batch each, on average.
-        steps: The mean steps per worker of its best runs.
-        seconds: Its simulated time to the target; infinity if that is unknown.
-        is_confirmed: Whether it reached the target in that time on fresh seeds.
-        uncertainty: The relative uncertainty of a confirmed time, from the seeds.
-        reason: Why it left the race.
-        lines: The records of its best runs.
+        steps: The mean steps per worker that it needs for the user's job; 0 if that is unknown.
+        is_confirmed: Whether that rests on trials that reached DDP's loss on fresh seeds.
+        uncertainty: The relative uncertainty of confirmed steps, from the seeds.
+        reason: Why it was not confirmed.
+        lines: The records of its best trials.
+        replicas: If not 0, the number of machines or sites, each of which is one replica.
     """
 
     settings: list[Setting]
     batch_s: float = math.inf
     steps: int = 0
-    seconds: float = math.inf
     is_confirmed: bool = False
     uncertainty: float = 0.0
     reason: str = ""
     lines: list[Line] = field(default_factory=list, repr=False)
+    replicas: int = 0
 
     @property
     def name(self) -> str:
         """The candidate's name."""
-        return self.settings[0].name
+        return self.settings[0].name + (f" in {self.replicas} replicas" if self.replicas else "")
+
+    @property
+    def seconds(self) -> float:
+        """Its simulated time for the user's job; infinity if that is unknown."""
+        return self.steps * self.batch_s if self.steps else math.inf
 
 
-def screen_candidates(trials: Trials, steps: int) -> list[Candidate]:
-    """Time all candidates for a run of ``steps``, and give a reason to those that cannot win.
-
-    Returns:
-        The candidates, with all-reduce first.
+def time_safe_methods(trials: Trials, merged: Fleet | None = None) -> list[Candidate]:
+    """Return the candidates of ``SAFE``, on the workload's fleet or its ``merged`` regions.
 
     Raises:
         ConfigError: All-reduce cannot run on the fleet.
     """
     workload = trials.workload
-    try:
-        reference = Candidate([REFERENCE], time_batch(trials, REFERENCE))
-    except ConfigError as error:
-        raise ConfigError(f"advise cannot simulate its reference on this fleet: {error}") from None
-    others = [Candidate(list(settings)) for settings in CANDIDATES[1:]]
-    for candidate in others:
+    candidates = []
+    for setting in SAFE:
+        candidate = Candidate([setting], replicas=merged.workers if merged else 0)
         try:
-            first = candidate.settings[0]
-            workload.build_experiment(workload.describe_run(first, steps, workload.seed))
-            if first.local_steps > 1:
-                candidate.settings = _choose_local_steps(trials, candidate.settings, steps)
-            candidate.batch_s = time_batch(trials, candidate.settings[0])
+            workload.build_experiment(workload.describe_run(setting, workload.steps, workload.seed))
+            candidate.batch_s = time_batch(trials, setting, merged)
+            candidate.steps = workload.steps
+            candidate.reason = "DDP" if candidate.name == REFERENCE.name else "learns like DDP"
         except ConfigError as error:
+            if setting == REFERENCE:
+                raise ConfigError(f"advise cannot simulate DDP on this fleet: {error}") from None
             candidate.reason = f"cannot run: {error}"
-            continue
-        if MIN_GAIN * candidate.batch_s > reference.batch_s:
-            share = candidate.batch_s / reference.batch_s
-            candidate.reason = f"ruled out by the clock: {share:.0%} of allreduce's time per sample"
-    return [reference, *others]
+        candidates.append(candidate)
+    return candidates
 
 
-def _choose_local_steps(trials: Trials, settings: list[Setting], steps: int) -> list[Setting]:
-    """Give the variants the fewest local steps that hide the waiting, and add another count."""
-    first = settings[0]
-    counts = [count for count in LOCAL_STEPS if count <= max(LOCAL_STEPS[0], steps / MIN_ROUNDS)]
-    times_s = {count: time_batch(trials, first._replace(local_steps=count)) for count in counts}
-    chosen = next(one for one in counts if times_s[one] <= MIN_GAIN * min(times_s.values()))
-    other = chosen // 2 if chosen > counts[0] else 2 * chosen
-    variants = [setting._replace(local_steps=chosen) for setting in settings]
-    return [*variants, first._replace(local_steps=other)]
+def choose_candidate(candidates: Sequence[Candidate], spread: float = 0.0) -> Candidate:
+    """Return the first candidate that ties with the fastest, if timings vary by ``spread``."""
+    best = min(candidates, key=lambda one: one.seconds)
+    margin = max(MIN_GAIN, 1 + spread, 1 + best.uncertainty)
+    return next(one for one in candidates if one.seconds <= margin * best.seconds)
 
 
-def time_batch(trials: Trials, setting: Setting) -> float:
-    """Return the simulated seconds per batch and worker, without computing the model."""
+def time_rival(trials: Trials, variants: Sequence[Setting]) -> Candidate:
+    """Return a candidate of ``RIVALS``, with a ``reason`` if it cannot run."""
     workload = trials.workload
-    fleet = workload.fleet
-    method = workload.describe_method(setting)
-    table = build_stand_in(method, fleet, workload.reference.task.dim, setting.local_steps).table
-    gradients = TIMED_ROUNDS * setting.local_steps * fleet.workers
-    table |= {"stop": {"gradients": gradients}, "evaluate": {}, "record": {"trace": False}}
+    if workload.has_shuffled_data:
+        variants = [one for one in variants if "weights=equal" not in one.algorithm]
+    try:
+        settings = _fit_to_links(trials, variants)
+        workload.build_experiment(workload.describe_run(settings[0], workload.steps, workload.seed))
+        return Candidate(settings, time_batch(trials, settings[0]))
+    except ConfigError as error:
+        return Candidate([set_compressor(variants[0], None)], reason=f"cannot run: {error}")
 
-    def simulate() -> Line:
-        (experiment,) = from_table(table)
-        experiment.notes.clear()
-        result = api.execute(experiment)
-        if result.reason == "interrupted":
-            raise KeyboardInterrupt
-        return {"batch_s": result.final["time_s"] * fleet.workers / result.final["gradients"]}
 
-    return float(trials.measure(f"timing {setting.name}", table, simulate)["batch_s"])
+def set_compressor(setting: Setting, compressor: str | None) -> Setting:
+    """Return a variant of ``RIVALS`` with that compressor, if it leaves one open."""
+    text = setting.algorithm
+    if compressor is None:
+        text = text.replace("(compressor={})", "").replace("compressor={}, ", "")
+    return setting._replace(algorithm=text.format(compressor))
+
+
+def _fit_to_links(trials: Trials, variants: Sequence[Setting]) -> list[Setting]:
+    """Give the variants the fewest local steps that hide the waiting, and then the most bits."""
+    first = variants[0]
+
+    def time_variant(steps: int, compressor: str | None = QUANTISERS[-1]) -> float:
+        return time_batch(trials, set_compressor(first, compressor)._replace(local_steps=steps))
+
+    steps = first.local_steps
+    most = min(MAX_LOCAL_STEPS, trials.workload.steps // MIN_ROUNDS)
+    while 1 < steps <= most / 2 and time_variant(steps) > MIN_GAIN * time_variant(2 * steps):
+        steps *= 2
+    compressors: list[str | None] = [None, *QUANTISERS]
+    if steps > 1:  # a round goes on while its mean is late, so the clock would hide a slow transfer
+        compressors = [QUANTISERS[-1] if _has_slow_links(trials) else None]
+    limit_s = MIN_GAIN * time_variant(steps, compressors[-1])
+    compressor = next(one for one in compressors if time_variant(steps, one) <= limit_s)
+    settings = [set_compressor(one, compressor)._replace(local_steps=steps) for one in variants]
+    if 1 < steps <= most / 2:
+        settings.append(settings[0]._replace(local_steps=2 * steps))
+    return settings
+
+
+def _has_slow_links(trials: Trials) -> bool:
+    return time_batch(trials, REFERENCE) > MIN_GAIN * time_batch(trials, SAFE[-1])

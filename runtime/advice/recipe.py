@@ -6,79 +6,150 @@ from pathlib import Path
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
+from offbeat.core.registry import Reads
+from offbeat.runtime.advice.cluster import count_machines
 from offbeat.runtime.advice.workload import Setting, Workload
 from offbeat.runtime.experiment import files
+from offbeat.runtime.experiment.training import has_gradient_rounds
 from offbeat.runtime.studies.lines import Table
+from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.schedules import SCHEDULES
+from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.optimizers.factories import find_class
 
 
-def format_command(table: Table, path: Path) -> str:
-    """Return the command that runs the experiment in ``path`` on real processes."""
-    workers = table["fleet"]["workers"]
-    file = shlex.quote(str(path))
+def make_relative(text: str, reads: Reads) -> str:
+    """Shorten a path inside the working directory, so that a copy of that runs elsewhere."""
+    prefix, path = reads.parts(text)
+    if Path(path).is_relative_to(Path.cwd()):
+        return f"{prefix}{Path(path).relative_to(Path.cwd())}"
+    return text
+
+
+def format_command(table: Table, path: Path, fleet: Fleet, device: str | None) -> str:
+    """Return the command that runs the experiment in ``path`` on real processes.
+
+    ``device`` is the kind that they compute on; None for a task that has no choice.
+    """
+    workers = fleet.workers
+    file = shlex.quote(make_relative(str(path), Reads()))
+    has_gpus = device not in (None, "cpu")
     if isinstance(ALGORITHMS.parse(table["algorithm"]), Gossip):
-        return (
-            f"torchrun --nproc-per-node {workers} -m offbeat run {file} --engine torch "
-            f'--fleet "{workers} real"\n'
-            "# On several machines, add torchrun's --nnodes and --rdzv-endpoint."
+        machines = count_machines(fleet)
+        ranks = f"--nproc-per-node {workers // machines}"
+        comment = "# On several machines, add torchrun's --nnodes and --rdzv-endpoint."
+        if machines > 1:
+            ranks += (
+                f' --nnodes {machines} --rdzv-backend c10d --rdzv-endpoint "${{MASTER_ADDR:?}}"'
+            )
+            comment = "# Run it on each machine, with the first one's address in MASTER_ADDR."
+        engine = f'"torch(device={device})"' if has_gpus else "torch"
+        command = (
+            f'torchrun {ranks} -m offbeat run {file} --engine {engine} --fleet "{workers} real"'
         )
-    code = [name for name in files.find_file_options(table) if name.endswith(".py")]
-    options = "".join(f" --task {shlex.quote(Path(name).name)}" for name in code)
-    return (
-        f'offbeat serve {file} --set "fleet={workers} real" --processes {workers}\n'
-        '# On several machines, replace --processes by --bind "tcp://*:5555" --keys FOLDER (see\n'
-        f"# offbeat keys), and start on each: offbeat join tcp://SERVER:5555 --keys FOLDER{options}"
-    )
+    else:
+        code = [name for name in files.find_file_options(table) if name.endswith(".py")]
+        options = "".join(f" --task {shlex.quote(Path(name).name)}" for name in code)
+        command = f'offbeat serve {file} --set "fleet={workers} real" --processes {workers}'
+        if has_gpus:
+            command += f' --set "engine=zmq(device={device})"'
+            options += f" --device {device}"
+        comment = (
+            '# On several machines, replace --processes by --bind "tcp://*:5555" --keys FOLDER, and'
+            f"\n# start on each: offbeat join tcp://SERVER:5555 --keys FOLDER{options}"
+        )
+    if device == "cpu":
+        comment += "\n# This trains on CPUs. For GPUs, pass --device cuda to advise."
+    return f"{command}\n{comment}"
 
 
-def format_loop(workload: Workload, setting: Setting, steps: int) -> str | None:
-    """Return the training loop of one rank; None for a method that needs a server."""
-    if not isinstance(ALGORITHMS.parse(setting.algorithm), Gossip):
+def format_loop(workload: Workload, setting: Setting, steps: int, replicas: int = 0) -> str | None:
+    """Return the training loop of one rank; None for a method that needs a server.
+
+    With ``replicas``, the model is sharded within each of that many groups of ranks.
+    """
+    method = ALGORITHMS.parse(setting.algorithm)
+    if not isinstance(method, Gossip):
         return None
     table = workload.describe_run(setting, steps, workload.seed)
-    arguments = ["model", "optimizer", repr(setting.algorithm)]
+    arguments = ["model", "optimizer", repr(table["algorithm"])]
     if "topology" in table:
-        arguments.append(repr(table["topology"]))
+        arguments.append(repr(files.rewrite_paths(table, make_relative)["topology"]))
     if setting.local_steps > 1:
         arguments.append(f"local_steps={setting.local_steps}")
-    lines = _format_optimizer(table["optimizer"])
+    lines = _format_sharding(replicas, workload.fleet.workers) if replicas else []
+    lines += _format_optimizer(table["optimizer"], setting.rate)
     lines.append(f"optimizer = offbeat.DistributedOptimizer({', '.join(arguments)})")
-    options = f"steps={steps}"
     if "scheduler" in table:
         lines += _format_scheduler(workload, table["scheduler"], steps)
-        options += ", scheduler=scheduler"
-    if setting.balance is not None:
-        weights = "samples" if "samples" in setting.balance else "equal"
-        lines += [
-            "batches = offbeat.BalancedBatchSampler(loader.batch_sampler, optimizer, "
-            f"weights={weights!r})",
-            "loader = torch.utils.data.DataLoader(loader.dataset, batch_sampler=batches, "
-            "collate_fn=loader.collate_fn)",
-        ]
-    size = workload.reference.resizable_batch
-    comment = f"  # {size} samples of this rank, shuffled" if size else ""
-    lines += [
-        f"for batch in optimizer.epoch(loader, {options}):{comment}",
-        "    optimizer.zero_grad()",
-        "    compute_loss(model, batch).backward()",
+    task = workload.reference.task
+    accumulate = task.task_data.accumulate if isinstance(task, TorchTask) else 1
+    lines += _format_loader(workload, setting, accumulate)
+    lines.append(f"for step in range(optimizer.run_step, {steps}):")
+    lines += _format_backward(accumulate)
+    if workload.clip is not None and not has_gradient_rounds(method):
+        lines.append(f"        torch.nn.utils.clip_grad_norm_(model.parameters(), {workload.clip})")
+    lines.append("        optimizer.step()")
+    if "scheduler" in table:
+        lines.append("    scheduler.step()")
+    return "\n".join([*lines, "optimizer.close()  # leaves the ranks' mean in the model"])
+
+
+def _format_sharding(replicas: int, workers: int) -> list[str]:
+    shape = replicas, workers // replicas
+    return [
+        "from torch.distributed.device_mesh import init_device_mesh",
+        "from torch.distributed.fsdp import fully_shard",
+        f"mesh = init_device_mesh(device.type, {shape}, mesh_dim_names=('replica', 'shard'))",
+        "fully_shard(model, mesh=mesh['shard'])",
     ]
-    if workload.clip is not None:
-        lines.append(f"    torch.nn.utils.clip_grad_norm_(model.parameters(), {workload.clip})")
-    lines += ["    optimizer.step()", "# Evaluate and save inside `with optimizer.averaged():`."]
-    return "\n".join(lines)
 
 
-def _format_optimizer(table: Table) -> list[str]:
-    if "groups" in table or ".py:" in table["name"]:
-        return [
-            "from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory",
-            "trained = {name: one for name, one in model.named_parameters() if one.requires_grad}",
-            f"optimizer = OptimizerFactory({table!r}).build(model, trained)",
-        ]
+def _format_optimizer(table: Table, rate: float) -> list[str]:
+    if "groups" in table or ":" in table["name"]:
+        scaling = ["for group in optimizer.param_groups:", f"    group['lr'] *= {rate}"]
+        return ["# Create your optimizer as before.", *(scaling if rate != 1 else [])]
     options = {key: tuple(one) if isinstance(one, list) else one for key, one in table.items()}
     return [f"optimizer = torch.optim.{_format_call(options, 'model.parameters()')}"]
+
+
+def _format_loader(workload: Workload, setting: Setting, accumulate: int) -> list[str]:
+    size = getattr(workload.reference.task, "batch", None) if workload.has_model else None
+    size = "len(data)" if size == "full" else size or "batch_size"
+    if size == "len(data)" or not workload.has_shuffled_data:
+        lines = [f"loader = DataLoader(data, {size}, shuffle=True)  # this rank's own data"]
+    elif setting.balance is None:
+        return [
+            f"loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, {size}))"
+        ]
+    else:
+        lines = [f"loader = DataLoader(data, {size}, sampler=DistributedSampler(data))"]
+    if setting.balance is not None:
+        options = "weights='samples'" if "samples" in setting.balance else "weights='equal'"
+        options += f", batches_per_step={accumulate}" if accumulate > 1 else ""
+        lines += [
+            f"batches = offbeat.BalancedBatchSampler(loader.batch_sampler, optimizer, {options})",
+            "loader = DataLoader(data, batch_sampler=batches)",
+        ]
+    return lines
+
+
+def _format_backward(accumulate: int) -> list[str]:
+    if accumulate == 1:
+        return [
+            "    for batch in optimizer.batches(loader):",
+            "        optimizer.zero_grad()",
+            "        compute_loss(model, batch).backward()",
+        ]
+    return [
+        f"    for *others, last in optimizer.batches(loader, accumulate={accumulate}):",
+        "        optimizer.zero_grad()",
+        "        with optimizer.no_sync():",
+        "            for batch in others:",
+        f"                (compute_loss(model, batch) / {accumulate}).backward()",
+        f"        (compute_loss(model, last) / {accumulate}).backward()",
+    ]
 
 
 def _format_scheduler(workload: Workload, table: Table, steps: int) -> list[str]:
@@ -98,12 +169,30 @@ def _format_scheduler(workload: Workload, table: Table, steps: int) -> list[str]
         return [f"scheduler = torch.optim.lr_scheduler.{call}"]
     if table["name"] == "cosine":
         table.setdefault("total", steps / per_epoch if per_epoch else steps)
+        if per_epoch is None and table["total"] == steps > table.get("warmup", 0):
+            return _format_cosine(table)
     bound = f"steps_per_epoch={per_epoch}"
     if table["name"] not in SCHEDULES:
         bound += ", lr=optimizer.defaults['lr']"
     return [
         f"rates = offbeat.LRSchedule({_format_call(table)!r}).bind({bound})",
         "scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rates.factor(step))",
+    ]
+
+
+def _format_cosine(table: Table) -> list[str]:
+    warmup, final, scale = table.get("warmup", 0), table.get("final", 0), table.get("scale", 1)
+    position = f"max(0, step - {warmup:.9g})" if warmup else "step"
+    factor = f"(1 + math.cos(math.pi * {position} / {table['total'] - warmup:.9g})) / 2"
+    if final:
+        factor = f"({final} + {1 - final:.9g} * {factor})"
+    if warmup:
+        factor = f"min(1, (step + 1) / {warmup:.9g}) * {factor}"
+    if scale != 1:
+        factor = f"{scale} * {factor}"
+    return [
+        f"rate = lambda step: {factor}",
+        "scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)",
     ]
 
 

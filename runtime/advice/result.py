@@ -1,22 +1,19 @@
-"""The outcome of ``advise``: its ranking and verdict, as text and as a page."""
+"""The outcome of ``advise``: its ranking and its verdict."""
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
-from html import escape
 from pathlib import Path
-from statistics import fmean
 
+from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.advice.candidates import MIN_GAIN, Candidate
-from offbeat.runtime.advice.trials import find_metric, get_loss
-from offbeat.runtime.report import report
-from offbeat.runtime.report.collection import RunCollection
-from offbeat.runtime.report.recorded import RecordedRun
-from offbeat.runtime.studies.lines import Table
-from offbeat.runtime.studies.table import build_row
+from offbeat.runtime.advice.search import Search
+from offbeat.runtime.advice.trials import find_metric
+from offbeat.runtime.advice.workload import REFERENCE, Workload
+from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
+from offbeat.runtime.experiment.memory import estimate_memory
+from offbeat.runtime.studies.plan import format_gigabytes
 from offbeat.workers.fleet.fleet import Fleet
-
-NO_CONVERGENCE = "This ranking is by time per sample, and says nothing about convergence."
 
 
 @dataclass
@@ -25,10 +22,10 @@ class Advice:
 
     Args:
         verdict: The conclusion, in a few sentences.
-        ranking: All candidates, the best first. Each has a ``name``, its ``seconds`` to the target,
-            ``is_confirmed``, and the ``reason`` why it left the race.
-        reference: The candidate "allreduce".
-        winner: The advised candidate; None if none was confirmed.
+        ranking: All candidates, the advised one first. Each has a ``name``, its ``steps`` and
+            ``seconds`` for the whole job, ``is_confirmed`` by trials, and otherwise a ``reason``.
+        reference: The candidate "allreduce", which stands for DDP.
+        winner: The advised candidate.
         fleet: The simulated fleet, with what was measured.
         notes: What was assumed, and warnings.
         page: The HTML page.
@@ -40,7 +37,7 @@ class Advice:
     verdict: str
     ranking: list[Candidate]
     reference: Candidate
-    winner: Candidate | None
+    winner: Candidate
     fleet: Fleet
     notes: list[str]
     page: Path
@@ -52,77 +49,95 @@ class Advice:
         """Return the ranking as rows of text, after their headings. "~" marks an estimate."""
         rows = [["method", "outcome", "s per batch", "local steps", "lr", "seconds", "speed-up"]]
         for one in self.ranking:
-            outcome = f"reached the target in {one.steps:,} steps" if one.is_confirmed else ""
-            row = [one.name, outcome or one.reason or "not trained", "", "", "", "", ""]
+            row = [one.name, one.reason or f"needs {one.steps:,} steps", "", "", "", "", ""]
             if math.isfinite(one.batch_s):
                 row[2:4] = f"{one.batch_s:.3g}", str(one.settings[0].local_steps)
-            if math.isfinite(one.seconds):
-                mark = "" if one.is_confirmed else "~"
+            if one.lines:
                 row[4] = f"{one.lines[0]['settings']['optimizer']['lr']:.3g}"
-                row[5] = mark + _format_seconds(one.seconds)
+            if math.isfinite(one.seconds):
+                mark = "~" if one.lines and not one.is_confirmed else ""
+                row[5] = mark + format_number(one.seconds)
                 row[6] = f"{mark}{self.reference.seconds / one.seconds:.2f}"
             rows.append(row)
-        return rows if self.reference.lines else [row[:4] for row in rows]
+        return rows
 
     def __repr__(self) -> str:
         return "\n\n".join(filter(None, [self.verdict, self.command, self.code, str(self.page)]))
 
 
-def _format_seconds(seconds: float) -> str:
-    return f"{seconds:,.0f}" if seconds >= 100 else f"{seconds:.3g}"
+def format_number(number: float) -> str:
+    """Return at least three digits, without an exponent for a large number."""
+    return f"{number:,.0f}" if number >= 100 else f"{number:.3g}"
 
 
-def judge_candidates(
-    candidates: Sequence[Candidate], spread: float, is_complete: bool
-) -> tuple[Candidate | None, str]:
-    """Return the advised candidate and the verdict. All-reduce, the first, wins a tie.
+def _format_duration(seconds: float) -> str:
+    for name, unit_s in (("days", 86400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{format_number(seconds / unit_s)} {name}"
+    return f"{format_number(seconds)} s"
 
-    Args:
-        candidates: The results of a search.
-        spread: By what share the measured times varied.
-        is_complete: Whether the budget covered the search.
-    """
-    reference = candidates[0]
-    too_small = "The budget was too small to tell which method is best. Allow more minutes."
-    confirmed = sorted((one for one in candidates if one.is_confirmed), key=lambda c: c.seconds)
-    if not is_complete and len(confirmed) < 2:
-        return None, too_small if reference.lines else f"{too_small} {NO_CONVERGENCE}"
-    best = confirmed[0]
-    tied = []
-    for one in confirmed:
-        noise = math.hypot(best.uncertainty, one.uncertainty)
-        if one.seconds <= best.seconds * max(MIN_GAIN, 1 + spread, 1 + noise):
-            tied.append(one.name)
-    winner = reference if reference.name in tied else best
-    target = fmean(map(get_loss, reference.lines))
-    goal = f"a {find_metric(reference.lines[0]).replace('_', ' ')} of {target:.4g}"
-    reaches = f"It reaches {goal} in {_format_seconds(winner.seconds)} s"
-    opening = "Use" if is_complete else f"{too_small} So far, the best is"
-    if winner is reference:
-        verdict = f"{opening} plain DDP, which is allreduce. {reaches}"
-        verdict += ", and no other method was clearly sooner."
+
+def choose_for_loop(search: Search) -> Candidate:
+    """Return the winner, unless one replica per machine is better. Only a loop can run that."""
+    merged = search.merged
+    winner = search.winner
+    return merged if merged and MIN_GAIN * merged.seconds < winner.seconds else winner
+
+
+def describe_memory(candidate: Candidate, workload: Workload) -> str:
+    """Return the memory that a candidate adds to a rank's loop, or that its server needs."""
+    method = ALGORITHMS.parse(candidate.settings[0].algorithm)
+    workers = workload.fleet.workers
+    if not isinstance(method, Gossip):
+        server = estimate_memory("server", method, workload.parameters, workers=workers)
+        return f"The server of {candidate.name} needs about {format_gigabytes(server)} GB."
+    shard_bytes = 4 * workload.parameters * (candidate.replicas or workers) / workers
+    neighbours = math.ceil(math.log2(workers))  # in the default graph
+    memory = estimate_loop_memory(method, neighbours=neighbours)
+    gpu, host = (format_gigabytes(shard_bytes * models) for models in (memory.gpu, memory.host))
+    return f"In a rank's loop, {candidate.name} adds {gpu} GB on the GPU and {host} GB on the host."
+
+
+def describe_verdict(search: Search, workload: Workload) -> str:
+    """Return what to use, how sure that is, and what could still be gained."""
+    winner = search.winner
+    setting = winner.settings[0]
+
+    def compare(candidate: Candidate) -> str:
+        return f"{search.plain[0].seconds / candidate.seconds:.1f} times as fast as DDP"
+
+    job = f"{winner.steps:,} steps take {_format_duration(winner.seconds)}"
+    if setting == REFERENCE:
+        sentences = [f"Use plain DDP, which is allreduce. Your {job}."]
+    elif not winner.lines:
+        sentences = [f"Use {winner.name}, with DDP's settings. Your {job}: {compare(winner)}."]
+        if not workload.has_shuffled_data and winner.name.startswith("async-"):
+            sentences.append("On non-IID data it may need a longer run for DDP's loss.")
     else:
-        speed_up = reference.seconds / winner.seconds
-        verdict = f"{opening} {winner.name}. {reaches}, {speed_up:.1f} times sooner than DDP."
-    if len(tied) > 1:
-        tied.remove(winner.name)
-        verdict += f" It ties with {' and '.join(tied)}, within the noise of seeds and timings."
-    return winner, verdict
-
-
-def render_page(advice: Advice, task: Table) -> str:
-    """Return the report of each candidate's best runs, below the verdict and the ranking."""
-    runs = []
-    for one in advice.ranking:
-        for line in one.lines:
-            shown = line | {"settings": {"task": task, **line["settings"]}}
-            seed = line["settings"]["seed"]
-            runs.append(RecordedRun({"method": one.name}, seed, shown, build_row(line, None)))
-    data = report.describe_collection(RunCollection(runs, notes=advice.notes), "Advice")
-    rows = ""
-    for index, row in enumerate(advice.tabulate()):
-        tag = "td" if index else "th"
-        rows += "<tr>" + "".join(f"<{tag}>{escape(text)}</{tag}>" for text in row) + "</tr>"
-    blocks = "".join(f"<pre>{escape(one)}</pre>" for one in (advice.command, advice.code) if one)
-    preface = f"<h2>{escape(advice.verdict)}</h2><table>{rows}</table>{blocks}"
-    return report.render_page(data, f'<section class="advice">{preface}</section>')
+        name = setting.name if setting.balance else setting.algorithm
+        local = f" with {setting.local_steps} local steps" if setting.local_steps > 1 else ""
+        metric = find_metric(winner.lines[0]).replace("_", " ")
+        sentences = [
+            f"Use {name}{local}. Its {job}: {compare(winner)}.",
+            f"It reached the {metric} of DDP's {search.steps:,} steps with "
+            f"{winner.steps / workload.steps:.2f} times the samples.",
+        ]
+        if search.steps < workload.steps:
+            sentences.append(f"That is assumed to hold for your {workload.steps:,} steps.")
+        if winner is not search.safe and search.safe is not search.plain[0]:
+            sentences.append(f"The safe choice, {search.safe.name}, is {compare(search.safe)}.")
+    if (merged := choose_for_loop(search)) is not winner:
+        sentences[0] = (
+            f"Use {merged.settings[0].name} with one replica per machine or site. That is "
+            f"{compare(merged)}, and needs your own loop. Without one, use"
+        ) + sentences[0].removeprefix("Use")
+    if search.rivals and not search.steps:
+        fastest_s = min(one.batch_s for one in search.rivals)
+        rival = next(one for one in search.rivals if one.batch_s <= MIN_GAIN * fastest_s)
+        if (gain := merged.batch_s / rival.batch_s) >= MIN_GAIN:
+            sentences.append(
+                f"{rival.name} takes its steps another {gain:.1f} times as fast, but may need more."
+            )
+    elif search.steps and winner is search.safe:
+        sentences.append(f"No other method was clearly sooner in trials of {search.steps:,} steps.")
+    return " ".join(filter(None, [*sentences, search.ending]))

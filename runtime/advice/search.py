@@ -1,268 +1,174 @@
-"""Tunes the candidates by successive halving, and finds their times to all-reduce's loss.
+"""Spends the budget on the methods that trade samples for time.
 
-Every trial has a whole schedule of its own length, so only final losses are compared. All-reduce's
-losses at several lengths are the yardstick: a trial that ends where all-reduce does with half its
-steps is taken to need twice its own time.
+It compares them in short runs, and then in ever longer ones up to the user's length. The order of
+the trials does not depend on the budget, and only a finished length changes the result. So a
+larger budget continues a smaller one.
+
+A study's ``[tune]`` is a different search: it chooses among given values for runs of one length,
+in parallel and without a budget. This one looks for the length that reaches a target.
 """
 
 import math
-from collections.abc import Sequence
-from contextlib import suppress
-from statistics import fmean, stdev
+from dataclasses import replace
 
-import numpy as np
-
-from offbeat.core.errors import ConfigError, Diverged
-from offbeat.runtime.advice.candidates import MIN_GAIN, Candidate, time_batch
-from offbeat.runtime.advice.trials import OutOfTime, Trials, find_metric, get_loss
-from offbeat.runtime.advice.workload import IDLE_RATE, REFERENCE, Setting
-from offbeat.runtime.studies.lines import Line
+from offbeat.core.limits import find_memory_limit
+from offbeat.runtime.advice.candidates import (
+    MIN_GAIN,
+    RIVALS,
+    Candidate,
+    choose_candidate,
+    time_rival,
+    time_safe_methods,
+)
+from offbeat.runtime.advice.cluster import merge_regions
+from offbeat.runtime.advice.comparison import Comparison
+from offbeat.runtime.advice.timing import complete_fixed_cost, time_step
+from offbeat.runtime.advice.trials import OutOfTime, Trials
+from offbeat.runtime.advice.workload import REFERENCE
 
 MIN_STEPS = 32
-USUAL_TRIALS = 100  # the cost of a whole search, in trials of half the length
-MIN_TRIALS = 15  # with a smaller budget, nothing is trained
-TUNING_SHARE = 0.6  # of the budget that is left after the measurements
-MAX_DOUBLINGS = 8  # of a learning rate, in each direction
-RATE_MARGIN = 0.15  # of what all-reduce gains by doubling its steps
-HOPELESS = 2.0  # times the best estimate, beyond which a rate is not tuned again
-FRESH_SEEDS = 1, 2, 3  # offsets from the tuning seed
-FINALISTS = 3
-FINALIST_MARGIN = 1.25  # an estimate may be too long by this factor
-MAX_LENGTHS = 4  # that a finalist tries
-MAX_STRETCH = 8  # of all-reduce's steps
-
-
-def choose_length(trials: Trials, step_s: float) -> int | None:
-    """Return the user's steps, halved until a search fits the budget; None if none does."""
-    workload = trials.workload
-    lengths = [max(workload.steps, MIN_STEPS)]
-    while lengths[0] >= 2 * MIN_STEPS:
-        lengths.insert(0, lengths[0] // 2)
-    left_s = trials.budget_s - trials.spent_s
-    if MIN_TRIALS * lengths[0] / 2 * workload.fleet.workers * step_s > left_s:
-        return None
-    idle = REFERENCE._replace(rate=IDLE_RATE)
-    trials.train(idle, 2)  # the first run of a process is slow
-    chosen = lengths[0]
-    for length in lengths[1:]:
-        if USUAL_TRIALS * trials.train(idle, length // 2)["wall_s"] > left_s:
-            break
-        chosen = length
-    return chosen
+MIN_TRIALS = 8  # of one length, if the first rival wins at once
+TRIALS_PER_RIVAL = 4  # that are added if none does
+GROWTH = 2.5  # of the cost from one length to the next, with a margin
+KEPT_RIVALS = 3  # of those that were trained at a length
+WORKER_BYTES = 80  # per parameter in the simulator: about twenty copies, for motef with Adam
 
 
 class Search:
-    """Fills in the results of ``candidates``, of which the first is all-reduce.
+    """What is known of all candidates. It starts with the answer of the clock.
 
     Attributes:
-        steps: The length of the all-reduce run whose final loss is the target.
-        is_complete: Whether the budget covered every trial.
+        plain: The methods that learn like DDP, which is the first.
+        safe: The best of those.
+        merged: The best of those with one replica per machine or site, if the fleet has any.
+        rivals: The other methods.
+        steps: The longest finished length; 0 before the first.
+        ending: Why the search ended early, and what to do about it.
     """
 
-    def __init__(self, trials: Trials, candidates: Sequence[Candidate], steps: int) -> None:
-        self.steps = steps
-        self.is_complete = False
+    def __init__(self, trials: Trials) -> None:
         self._trials = trials
-        self._reference = candidates[0]
-        self._rivals = [one for one in candidates[1:] if not one.reason]
-        self._rivals.sort(key=lambda one: one.batch_s)
-        self._yardstick: list[float] = []  # all-reduce's loss after steps, steps / 2, ...
+        self._workload = workload = trials.workload
+        self._spread = (workload.fleet.costs.spread if workload.fleet.costs else None) or 0.0
+        self.plain = time_safe_methods(trials)
+        self.safe = choose_candidate(self.plain, self._spread)
+        regions = merge_regions(workload.fleet, workload.parameters)
+        self.merged = choose_candidate(time_safe_methods(trials, regions)) if regions else None
+        self.rivals: list[Candidate] = []
+        self.steps = 0
+        self.ending = ""
+        self._needed_s = 0.0  # the budget that would finish the present length
+        self._racing: list[int] = []  # among the rivals
+        # On non-IID data, a method that prefers fast workers has to show what it learns.
+        self._doubted: Candidate | None = None
+        if not workload.has_shuffled_data and self.safe.name.startswith("async-"):
+            self._doubted = self.safe
+
+    @property
+    def winner(self) -> Candidate:
+        """The safe answer, unless a confirmed rival is clearly sooner."""
+        confirmed = [one for one in self.rivals if one.is_confirmed]
+        return choose_candidate([self.safe, *confirmed], self._spread)
 
     def run(self) -> None:
-        """Tune and confirm until the result is known or the budget is spent."""
+        """Compare until the result is known or the budget is spent."""
         trials = self._trials
-        is_tuned = False
-        with suppress(OutOfTime):
-            tuning_limit_s = trials.spent_s + TUNING_SHARE * (trials.budget_s - trials.spent_s)
-            trials.limit_s = trials.budget_s
-            self._tune_reference()
-            trials.limit_s = tuning_limit_s
-            with suppress(OutOfTime):
-                self._halve()
-                is_tuned = True
-            trials.limit_s = trials.budget_s
-            self._confirm_finalists()
-            self.is_complete = is_tuned
-        trials.limit_s = math.inf
-        for candidate in (self._reference, *self._rivals):
-            candidate.batch_s = time_batch(trials, candidate.settings[0])
-            if not (candidate.is_confirmed or candidate.reason):
-                candidate.reason = "the budget ran out"
+        trials.limit_s = trials.budget_s
+        self._needed_s = TRIALS_PER_RIVAL * trials.spent_s
+        try:
+            self._screen_rivals()
+            self.ending = self._find_obstacle() or self._compare_lengths()
+        except OutOfTime:
+            is_underrated = self._needed_s <= trials.budget_s
+            minutes = math.ceil((2 * trials.budget_s if is_underrated else self._needed_s) / 60)
+            goal = "Trials of twice the length" if self.steps else "Trials of the other methods"
+            if len(self.rivals) < len(RIVALS):
+                goal = "Timings of the other methods"
+            self.ending = f"{goal} need about --minutes {max(1, minutes)}."
 
-    def _measure_loss(self, setting: Setting, steps: int) -> float:
-        return get_loss(self._trials.train(setting, _round_steps(setting, steps)))
+    def _screen_rivals(self) -> None:
+        complete_fixed_cost(self._trials)
+        limit_s = (self.plain[0] if self._doubted else self.safe).batch_s
+        for variants in RIVALS:
+            rival = time_rival(self._trials, variants)
+            if MIN_GAIN * rival.batch_s <= limit_s:
+                self._racing.append(len(self.rivals))
+                rival.reason = "not trained"
+            rival.reason = rival.reason or "ruled out by the clock"
+            self.rivals.append(rival)
 
-    def _tune_rate(self, setting: Setting, steps: int) -> Setting:
-        """Halve the learning rate while that lowers the loss, or else double it."""
-        best = setting
-        # A higher rate is nearer to divergence, so it must gain more than noise does.
-        noise = RATE_MARGIN * (self._yardstick[1] - self._yardstick[0]) if self._yardstick else 0.0
-        for factor, margin in ((0.5, 0.0), (2.0, noise)):
-            for _ in range(MAX_DOUBLINGS):
-                trial = best._replace(rate=best.rate * factor)
-                loss = self._measure_loss(best, steps)
-                if math.isfinite(loss) and self._measure_loss(trial, steps) >= loss - margin:
-                    break
-                best = trial
-            if best != setting:
-                break
-        return best
+    def _find_obstacle(self) -> str:
+        """Return why nothing is trained, or "" if it is."""
+        workload = self._workload
+        if not (self._racing or self._doubted):
+            return "No other method takes clearly less time per sample, so none was trained."
+        if not workload.has_model:
+            return "To try the other methods, pass the model in place of its size."
+        needed = WORKER_BYTES * workload.parameters * workload.fleet.workers
+        if needed > find_memory_limit():
+            return f"Trials of the other methods need {math.ceil(needed / 1e9):,} GB of memory."
+        return ""
 
-    def _tune_reference(self) -> None:
-        setting = self._tune_rate(REFERENCE, self.steps // 4)
-        if math.isfinite(self._measure_loss(setting, self.steps // 4)):
-            setting = self._tune_rate(setting, self.steps)
-        line = self._trials.train(setting, self.steps)
-        if math.isinf(get_loss(line)):
-            raise Diverged(
-                "advise: no candidate can be ranked, because even allreduce diverged at every "
-                f"learning rate down to {line['settings']['optimizer']['lr']:.3g}. Check the loss "
-                "and the scale of the data, or pass an optimizer with a far lower lr."
-            )
-        planned = self.steps
-        while self._measure_loss(setting, self.steps // 2) <= get_loss(line):
-            if self.steps < MIN_STEPS // 2:
-                raise ConfigError(
-                    f"advise: the {find_metric(line)} does not fall in {planned:,} steps of "
-                    "allreduce, so there is no target. Check the model and the optimizer, or allow "
-                    "more steps and minutes."
-                )
-            self.steps //= 2
-            line = self._trials.train(setting, self.steps)
-        if self.steps < planned:
-            self._trials.workload.notes.append(
-                f"allreduce is no better after {planned:,} steps than after {self.steps:,}."
-            )
-        self._record(self._reference, setting, self.steps, [line])
-        self._yardstick = [get_loss(line)]
-        for divisor in (2, 4, 8):
-            loss = self._measure_loss(setting, self.steps // divisor)
-            if math.isinf(loss):  # a shorter warm-up may need a lower rate
-                loss = line["curve"][find_metric(line)][0]
-            if divisor == 2 or loss > self._yardstick[-1]:
-                self._yardstick.append(loss)
-
-    def _estimate_stretch(self, excess: float) -> float:
-        """Return by what factor a run must be longer, if it ends ``excess`` above the target."""
-        excesses = np.array(self._yardstick) - self._yardstick[0]
-        if excess < 0:
-            doublings = max(-1.0, excess / excesses[1])
-        elif excess > excesses[-1]:
-            doublings = (len(excesses) - 1) * excess / excesses[-1]
-        else:
-            doublings = np.interp(excess, excesses, range(len(excesses)))
-        return float(2 ** min(doublings, 30))
-
-    def _estimate_seconds(self, setting: Setting, steps: int) -> float:
-        line = self._trials.train(setting, _round_steps(setting, steps))
-        if math.isinf(loss := get_loss(line)):
-            return math.inf
-        return float(line["final"]["time_s"] * self._estimate_stretch(loss - self._yardstick[0]))
-
-    def _halve(self) -> None:
-        """Run all variants briefly, and the better ones for twice and four times as long."""
-        rate = self._reference.settings[0].rate
-        for candidate in self._rivals:
-            candidate.settings = [one._replace(rate=one.rate * rate) for one in candidate.settings]
-        for divisor in (4, 2, 1):
-            steps = self.steps // divisor
-            racing = [one for one in self._rivals if not one.reason]
-            for candidate in racing:
-                self._advance(candidate, steps)
-            self._rivals.sort(key=lambda one: one.seconds)
-            if divisor == 2:  # the shortest runs are unfair to local steps, so no method left there
-                racing.sort(key=lambda one: one.seconds)
-                for candidate in racing[max(FINALISTS, len(racing) // 2) :]:
-                    candidate.reason = candidate.reason or f"behind after {steps:,} steps"
-
-    def _advance(self, candidate: Candidate, steps: int) -> None:
-        """Rank a candidate's variants at this length, and keep the better half."""
-        ranked = sorted(candidate.settings, key=lambda one: self._estimate_seconds(one, steps))
-        seconds = self._estimate_seconds(ranked[0], steps)
-        best_s = min(one.seconds for one in self._rivals)
-        is_contender = steps == self.steps and seconds < HOPELESS * best_s
-        if not candidate.lines or is_contender or math.isinf(seconds):
-            rate = self._tune_rate(ranked[0], steps).rate
-            ranked = [one._replace(rate=rate) for one in ranked]
-        best = ranked[0]
-        candidate.settings = ranked[: math.ceil(len(ranked) / 2)]
-        candidate.seconds = self._estimate_seconds(best, steps)
-        candidate.steps = _round_steps(best, steps)
-        if math.isinf(candidate.seconds):
-            candidate.reason = "diverged at every learning rate"
-        else:
-            candidate.lines = [self._trials.train(best, candidate.steps)]
-
-    def _confirm_finalists(self) -> None:
-        reference = self._reference
-        setting, lines = self._train_fresh(reference.settings[0], self.steps)
-        if not lines:
-            raise Diverged(
-                "advise: allreduce diverges on fresh seeds. Check the loss and the data."
-            )
-        self._record(reference, setting, self.steps, lines)
-        reference.is_confirmed = True
-        best_s = reference.seconds
-        finalists = [one for one in self._rivals if one.lines and not one.reason]
-        for candidate in sorted(finalists, key=lambda one: one.seconds):
-            if candidate.seconds > FINALIST_MARGIN * best_s:
-                candidate.reason = f"behind after {candidate.steps:,} steps"
-                continue
-            self._confirm(candidate, best_s)
-            if candidate.is_confirmed:
-                best_s = min(best_s, candidate.seconds)
-
-    def _confirm(self, candidate: Candidate, best_s: float) -> None:
-        """Find a short run whose mean loss on the fresh seeds is at most that of all-reduce."""
-        setting = candidate.settings[0]
-        wanted = candidate.steps * candidate.seconds / candidate.lines[0]["final"]["time_s"]
-        targets = [get_loss(line) for line in self._reference.lines]
-        missed = 0
-        for _ in range(MAX_LENGTHS):
-            steps = _round_steps(setting, min(wanted, MAX_STRETCH * self.steps))
-            setting, lines = self._train_fresh(setting, steps)
-            if not lines:
-                break
-            excesses = [get_loss(line) - one for line, one in zip(lines, targets, strict=True)]
-            stretch = self._estimate_stretch(fmean(excesses))
-            if stretch <= 1:
-                self._record(candidate, setting, steps, lines)
-                candidate.is_confirmed = True
-                error = stdev(excesses) / math.sqrt(len(excesses))
-                candidate.uncertainty = self._estimate_stretch(error) - 1
+    def _compare_lengths(self) -> str:
+        """Finish one length after the other, and return why it stopped before the user's."""
+        trials = self._trials
+        lengths = [max(self._workload.steps, MIN_STEPS)]
+        while lengths[0] >= 2 * MIN_STEPS:
+            lengths.insert(0, lengths[0] // 2)
+        trial_s = lengths[0] * self._workload.fleet.workers * time_step(trials)
+        least_s = MIN_TRIALS * trial_s
+        likely_s = least_s + TRIALS_PER_RIVAL * len(self._racing) * trial_s
+        ending = ""
+        for steps in lengths:
+            start_s = trials.spent_s
+            self._needed_s = start_s + likely_s
+            if start_s + least_s > trials.budget_s:
+                raise OutOfTime
+            comparison = Comparison(trials, steps)
+            if math.isinf(comparison.target):  # a longer warm-up may help
+                ending = f"But DDP itself diverged in {steps:,} steps. Lower the learning rate."
+            elif comparison.is_improving:
+                ending = ""
+                self._compare(comparison)
             else:
-                missed = steps
-                stretch *= math.sqrt(MIN_GAIN)  # further steps gain less than the earlier ones
-            wanted = max(steps * min(stretch, 2), missed * MIN_GAIN, missed + setting.local_steps)
-            if candidate.is_confirmed:
-                if MIN_GAIN * wanted > candidate.steps:
-                    return
-                continue
-            self._record(candidate, setting, steps, lines)
-            candidate.seconds *= stretch
-            if candidate.seconds > FINALIST_MARGIN * best_s:
-                break
-        if not candidate.is_confirmed:
-            outcome = "missed the target" if lines else "diverged"
-            candidate.reason = f"{outcome} on fresh seeds, with {steps:,} steps"
+                return (
+                    f"DDP's loss does not fall from {steps // 2:,} to {steps:,} steps, so the "
+                    "trials ended there. Check the learning rate and the length of your run."
+                )
+            least_s = (trials.spent_s - start_s) / 2
+            likely_s = GROWTH * (trials.spent_s - start_s)
+        return ending
 
-    def _train_fresh(self, setting: Setting, steps: int) -> tuple[Setting, list[Line]]:
-        """Run the fresh seeds, at a lower rate if one diverges; no lines if that does not help."""
-        for factor in (1, 0.5, 0.25):
-            lowered = setting._replace(rate=setting.rate * factor)
-            lines = [self._trials.train(lowered, steps, offset) for offset in FRESH_SEEDS]
-            if all(math.isfinite(get_loss(line)) for line in lines):
-                return lowered, lines
-        return setting, []
+    def _compare(self, comparison: Comparison) -> None:
+        """Make the trials of one length, and only then replace the results."""
+        lines = comparison.train_fresh(REFERENCE, comparison.steps)
+        lines = [line for line in lines if "error" not in line]
+        plain = [replace(self.plain[0], lines=lines, is_confirmed=bool(lines)), *self.plain[1:]]
+        if self._doubted is not None:
+            plain = [self._verify(comparison, one) for one in plain]
+        trusted = [one for one in plain if one.is_confirmed or not one.lines]
+        safe = choose_candidate(trusted, self._spread)
+        found = comparison.rank([self.rivals[index] for index in self._racing], safe.seconds)
 
-    @staticmethod
-    def _record(candidate: Candidate, setting: Setting, steps: int, lines: list[Line]) -> None:
-        candidate.settings = [setting]
-        candidate.steps = steps
-        candidate.lines = lines
-        candidate.seconds = fmean(line["final"]["time_s"] for line in lines)
+        self.plain = plain
+        self.safe = safe
+        self.steps = comparison.steps
+        for index, rival in zip(self._racing, found, strict=True):
+            self.rivals[index] = rival
+        trained = [index for index in self._racing if self.rivals[index].lines]
+        trained.sort(key=lambda index: self.rivals[index].seconds)
+        for index in trained[KEPT_RIVALS:]:
+            rival = self.rivals[index]
+            if rival.name != "async-diloco" and not rival.is_confirmed:  # short runs underrate it
+                rival.reason = f"behind after {self.steps:,} steps"
+                self._racing.remove(index)
 
-
-def _round_steps(setting: Setting, steps: float) -> int:
-    """Return the length in whole rounds."""
-    return setting.local_steps * max(1, round(steps / setting.local_steps))
+    def _verify(self, comparison: Comparison, candidate: Candidate) -> Candidate:
+        """Return a safe method with what is known of it on non-IID data."""
+        assert self._doubted is not None
+        if candidate.name == self._doubted.name:
+            found = comparison.estimate(self._doubted, math.inf)
+            return comparison.confirm(found, self.plain[0].seconds) if found.steps else found
+        if candidate.steps and candidate.name.startswith("async-"):
+            return replace(candidate, steps=0, reason="not trained")
+        return candidate

@@ -1,6 +1,7 @@
 """What the user trains, and the experiment in which a candidate trains it."""
 
 import math
+import re
 from collections.abc import Mapping
 from inspect import signature
 from typing import Any, NamedTuple
@@ -10,22 +11,28 @@ import numpy as np
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.advice.cluster import adapt_fleet
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.components import fleet_table, make_fleet, make_part
-from offbeat.runtime.experiment.evaluation import evaluates_subsets
+from offbeat.runtime.experiment.components import (
+    component_to_table,
+    fleet_table,
+    make_fleet,
+    make_part,
+)
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.fitting import needs_topology
 from offbeat.runtime.experiment.loading import KEYS, from_table
 from offbeat.runtime.experiment.momentum import suggest_momentum
 from offbeat.runtime.experiment.training import (
     find_optimizer_use,
+    has_gradient_rounds,
     has_unequal_jobs,
 )
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
 from offbeat.workers.fleet.fleet_file import expand_file
 from offbeat.workers.schedules import SCHEDULES
-from offbeat.workers.tasks import Task
+from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.contract import WORK, iter_layers
 from offbeat.workers.work.optimizers.factories import find_class
@@ -34,9 +41,8 @@ DEFAULT_OPTIMIZER = "AdamW(lr=0.001)"
 DEFAULT_TOPOLOGY = "one-peer-exponential"
 DEFAULT_STEPS = 1024
 WARMUP_SHARE = 0.05  # of the default schedule
-EVALUATIONS = 6  # per trial, for its curve
-EVALUATED_SAMPLES = 512
-IDLE_RATE = 1e-6  # a factor of the learning rate at which a timed run cannot diverge
+PARAMETER_COUNT = re.compile(r"(\d[\d_]*(?:\.\d+)?(?:e\+?\d\d?)?) ?([kmbt]?)", re.IGNORECASE)
+MAX_PARAMETERS = 1e14
 USED_KEYS = "task", "optimizer", "scheduler", "weight_decay", "stop", "seed", "topology"
 RATE_OPTIONS = "lr", "max_lr", "base_lr", "eta_min"
 BUILT_IN_LENGTHS = "warmup", "total", "milestones"
@@ -69,10 +75,13 @@ class Workload:
     """The task, optimiser, schedule and fleet that all candidates share.
 
     Args:
-        table: An experiment's settings. A scheduler of "" is a constant learning rate.
+        table: An experiment's settings. A scheduler of "" is a constant learning rate. The task
+            may be a count of parameters.
 
     Attributes:
         steps: The steps of the user's all-reduce run, to which the schedule refers.
+        parameters: The size of the model.
+        has_model: Whether there is a task to train, and not only a size.
         has_speeds: Whether the fleet states its step time.
         notes: What was assumed.
 
@@ -87,6 +96,12 @@ class Workload:
         given = {key: one for key, one in table.items() if key in USED_KEYS or key not in KEYS}
         if "optimizer" not in given:
             self.notes.append(f"Assuming the optimiser {DEFAULT_OPTIMIZER}. Pass your own.")
+        if "stop" not in given:
+            self.notes.append(f"Assuming {DEFAULT_STEPS:,} steps. Pass the length of your run.")
+        count = _read_parameter_count(given["task"])
+        self.has_model = count is None
+        if count is not None:
+            given["task"] = "quadratic"  # on which the other settings are validated
         if given.get("scheduler") == "":
             del given["scheduler"]
         given = {"optimizer": DEFAULT_OPTIMIZER, "stop": {"steps": DEFAULT_STEPS}, **given}
@@ -98,6 +113,7 @@ class Workload:
         if others or not isinstance(self.topology, str | Mapping):
             raise ConfigError("topology: advise takes one graph, by its name or its file.")
         self.task = given["task"]
+        self.parameters = count or self.reference.task.dim
         self.seed = self.reference.seed
         self._tasks: dict[int, Task] = {self.seed: self.reference.task}
         self.steps = self._count_steps()
@@ -113,6 +129,14 @@ class Workload:
             self.notes.append(f"Assuming a warm-up of {WARMUP_SHARE:.0%} and a cosine schedule.")
         *_, rule = iter_layers(make_part(WORK, table.get("work", "gradient"), seed=self.seed))
         self.clip: float | None = getattr(rule, "clip", None)
+
+    @property
+    def has_shuffled_data(self) -> bool:
+        """Whether all workers' samples are alike. A task without a partition is taken to be so."""
+        task = self.reference.task
+        if isinstance(task, TorchTask):
+            return task.task_data.clients is None and task.data_division.options.partition == "iid"
+        return bool(component_to_table(task).get("partition", "iid") == "iid")
 
     def _count_steps(self) -> int:
         ends = self.reference.ends
@@ -131,7 +155,12 @@ class Workload:
     def describe_method(self, setting: Setting) -> Table:
         """Return a setting's ``algorithm``, with its ``topology`` and ``balance`` if it has any."""
         table: Table = {"algorithm": setting.algorithm}
-        if needs_topology(ALGORITHMS.parse(setting.algorithm)):
+        method = ALGORITHMS.parse(setting.algorithm)
+        if self.clip is not None and has_gradient_rounds(method):
+            name, _, options = setting.algorithm.removesuffix(")").partition("(")
+            clip = f"max_grad_norm={self.clip}"
+            table["algorithm"] = f"{name}({options}, {clip})" if options else f"{name}({clip})"
+        if needs_topology(method):
             table["topology"] = self.topology
         if setting.balance is not None:
             table["balance"] = setting.balance
@@ -143,7 +172,7 @@ class Workload:
         workers = self.fleet.workers
         steps_on_server = find_optimizer_use(method) == "server"
         table = self.describe_method(setting) | {"seed": seed}
-        if self.clip is not None:
+        if self.clip is not None and not has_gradient_rounds(method):
             table["work"] = f"local-steps(steps={setting.local_steps}, clip={self.clip})"
         elif setting.local_steps > 1:
             table["work"] = f"local-steps(steps={setting.local_steps})"
@@ -162,10 +191,8 @@ class Workload:
         unit = "steps" if has_even_rounds else "gradients"
         length = math.ceil(steps / setting.local_steps) if has_even_rounds else steps * workers
         table["stop"] = {unit: length}
-        table["evaluate"] = {unit: math.ceil(length / EVALUATIONS)}
-        if evaluates_subsets(self.reference.task):
-            table["evaluate"]["samples"] = EVALUATED_SAMPLES
-        return table | {"fleet": fleet_table(self.fleet)}
+        fleet = adapt_fleet(self.fleet, setting.algorithm, self.parameters)
+        return table | {"fleet": fleet_table(fleet)}
 
     def build_experiment(self, table: Table) -> Experiment:
         """Build what ``describe_run`` returned. Runs in a row with one seed share their task."""
@@ -176,10 +203,27 @@ class Workload:
         return experiment
 
 
+def _read_parameter_count(task: object) -> int | None:
+    """Return the number that stands in place of a task, or None if it is a task.
+
+    >>> [_read_parameter_count(one) for one in ("1.5B", "82e6", 1000, "mlp")]
+    [1500000000, 82000000, 1000, None]
+    """
+    if isinstance(task, int | float):
+        count = task
+    elif isinstance(task, str) and (match := PARAMETER_COUNT.fullmatch(task.strip())):
+        count = float(match[1].replace("_", "")) * 1000 ** " kmbt".index(match[2].lower() or " ")
+    else:
+        return None
+    if not 1 <= count <= MAX_PARAMETERS:
+        raise ConfigError(f"task: {task} is no count of parameters. Write 125M, 7B or 1.5e9.")
+    return round(count)
+
+
 def _read_fleet(given: object) -> tuple[Fleet, bool]:
     if given is None:
         raise ConfigError(
-            'advise needs a fleet, such as "8 stragglers=2x4 bandwidth=1.25e7" or a fleet file.'
+            'advise needs a fleet, such as "8 50ms stragglers=2x4 bandwidth=1Gbit/s", or its file.'
         )
     fleet = make_fleet(given)
     if fleet.workers < 2:

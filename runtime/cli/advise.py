@@ -7,6 +7,7 @@ import typer
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice import advise as advising
+from offbeat.runtime.advice.result import Advice
 from offbeat.runtime.api.shown import ProgressBar, build_table
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
@@ -17,15 +18,15 @@ def advise(
     task: Annotated[
         str,
         typer.Argument(
-            help="An experiment file, or a task such as torch:model.py, whose make() returns "
-            "(model, loss, dataset)."
+            help="A file such as model.py, whose make() returns (model, loss, dataset); another "
+            "task; an experiment file; or a count of parameters, such as 7B."
         ),
     ],
     fleet: Annotated[
         str | None,
         typer.Argument(
-            help='The cluster, such as "8 stragglers=2x4 bandwidth=1.25e7" (bytes per second), or '
-            "a fleet file."
+            help="The cluster: its workers, their time per step, and more, as in "
+            '"8 50ms stragglers=2x4 bandwidth=1Gbit/s"; or a fleet file.'
         ),
     ] = None,
     optimizer: Annotated[
@@ -35,7 +36,9 @@ def advise(
         str | None, typer.Option(help="Your schedule. The default is a warm-up and a cosine.")
     ] = None,
     steps: Annotated[int | None, typer.Option(help="The steps of your DDP run.")] = None,
-    minutes: Annotated[float, typer.Option(help="The time budget.")] = advising.MINUTES,
+    minutes: Annotated[
+        float, typer.Option(help="The budget for trials. 0 gives only the safe answer.")
+    ] = advising.MINUTES,
     overrides: Annotated[
         list[str] | None,
         typer.Option("--set", metavar="KEY=VALUE", help="Override a setting, as stop.epochs=3."),
@@ -43,6 +46,10 @@ def advise(
     out: Annotated[
         Path, typer.Option(help="The output folder. Trials that it has are not repeated.")
     ] = Path(advising.FOLDER),
+    device: Annotated[
+        str | None,
+        typer.Option(help="What the cluster trains on, such as cuda. By default as this machine."),
+    ] = None,
 ) -> None:
     """Find the method and settings that train your model soonest on your cluster."""
     release_torch_threads()
@@ -51,23 +58,42 @@ def advise(
     named = {"fleet": fleet, "optimizer": optimizer, "scheduler": scheduler, "stop": stop}
     given = {key: value for key, value in named.items() if value is not None}
     apply_overrides(table, given, overrides or [])
-    if misplaced := table.keys() & {"minutes", "folder", "progress"}:
-        raise ConfigError(f'"{min(misplaced)}" is no key of an experiment. Use --minutes or --out.')
+    if misplaced := table.keys() & {"minutes", "folder", "progress", "device", "on_safe_answer"}:
+        raise ConfigError(
+            f'"{min(misplaced)}" is no key of an experiment. Use --minutes, --out or --device.'
+        )
+    shown: list[str] = []
+
+    def print_notes(advice: Advice) -> None:
+        for note in advice.notes:
+            if note not in shown:
+                shown.append(note)
+                console.print(note, style="yellow", highlight=False)
+
+    def print_safe_answer(advice: Advice) -> None:
+        print_notes(advice)
+        if minutes:
+            print_plain(f"\nThe safe answer: {advice.verdict}\n{advice.command}\n")
+            print_plain(f"Trying other methods for up to {minutes:g} minutes. Ctrl-C stops that.\n")
+
     try:
         with ProgressBar("advise", console) as bar:
-            advice = advising.advise(**table, minutes=minutes, folder=out, progress=bar)
+            advice = advising.advise(
+                **table,
+                minutes=minutes,
+                folder=out,
+                progress=bar,
+                device=device,
+                on_safe_answer=print_safe_answer,
+            )
     except KeyboardInterrupt:
         print_plain("interrupted; finished trials are saved. Run the same command to continue.")
         raise typer.Exit(INTERRUPTED) from None
-    for note in advice.notes:
-        console.print(note, style="yellow", highlight=False)
-    headings, *rows = advice.tabulate()
+    print_notes(advice)
+    headings, *rows = (row[:3] + row[-1:] for row in advice.tabulate())  # the page has them all
     console.print(build_table(headings, rows, text_columns=2))
-    print_plain(f"\n{advice.verdict}\n")
-    if advice.command is not None:
-        print_plain(f"Run it:\n{advice.command}\n")
+    print_plain(f"\n{advice.verdict}\n\nRun it:\n{advice.command}\n")
     if advice.code is not None:
         print_plain(f"Or in your own script, in place of DistributedDataParallel:\n{advice.code}\n")
-    if advice.experiment is not None:
-        print_plain(f"experiment: {advice.experiment}")
+    print_plain(f"experiment: {advice.experiment}")
     print_plain(f"page: {advice.page}")

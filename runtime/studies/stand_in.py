@@ -72,7 +72,8 @@ def build_stand_in(
             # The real compressor's options may need a large model.
             small = f"topk({min(size // 2, OUTER_ENTRIES)})"
             algorithm = method.spec.table() | {"compressor": small}
-        if adds_by_parts or has_gradient_rounds(method):
+        is_unframed = compressor == "identity" and not method.channels and method.allreduce_scheme
+        if adds_by_parts or has_gradient_rounds(method) or is_unframed:
             real_bytes = _count_reduced_bytes(method, parameters, reported, "float32")
             scale = real_bytes / _count_reduced_bytes(method, size, reported, "float64")
         else:

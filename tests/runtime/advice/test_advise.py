@@ -7,26 +7,32 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
+from pathlib import Path
 from statistics import fmean
+from types import SimpleNamespace
 
 import pytest
 import tomli_w
+import torch
 from typer.testing import CliRunner
 
 import offbeat
-from offbeat import ConfigError, Diverged
-from offbeat.runtime.advice.candidates import CANDIDATES, Candidate
+from offbeat import ConfigError
+from offbeat.extend import ALGORITHMS
+from offbeat.runtime.advice.candidates import RIVALS, Candidate, choose_candidate
+from offbeat.runtime.advice.comparison import Comparison
 from offbeat.runtime.advice.recipe import format_command
-from offbeat.runtime.advice.result import judge_candidates
 from offbeat.runtime.advice.workload import Setting, Workload
 from offbeat.runtime.api.api import execute
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.loading import read
+from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.studies.lines import read_cells
 
 TASK = "logistic:digits"
 EQUAL = {"workers": 3, "speeds": 0.1, "fixed_cost": 0.2, "costs": {"step_s": 1e-4}}
-SLOW = EQUAL | {"stragglers": "1x8", "latency_s": 0.1}
+SLOW = EQUAL | {"latency_s": 0.25}
 MODEL = """
 import torch
 
@@ -44,88 +50,189 @@ def make():
 def advise(tmp_path, monkeypatch):
     """Every measurement costs one second of the budget, and a gradient nearly nothing."""
     monkeypatch.setattr("offbeat.runtime.advice.trials.perf_counter", itertools.count().__next__)
-    monkeypatch.setattr("offbeat.runtime.advice.cluster.measure_task", lambda task: (0, 1e-4))
+    monkeypatch.setattr("offbeat.runtime.advice.timing.measure_task", lambda task: (0, 1e-4))
+    monkeypatch.setattr("offbeat.runtime.advice.timing.TIMED_GRADIENTS", 150)
     defaults = {"optimizer": "SGD(lr=1)", "stop": {"steps": 32}, "folder": tmp_path}
     return lambda *arguments, **settings: offbeat.advise(*arguments, **defaults | settings)
 
 
-def test_equal_workers_on_free_links_get_ddp_without_training_the_others(advise, tmp_path):
+def list_trained(folder):
+    return [line for line in read_cells(folder / "trials").values() if "final" in line]
+
+
+def read_minutes(advice):
+    return int(re.search(r"--minutes (\d+)", advice.verdict)[1])
+
+
+def test_equal_workers_on_free_links_get_ddp_without_training(advise, tmp_path):
     advice = advise(TASK, EQUAL)
     assert advice.verdict.startswith("Use plain DDP")
     assert advice.winner.seconds == pytest.approx(32 * 0.1001)
-    assert [one.reason[:22] for one in advice.ranking[1:]] == ["ruled out by the clock"] * 9
-    trained = [line for line in read_cells(tmp_path / "trials").values() if "final" in line]
-    assert {line["settings"]["algorithm"] for line in trained} == {"allreduce"}
-    assert advice.verdict in advice.page.read_text()
+    assert [one.reason for one in advice.ranking[6:]] == ["ruled out by the clock"] * len(RIVALS)
+    assert list_trained(tmp_path) == []
+    assert re.search("<h1>Use plain DDP.*</p>\n<img", advice.page.read_text())
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize(
+    ("fleet", "name", "ddp_s", "batch_s"),
+    [
+        ("stragglers=1x4", "async-allreduce", 4, 4 / 3.25),
+        # The ring carries 42 GB, and begins a third into DDP's step. int4 sends an eighth.
+        ("bandwidth=84Gbit/s", "async-allreduce(compressor=int4)", 1 / 3 + 4, 1 + 4 / 8),
+        ("bandwidth=84GB/s", "allreduce", 1, 1),
+        ("links=direct(bandwidth=84GB/s)", "allreduce", 1, 1),
+    ],
+)
+def test_the_clock_answers_for_a_count_of_parameters(advise, fleet, name, ddp_s, batch_s):
+    advice = advise("7B", f"4 1s {fleet}", minutes=0)
+    assert advice.winner.name == name
+    assert advice.reference.batch_s == pytest.approx(ddp_s, rel=0.01)
+    assert advice.winner.batch_s == pytest.approx(batch_s, rel=0.03)
+    assert f"optimizer, {name!r})" in advice.code
+    gigabytes = float(re.search(r"adds ([\d.]+) GB on the GPU", advice.notes[-1])[1])
+    assert gigabytes == pytest.approx(
+        28 * estimate_loop_memory(ALGORITHMS.parse(name)).gpu, rel=0.01
+    )
 
 
 @pytest.mark.wide
-def test_the_winners_file_reaches_the_target_in_the_stated_time(advise):
-    advice = advise(TASK, SLOW)
+def test_machines_on_a_slow_link_become_replicas(advise):
+    advice = advise(1e9, "8 1s machines=2 bandwidth=100MB/s", minutes=0)
+    (merged,) = (one for one in advice.ranking if one.replicas)
+    assert merged.batch_s == pytest.approx(1 + 0.5e9 / 1e8, rel=0.04)
+    assert "one replica per machine" in advice.verdict
+    assert "(2, 4)" in advice.code
+    assert "--nproc-per-node 4 --nnodes 2" in advice.command
+
+
+@pytest.mark.wide
+def test_a_method_without_calibrated_costs_pays_those_of_allreduce(advise):
+    advice = advise(TASK, EQUAL | {"costs": {"methods": {"allreduce": {"step_s": 1}}}}, minutes=0)
+    assert [one.batch_s for one in advice.ranking] == pytest.approx([1.1] * 6)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("task", "fleet"),
+    [(TASK, SLOW), ("logistic(digits, partition=dirichlet(1))", EQUAL | {"stragglers": "1x8"})],
+)
+def test_the_winners_file_reaches_the_target_in_the_stated_time(advise, tmp_path, task, fleet):
+    early = []
+    advice = advise(task, fleet, on_safe_answer=lambda _: early.append(list_trained(tmp_path)))
+    assert early == [[]]
+    assert advice.winner.is_confirmed
     assert advice.winner.seconds < advice.reference.seconds / 2
-    finals = [execute(*read(advice.experiment, {"seed": seed})).final for seed in (1, 2, 3)]
-    settings = {
-        "optimizer": f"SGD(lr={advice.reference.settings[0].rate})",
-        "scheduler": "cosine(warmup=1.6)",
-        "stop": {"steps": 32},
-    }
-    plain = [offbeat.run(TASK, "allreduce", SLOW, seed=s, **settings).final for s in (1, 2, 3)]
-    assert fmean(one["loss"] for one in finals) <= fmean(one["loss"] for one in plain)
-    assert fmean(one["time_s"] for one in finals) == pytest.approx(advice.winner.seconds)
-    assert fmean(one["time_s"] for one in plain) == pytest.approx(advice.reference.seconds)
+    results = [execute(*read(advice.experiment, {"seed": seed})) for seed in (1, 2)]
+    settings = {"optimizer": "SGD(lr=1)", "scheduler": "cosine(warmup=1.6)", "stop": {"steps": 32}}
+    plain = [offbeat.run(task, "allreduce", fleet, seed=s, **settings).final for s in (1, 2)]
+    assert fmean(one.final["loss"] for one in results) <= fmean(one["loss"] for one in plain)
+    assert plain[0]["time_s"] == pytest.approx(advice.reference.seconds)
+    # The stated time leaves out the first two rounds, in which all wait as under DDP.
+    start_s = 2 * advice.reference.batch_s
+    assert results[0].final["time_s"] == pytest.approx(advice.winner.seconds, abs=start_s)
 
 
-@pytest.mark.soak
-def test_it_continues_after_an_interrupt_and_with_a_larger_budget(advise, tmp_path):
+@pytest.mark.wide
+def test_more_minutes_continue_from_fewer_and_the_job_keeps_its_length(advise, tmp_path):
     def interrupt(share):
         if share > 15 / 600:
             raise KeyboardInterrupt
 
+    job = {"stop": {"steps": 128}}
     with pytest.raises(KeyboardInterrupt):
-        advise(TASK, SLOW, progress=interrupt)
-    short = advise(TASK, SLOW, minutes=0.4)
-    assert "too small to tell" in short.verdict
-    assert short.winner is None
-    stored = len(read_cells(tmp_path / "trials"))
-    assert 24 <= stored <= 27  # the variants that lead are timed afterwards
-    added, fresh = [], []
-    continued = advise(TASK, SLOW, progress=added.append)
-    whole = advise(TASK, SLOW, progress=fresh.append, folder=tmp_path / "other")
-    assert continued.tabulate() == whole.tabulate()
-    assert len(added) <= len(fresh) - 24
+        advise(TASK, SLOW, progress=interrupt, **job)
+    assert (tmp_path / "safe.toml").exists()
+    lengths = []
+    for minutes in (0.3, 0.6, 0.7, 0.8, 10):
+        advice = advise(TASK, SLOW, minutes=minutes, **job)
+        lengths.append(max((line["final"]["step"] for line in advice.reference.lines), default=0))
+        assert lengths[-1] == 128 or read_minutes(advice) > minutes
+        assert execute(*read(advice.experiment)).final["gradients"] >= 3 * 128
+    assert lengths == sorted(lengths)
+    assert {0, 128} < set(lengths)
+    assert advice.tabulate() == advise(TASK, SLOW, folder=tmp_path / "other", **job).tabulate()
 
 
-@pytest.mark.parametrize("limit", ["memory", pytest.param("minutes", marks=pytest.mark.wide)])
-def test_a_model_that_is_too_large_is_ranked_by_its_speed(advise, monkeypatch, limit):
-    if limit == "memory":
-        monkeypatch.setattr("offbeat.runtime.advice.cluster.find_memory_limit", lambda: 1000)
-    else:
-        monkeypatch.setattr("offbeat.runtime.advice.cluster.measure_task", lambda task: (0, 9.0))
-    advice = advise(TASK, EQUAL | {"stragglers": "1x4"})
-    assert limit in advice.verdict
-    assert "says nothing about convergence" in advice.page.read_text()
-    assert advice.experiment is None
-    assert advice.reference.batch_s == pytest.approx(0.4, rel=0.01)
-    assert advice.ranking[0].batch_s == pytest.approx(3 / (10 + 10 + 2.5), rel=0.05)
+@pytest.mark.wide
+def test_a_slow_model_gets_a_command_and_a_budget_that_does(advise, monkeypatch, tmp_path):
+    monkeypatch.setattr("offbeat.runtime.advice.timing.measure_task", lambda task: (0, 9.0))
+    advice = advise(TASK, SLOW)
+    assert advice.command.startswith("torchrun")
+    assert list_trained(tmp_path) == []
+    assert advise(TASK, SLOW, minutes=read_minutes(advice)).winner.is_confirmed
+
+
+@pytest.mark.wide
+def test_a_model_beyond_the_memory_gets_the_safe_answer(advise, monkeypatch):
+    monkeypatch.setattr("offbeat.runtime.advice.search.find_memory_limit", lambda: 1000)
+    advice = advise(TASK, SLOW)
+    assert "GB of memory" in advice.verdict
+    assert advice.winner.steps == 32
 
 
 @pytest.mark.parametrize(
-    ("seconds", "spread", "winner", "text"),
-    [
-        ((10, 5, 6), 0.0, "a", "2.0 times sooner than DDP.$"),
-        ((10, 5, 6), 0.3, "a", "ties with b,"),
-        ((10, 9.5, 20), 0.0, "allreduce", "plain DDP.*ties with a,"),
-    ],
+    ("losses", "reason"), [([1.5, 1.6], "a longer run was worse"), ([1.5, 1.2, 0.9], "")]
 )
-def test_a_difference_inside_the_noise_is_a_tie(seconds, spread, winner, text):
-    lines = [{"final": {"loss": 1.0}}]
-    candidates = [
-        Candidate([Setting(name, name)], seconds=time_s, is_confirmed=True, lines=lines)
-        for name, time_s in zip(("allreduce", "a", "b"), seconds, strict=True)
-    ]
-    best, verdict = judge_candidates(candidates, spread, is_complete=True)
-    assert best.name == winner
-    assert re.search(text, verdict)
+def test_a_run_is_lengthened_only_while_it_improves(losses, reason):
+    lengths = {}
+
+    def train(setting, steps, seed_offset=0):
+        if setting.name == "allreduce":
+            return {"final": {"loss": 32 / steps}}
+        return {"final": {"loss": losses[lengths.setdefault(steps, len(lengths))]}}
+
+    trials = SimpleNamespace(train=train, workload=SimpleNamespace(steps=3200))
+    rival = Candidate([Setting("pure", "pure")], batch_s=1.0, steps=3200)
+    found = Comparison(trials, 32).confirm(rival, best_s=1e9)
+    assert (len(lengths), found.reason) == (len(losses), reason)
+    assert found.steps == (0 if reason else 100 * max(lengths))
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("split", ["test", "validation"])
+def test_trials_evaluate_only_a_subset_of_the_compared_split(advise, split):
+    passes = {}
+
+    class Counted(torch.nn.Linear):
+        def forward(self, x):
+            kind = "training" if self.training else "held out" if x[0, 0] else "other"
+            passes[kind] = passes.get(kind, 0) + len(x) * (3 if torch.is_grad_enabled() else 1)
+            return super().forward(x)
+
+    torch.manual_seed(0)
+    x = torch.randn(2, 5000, 8)
+    x[0, :, 0] = 0
+    train, held_out = (torch.utils.data.TensorDataset(one, one[:, 1:3].argmax(1)) for one in x)
+    loss = torch.nn.CrossEntropyLoss()
+    task = offbeat.TorchTask(Counted(8, 2), loss, train, batch=8, **{split: held_out})
+    advice = advise(task, SLOW, on_safe_answer=lambda _: passes.clear())
+    assert f"{split} loss" in advice.verdict
+    assert passes["held out"] < passes["training"] / 2
+    assert passes.get("other", 0) < passes["held out"] / 100
+
+
+@pytest.mark.parametrize("device", ["cuda", pytest.param("cpu", marks=pytest.mark.wide)])
+def test_the_command_is_the_users_job(advise, tmp_path, monkeypatch, device):
+    monkeypatch.chdir(tmp_path)
+    Path("model.py").write_text(MODEL.format(forward="super().forward(x)", model="Net(2, 1)"))
+    job = {"stop": {"steps": 90_000}, "work": "local-steps(clip=0.5)", "seed": 7}
+    advice = advise("model.py", "3 1s stragglers=1x4", minutes=0, device=device, **job)
+    assert ("torch(device=cuda)" if device == "cuda" else "--device cuda") in advice.command
+    text = advice.experiment.read_text()
+    assert str(tmp_path) not in text + advice.command
+    table = tomllib.loads(text)
+    assert table["algorithm"] == "async-allreduce(max_grad_norm=0.5)"
+    assert (table["stop"], table["seed"]) == ({"gradients": 270_000}, 7)
+    assert (table["optimizer"]["lr"], table["scheduler"]["warmup"]) == (1, 4500)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "spread", "winner"), [((10, 6, 5), 0, 2), ((10, 6, 5), 0.3, 1), ((10, 9.5), 0, 0)]
+)
+def test_the_earlier_candidate_wins_a_tie(seconds, spread, winner):
+    candidates = [Candidate([], batch_s=one, steps=1) for one in seconds]
+    assert choose_candidate(candidates, spread) is candidates[winner]
 
 
 @pytest.mark.parametrize(
@@ -134,9 +241,6 @@ def test_a_difference_inside_the_noise_is_a_tie(seconds, spread, winner, text):
         ("x", "Missing()", r"model\.py, line 10: NameError"),
         ("x +", "Net(2, 1)", r"model\.py, line 6: SyntaxError"),
         ("super().forward(x)", "Net(5, 1)", "shapes cannot be multiplied"),
-        pytest.param(
-            "0 * super().forward(x)", "Net(2, 1)", "does not fall", marks=pytest.mark.wide
-        ),
     ],
 )
 def test_a_failing_model_is_reported(advise, tmp_path, forward, model, message):
@@ -162,9 +266,11 @@ def test_an_unusable_fleet_is_reported(advise, fleet, message):
 
 
 @pytest.mark.wide
-def test_divergence_at_every_rate_is_an_error(advise):
-    with pytest.raises(Diverged, match="diverged at every learning rate"):
-        advise("quadratic", EQUAL, optimizer="SGD(lr=1e5)")
+def test_the_verdict_warns_of_a_job_that_does_not_learn(advise, tmp_path):
+    assert "DDP itself diverged" in advise("quadratic", SLOW, optimizer="SGD(lr=1e5)").verdict
+    path = tmp_path / "model.py"
+    path.write_text(MODEL.format(forward="0 * super().forward(x)", model="Net(2, 1)"))
+    assert "does not fall from 16 to 32 steps" in advise(path, SLOW, stop={"steps": 512}).verdict
 
 
 @pytest.mark.wide
@@ -179,27 +285,25 @@ def test_the_command_takes_an_experiment_file(advise, tmp_path):
     assert "scheduler" not in output
 
 
-@pytest.mark.soak
-def test_it_measures_what_the_fleet_lacks(advise):
-    known = ["pure", "allreduce", "diloco", "async-diloco", "dsgd", "motef", "delayed-nesterov"]
-    costs = {"methods": {name: {"step_s": 0.25} for name in known}}
-    fleet = advise(TASK, {"workers": 3, "bandwidth": 1e9, "costs": costs}).fleet
+@pytest.mark.wide
+def test_it_measures_the_model_but_charges_no_costs_of_this_machine(advise):
+    fleet = advise(TASK, 3).fleet
     assert fleet.speeds < 1
     assert fleet.fixed_cost is not None
-    assert fleet.costs.for_method("dsgd").step_s == 0.25
-    assert fleet.costs.for_method("choco").encode_s > 0
-    assert fleet.costs.for_method("shuffled").step_s > 0
+    assert fleet.costs is None
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["pure", "delayed-nesterov", "balanced allreduce"])
 def test_the_printed_command_trains_on_real_processes(name, tmp_path):
     settings = {"task": TASK, "fleet": "2 100", "optimizer": "AdamW(lr=0.1)"}
-    setting = next(one[0] for one in CANDIDATES if one[0].name == name)
+    setting = next(one[0] for one in RIVALS if one[0].name == name)
     table = {"task": TASK} | Workload(settings).describe_run(setting, 40, seed=0)
     path = tmp_path / "winner.toml"
     path.write_text(tomli_w.dumps(table))
-    program, *words = shlex.split(format_command(table, path), comments=True)
+    program, *words = shlex.split(
+        format_command(table, path, offbeat.Fleet(workers=2), None), comments=True
+    )
     if program == "torchrun":
         words = ["torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", *words]
     else:

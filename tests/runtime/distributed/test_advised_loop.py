@@ -1,14 +1,16 @@
 """The loop that ``advise`` prints trains what it has simulated."""
 
+import math
+
 import numpy as np
 import pytest
 import torch
 from gossip_ranks import N
 from torch.nn.functional import mse_loss
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import offbeat
-from offbeat.runtime.advice.candidates import CANDIDATES
+from offbeat.runtime.advice.candidates import RIVALS, SAFE, set_compressor
 from offbeat.runtime.advice.recipe import format_loop
 from offbeat.runtime.advice.workload import Workload
 from offbeat.runtime.api.api import execute
@@ -18,6 +20,7 @@ pytestmark = pytest.mark.wide
 STEPS = 12
 TRAININGS = [
     {"optimizer": "AdamW(lr=0.02)"},
+    {"optimizer": "SGD(lr=0.02)", "scheduler": "cosine(warmup=2, final=0.1, scale=0.5)"},
     {
         "optimizer": "SGD(lr=0.02, momentum=0.8)",
         "scheduler": "MultiStepLR(milestones=[4])",
@@ -40,13 +43,38 @@ def make_problem():
 def run_loop(rank, code):
     model, shards = make_problem()
     names = {"torch": torch, "offbeat": offbeat, "model": model}
-    names["loader"] = DataLoader(shards[rank], batch_size=8)
+    names |= {"math": math, "DataLoader": DataLoader, "DistributedSampler": DistributedSampler}
+    names |= {"data": shards[rank if "own data" in code else 0], "device": torch.device("cpu")}
+    groups = [{"params": [model.bias], "lr": 0.1}, {"params": [model.weight]}]
+    names["optimizer"] = torch.optim.SGD(groups, lr=0.02, weight_decay=0.1)
     names["compute_loss"] = lambda model, batch: mse_loss(model(batch[0]), batch[1])
     exec(code, names)
-    with names["optimizer"].averaged():
-        x = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
-    names["optimizer"].close()
-    return x
+    whole = [one.full_tensor() if "fully_shard" in code else one for one in model.parameters()]
+    return torch.nn.utils.parameters_to_vector(whole).detach().numpy()
+
+
+def find_setting(name):
+    settings = [*SAFE, *(set_compressor(variants[0], None) for variants in RIVALS)]
+    return next(one for one in settings if one.name == name)
+
+
+@pytest.mark.parametrize(
+    ("name", "accumulate", "replicas"),
+    [
+        ("async-allreduce(compressor=int4)", 1, 0),
+        ("async-allreduce(compressor=int4)", 1, 2),
+        ("async-allreduce with overlap", 2, 0),
+        ("async-diloco", 1, 0),
+        ("balanced allreduce", 2, 0),
+    ],
+)
+def test_a_loop_that_depends_on_time_fits_shared_data(pool, name, accumulate, replicas):
+    model, (data, *_) = make_problem()
+    task = offbeat.TorchTask(model, mse_loss, data, batch=2, accumulate=accumulate)
+    workload = Workload({"task": task, "fleet": N, "optimizer": "SGD(lr=0.02)"})
+    x, *_ = pool.run(run_loop, format_loop(workload, find_setting(name), 120, replicas))
+    task = workload.reference.task
+    assert task.evaluate(x)["loss"] < task.evaluate(task.initial(0))["loss"] / 100
 
 
 @pytest.mark.parametrize("training", TRAININGS)
@@ -55,7 +83,7 @@ def test_the_loop_ends_with_the_simulated_model(pool, name, training):
     model, shards = make_problem()
     task = offbeat.TorchTask(model, mse_loss, shards, batch="full")
     workload = Workload({"task": task, "fleet": N, "stop": {"steps": 8}, **training})
-    setting = next(one[0] for one in CANDIDATES if one[0].name == name)._replace(rate=2.0)
+    setting = find_setting(name)._replace(rate=2.0)
     simulated = execute(workload.build_experiment(workload.describe_run(setting, STEPS, 0))).x
     real, *_ = pool.run(run_loop, format_loop(workload, setting, STEPS))
     np.testing.assert_allclose(real, simulated, atol=1e-8)

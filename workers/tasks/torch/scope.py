@@ -24,6 +24,7 @@ class EvaluationScope(NamedTuple):
         buffers: The model's buffers; None for the initial ones.
         train_shards: The number of workers whose training data count, a fixed random choice; None
             for all.
+        only_split: If given, only the loss on ``train_samples`` samples of this split is measured.
     """
 
     train_samples: int | None = None
@@ -31,6 +32,7 @@ class EvaluationScope(NamedTuple):
     grad_norm: bool = True
     buffers: NDArray | None = None
     train_shards: int | None = None
+    only_split: str | None = None
 
 
 SCOPE: ContextVar[EvaluationScope | None] = ContextVar("evaluation scope", default=None)

@@ -56,6 +56,9 @@ def measure_splits(
 ) -> dict[str, float]:
     """Return the metrics of the model ``x [d]`` on the splits that ``scope`` asks for."""
     buffers = scope.buffers
+    if (only := scope.only_split) is not None:
+        found = evaluator.measure(splits[only], scope.train_samples, x, buffers, custom=False)
+        return {"loss" if only == TRAIN else f"{only}_loss": found["loss"]}
     train = splits[TRAIN].select_shards(scope.train_shards)
     metrics = evaluator.measure(train, scope.train_samples, x, buffers)
     if scope.grad_norm:

@@ -1,0 +1,130 @@
+"""Times the model on this machine, and each method on the fleet without the model."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.advice.cluster import adapt_fleet, sample_steps
+from offbeat.runtime.advice.trials import Trials
+from offbeat.runtime.advice.workload import Setting
+from offbeat.runtime.api import api
+from offbeat.runtime.calibration.fixed_cost import measure_fixed_cost
+from offbeat.runtime.calibration.measure import measure_mean_step
+from offbeat.runtime.experiment.components import component_to_table
+from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.studies.lines import Line
+from offbeat.runtime.studies.plan import measure_task
+from offbeat.runtime.studies.stand_in import build_stand_in
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.tasks.torch.device import get_task_device
+
+TIMED_GRADIENTS = 1000
+MIN_ROUNDS = 12
+EQUAL_ROUNDS = 2  # of an all-reduce whose rounds all take the same time
+SETTLING_SHARE = 1 / 3  # of a timed run, in which an asynchronous method finds the stragglers
+
+
+def complete_fleet(trials: Trials) -> None:
+    """Give the workload's fleet a step time, and note what else it leaves open.
+
+    Raises:
+        ConfigError: It was calibrated for another model.
+    """
+    workload = trials.workload
+    fleet = workload.fleet
+    notes = workload.notes
+    if not workload.has_speeds:
+        step_s = time_step(trials) if workload.has_model else 1.0
+        workload.fleet = replace(fleet, speeds=step_s)
+        device = get_task_device(workload.reference.task)
+        source = f", as on this machine's {device}" if workload.has_model else ""
+        notes.append(
+            f"Assuming steps of {step_s:.3g} s{source}. The advice depends on that: put your "
+            f'cluster\'s time after the number of workers, as in "{fleet.workers} 50ms".'
+        )
+    if fleet.bandwidth is None and fleet.links is None:
+        notes.append("The fleet has no bandwidth, so a message's size costs no time.")
+    if fleet.unsteady:
+        notes.append("Only the first steps are timed. For the cost of outages, use offbeat plan.")
+    if fleet.costs is None:
+        notes.append("Compressing and copying count as free. offbeat calibrate measures them.")
+    elif fleet.costs.parameters not in (None, workload.parameters):
+        raise ConfigError(
+            f"fleet: it was calibrated with a model of {fleet.costs.parameters:,} parameters, and "
+            f"this one has {workload.parameters:,}. Calibrate again."
+        )
+    elif fleet.costs.methods:
+        notes.append(
+            f"The fleet has the costs of {', '.join(fleet.costs.methods)}. Other methods are "
+            "charged those of allreduce, if any."
+        )
+
+
+def time_step(trials: Trials) -> float:
+    """Return the seconds of one gradient and one step of the optimiser on this machine."""
+    reference = trials.workload.reference
+
+    def measure() -> Line:
+        step_s = measure_task(reference.task)[1] + measure_mean_step(reference)
+        return {"step_s": float(f"{step_s:.3g}")}
+
+    return float(trials.measure("timing the model", {"measure": "step"}, measure)["step_s"])
+
+
+def complete_fixed_cost(trials: Trials) -> None:
+    """Give the fleet this machine's ``fixed_cost``, unless it has one."""
+    workload = trials.workload
+    if workload.fleet.fixed_cost is None and workload.has_model:
+        found = trials.measure(
+            "timing small batches",
+            {"measure": "fixed cost"},
+            lambda: {"share": measure_fixed_cost(workload.reference)},
+        )
+        if found["share"] is not None:
+            workload.fleet = replace(workload.fleet, fixed_cost=round(found["share"], 3))
+
+
+def _has_equal_rounds(setting: Setting, fleet: Fleet) -> bool:
+    name, _, options = setting.algorithm.partition("(")
+    if not name.endswith("allreduce") or "overlap" in options or setting.balance:
+        return False
+    has_jitter = fleet.jitter_s or np.any(component_to_table(fleet.links).get("jitter_s", 0))
+    steps_s = sample_steps(fleet)
+    expected_s = steps_s[:, :1] if name == "allreduce" else steps_s[0, 0]
+    return not (fleet.unsteady or has_jitter) and np.allclose(steps_s, expected_s)
+
+
+def time_batch(trials: Trials, setting: Setting, fleet: Fleet | None = None) -> float:
+    """Return the simulated seconds per batch and worker, by default on the workload's fleet.
+
+    Raises:
+        ConfigError: The method cannot run on the fleet.
+    """
+    workload = trials.workload
+    fleet = adapt_fleet(fleet or workload.fleet, setting.algorithm, workload.parameters)
+    method = workload.describe_method(setting)
+    table = build_stand_in(method, fleet, workload.parameters, setting.local_steps).table
+    gradients = max(TIMED_GRADIENTS, MIN_ROUNDS * setting.local_steps * fleet.workers)
+    if _has_equal_rounds(setting, fleet):
+        gradients = EQUAL_ROUNDS * fleet.workers
+    table["stop"] = {"gradients": gradients}
+    table["evaluate"] = {"gradients": math.ceil(SETTLING_SHARE * gradients)}
+    table["record"] = {"trace": False}
+
+    def simulate() -> Line:
+        (experiment,) = from_table(table)
+        experiment.notes.clear()
+        result = api.execute(experiment)
+        if result.reason == "interrupted":
+            raise KeyboardInterrupt
+        if result.reason == "idle":
+            raise ConfigError("it waits for a worker that never returns")
+        first, settled, last = result.rows[0], result.rows[1], result.final
+        start = settled if settled["gradients"] < last["gradients"] else first
+        steps = (last["gradients"] - start["gradients"]) / fleet.workers
+        return {"batch_s": (last["time_s"] - start["time_s"]) / steps}
+
+    line = trials.measure(f"timing {setting.name}", table, simulate, uses_model=False)
+    return float(line["batch_s"])
