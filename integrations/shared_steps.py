@@ -4,7 +4,7 @@ import json
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -187,15 +187,15 @@ class SharedSteps:
             warn_of_lock_step(self._owner, min(reasons))
         return granted
 
-    def _read_entries(self) -> list[tuple[int, dict[str, float]]]:
-        with groups.explaining_lost_store():
-            return [json.loads(entry) for entry in self._store.multi_get(self._keys)]
-
     def _wait_for_ranks(self) -> None:
         timeout_s = groups.find_timeout(dist.group.WORLD).total_seconds()
+        keys: Sequence[str] = self._keys
         for _ in groups.poll_until_timeout(timeout_s):
             self._get_optimizer()._replica.connection.board.raise_failure()
-            if all(calls >= self._calls for calls, _ in self._read_entries()):
+            keys = groups.drop_finished(
+                self._store, keys, lambda entry: json.loads(entry)[0] >= self._calls
+            )
+            if not keys:
                 return
         raise ComputeError(
             f"{self._owner}: another rank has not finished its step within {timeout_s:g} s. Look "
@@ -204,4 +204,5 @@ class SharedSteps:
 
     def read_values(self) -> list[dict[str, float]]:
         """Return the latest ``values`` of each rank, without waiting for any."""
-        return [values for _, values in self._read_entries()]
+        with groups.explaining_lost_store():
+            return [json.loads(entry)[1] for entry in self._store.multi_get(self._keys)]

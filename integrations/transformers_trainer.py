@@ -54,6 +54,8 @@ class GossipTrainer(Trainer):
         topology: Its graph. Methods that only all-reduce need none.
         local_steps: The number of optimiser steps between two rounds of communication.
         lock_step: Whether all ranks take the same steps also with an asynchronous method.
+        offload: Whether a DiLoCo keeps its state on the host, as for ``DistributedOptimizer``.
+        fragments: The number of parts in which a DiLoCo exchanges the model.
         options: Keyword arguments of ``Trainer``.
 
     Raises:
@@ -69,6 +71,8 @@ class GossipTrainer(Trainer):
         topology: TopologyLike | str | Mapping[str, Any] | None = None,
         local_steps: int = 1,
         lock_step: bool = False,
+        offload: bool | None = None,
+        fragments: int = 1,
         **options: Any,
     ) -> None:
         import_optional("transformers", "transformers", "a Trainer")
@@ -85,7 +89,12 @@ class GossipTrainer(Trainer):
                 "is nobody to gossip with. Leave them out of the TrainingArguments."
             )
         self._wrap_optimizer = partial(
-            DistributedOptimizer, algorithm=algorithm, topology=topology, local_steps=local_steps
+            DistributedOptimizer,
+            algorithm=algorithm,
+            topology=topology,
+            local_steps=local_steps,
+            offload=offload,
+            fragments=fragments,
         )
         self._lock_step = lock_step
         self._wrapper: DistributedOptimizer | None = None

@@ -13,6 +13,7 @@ from offbeat.core.errors import ComputeError, ConfigError, OffbeatError
 from offbeat.runtime.distributed.collectives import find_blocking_call
 from offbeat.runtime.distributed.connection import Connection
 from offbeat.runtime.distributed.exchange_tracker import ADVICE, START
+from offbeat.runtime.distributed.groups import find_shortest_pause_s
 from offbeat.runtime.distributed.monitor import ScriptMonitor
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.async_diloco import AsyncDiLoCoStepper
@@ -45,7 +46,7 @@ class BackgroundThread:
         self._stalled_polls = 0
         self._due_s: dict[str, float] = {}
         self._stopped = threading.Event()
-        arguments = weakref.ref(self), self._stopped
+        arguments = weakref.ref(self), self._stopped, find_shortest_pause_s()
         self._thread = threading.Thread(target=_run, args=arguments, name="offbeat", daemon=True)
         self._thread.start()
         _running.add(self)
@@ -140,11 +141,13 @@ class BackgroundThread:
             log.warning(text, self._rank, waited_s, waiting[1], ADVICE)
 
 
-def _run(reference: "weakref.ref[BackgroundThread]", stopped: threading.Event) -> None:
+def _run(
+    reference: "weakref.ref[BackgroundThread]", stopped: threading.Event, shortest_s: float
+) -> None:
     while not stopped.is_set() and (owner := reference()) is not None:
         pause_s = owner.poll()
         del owner
-        stopped.wait(pause_s)
+        stopped.wait(max(pause_s, shortest_s))
 
 
 @atexit.register

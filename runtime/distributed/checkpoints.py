@@ -8,15 +8,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed import state_dicts
+from offbeat.runtime.distributed.gathering import gather_entries
 from offbeat.runtime.distributed.groups import open_host_group
 from offbeat.runtime.distributed.parameters import compute_checksums
 from offbeat.runtime.distributed.ranks import find_difference
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.state_dicts import ALL_RANKS, Entry, name_rank
+from offbeat.runtime.distributed.torch_internals import map_leaves
 from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_sgd
 
 # These libraries assume that all ranks hold the same model and state, and offer no hook.
@@ -59,9 +60,8 @@ def save_state(
     is_shared = not (replica.uses_node or replica.connection.ranks.is_in_island)
     entries = {ALL_RANKS if is_shared else name_rank(dist.get_rank()): entry}
     if is_gathered:
-        all_entries: Any = [None] * dist.get_world_size() if dist.get_rank() == 0 else None
-        dist.gather_object(_copy_to_host(entry), all_entries, dst=0, group=open_host_group())
-        entries |= {name_rank(rank): one for rank, one in enumerate(all_entries or ()) if rank}
+        all_entries = gather_entries(entry, open_host_group())
+        entries |= {name_rank(rank): one for rank, one in enumerate(all_entries)}
     return state_dicts.add_entries(plain, entries)
 
 
@@ -103,7 +103,7 @@ def _broadcast_entry(replica: Replica, entry: Entry) -> Entry:
 
 
 def _copy_to_host(entry: Entry) -> Entry:
-    return tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), entry)
+    return map_leaves(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), entry)
 
 
 def _copy_model(replica: Replica) -> Entry:
@@ -114,7 +114,7 @@ def _copy_model(replica: Replica) -> Entry:
     sums = zip(compute_checksums(frozen), parameters.frozen_checksums, strict=True)
     changed = [index for index, (now, first) in enumerate(sums) if now != first]
     return {
-        "parameters": parameters.read_parameters() if hidden is None else hidden.clone(),
+        "parameters": parameters.copy_parameters() if hidden is None else hidden.clone(),
         "buffers": {name: parameters.copy_own(one) for name, one in parameters.name_buffers()},
         "frozen": {index: parameters.copy_own(frozen[index]) for index in changed},
     }
@@ -124,7 +124,7 @@ def _copy_model(replica: Replica) -> Entry:
 def _restore_model(replica: Replica, entry: Entry) -> None:
     parameters = replica.parameters
     parameters.reshard()
-    parameters.write(entry["parameters"].to(parameters.device))
+    parameters.write(entry["parameters"])
     for name, buffer in parameters.name_buffers():
         saved = entry.get("buffers", {}).get(name)
         if saved is not None and saved.shape == buffer.shape:  # a module resizes its own caches
@@ -182,7 +182,7 @@ def _select_entry(
     saved = dict(entry["settings"])
     if _has_shared_anchor(replica):
         saved |= {key: settings[key] for key in (WORLD_SIZE, "topology")}
-    if difference := find_difference(saved, settings):
+    if difference := find_difference({"fragments": 1, **saved}, {"fragments": 1, **settings}):
         name, before, now = difference
         raise ConfigError(
             f"load_state_dict: {name} was {before} when the state was saved, and is {now} now. "

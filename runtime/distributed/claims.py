@@ -40,7 +40,6 @@ class Claims(ABC):
     def __init__(self, store: dist.Store, first: int) -> None:
         self._store = store
         self._held = deque([first])
-        self._thread = ThreadPoolExecutor(1)
         self._pending: Future[range] | None = None
         self._claims_s: deque[float] = deque([0.0], TIMED_CLAIMS)
         self._taken_s = time.monotonic()
@@ -63,7 +62,8 @@ class Claims(ABC):
         # Half of them outlast the slowest claim, such as one that queues behind a transfer.
         size = min(MAX_CLAIM, math.ceil(2 * max(self._claims_s) / batch_s))
         if is_distant and self._pending is None and len(self._held) <= size // 2:
-            self._pending = self._thread.submit(self._claim_timed, size)
+            # The thread of a pool that nobody keeps ends with its task.
+            self._pending = ThreadPoolExecutor(1).submit(self._claim_timed, size)
 
     def request_stop(self) -> None:
         """Set ``stop_step`` on all ranks, unless another rank has."""

@@ -16,6 +16,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from offbeat.runtime.distributed.torch_internals import count_collectives, get_backends
+
 Observer = Callable[[dist.ProcessGroup], None]
 
 # How the methods' names begin, without their underscores, which differ between versions of torch.
@@ -78,14 +80,14 @@ class CollectiveCounter:
 
     def __init__(self, device: torch.device) -> None:
         world: Any = dist.group.WORLD
-        kinds = [kind for kind in world._device_types if kind.type in ("cpu", device.type)]
-        backends = [world._get_backend(kind) for kind in kinds if world.size() > 1]
+        by_device = get_backends(world) if world.size() > 1 else {}
+        backends = [one for kind, one in by_device.items() if kind in ("cpu", device.type)]
         self._backends = [one for one in backends if one.name() in ("gloo", "nccl")]
         self._thread = threading.get_ident()
         self._first = self._count()
 
     def _count(self) -> int:
-        return sum(backend._get_sequence_number_for_group() for backend in self._backends)
+        return sum(map(count_collectives, self._backends))
 
     def has_advanced(self) -> bool:
         """Return whether its creator has started one; False if it may be another thread's."""

@@ -1,7 +1,8 @@
 """Lets ranks see each other's progress without waiting, so that unequal loops do not hang.
 
 Each rank writes its number of exchanges to the process group's store, which takes no reply. A rank
-whose loop has ended reads these numbers, and keeps exchanging until all loops have.
+whose loop has ended reads those of a few others, and keeps exchanging until all loops have. Its own
+number then shows the exchange to the ranks that watch it. So a poll has one size for any job.
 """
 
 import atexit
@@ -12,13 +13,14 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.distributed.groups import (
     MAX_PAUSE_S,
+    choose_watched,
     find_timeout,
     get_group_store,
     poll_until_timeout,
@@ -49,17 +51,31 @@ class Position(NamedTuple):
 
     Attributes:
         exchanges: The steps in which it has communicated, including those without a batch.
-        meetings: How often it has begun to wait for all others.
         kind: What its latest exchange is.
         speed: Its ``balance.Estimate``, if it has a ``BalancedBatchSampler``.
         losses: A bit for each of its latest exchanges, from the last: whether it is a loss.
     """
 
     exchanges: int = 0
-    meetings: int = 0
     kind: str = ROUND
     speed: Sequence[float] = ()
     losses: int = 0
+
+
+class Progress(NamedTuple):
+    """What one poll shows.
+
+    Attributes:
+        arrivals: How often any rank has begun to wait for all others.
+        furthest: The most exchanges that a rank had then.
+        ended: A rank that has ended, plus one; 0 if none has.
+        watched: The positions of a few ranks.
+    """
+
+    arrivals: int
+    furthest: int
+    ended: int
+    watched: list[Position]
 
 
 class ExchangeTracker:
@@ -79,11 +95,20 @@ class ExchangeTracker:
         self._raise_failure = raise_failure
         self.timeout_s = find_timeout(transport.group).total_seconds()
         self._keys = [f"position/{rank}" for rank in transport.ranks]
+        self._counters = [f"{name}/{transport.ranks[0]}" for name in Progress._fields[:3]]
+        for key in self._counters if transport.index == 0 else ():
+            store.add(key, 0)
+        self._watched = [self._keys[i] for i in choose_watched(transport.index, len(self._keys))]
+        self._meetings = 0
+        self._furthest = 0  # at the last meeting
         self._position = Position()
         self._publish()
         transport.barrier()
-        own_key = self._keys[transport.index]
-        self.announce_end = weakref.finalize(self, _publish_end, store, own_key, os.getpid())
+        end = {
+            self._keys[transport.index]: json.dumps(Position(kind=ENDED)),
+            self._counters[-1]: str(transport.ranks[transport.index] + 1),
+        }
+        self.announce_end = weakref.finalize(self, _publish_end, store, end, os.getpid())
         if dist.get_rank() == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
             server = get_group_store(transport.group)
             atexit.register(_keep_store_open, server, store, self._keys, self.announce_end)
@@ -101,7 +126,7 @@ class ExchangeTracker:
 
     def read_speeds(self) -> list[Sequence[float]]:
         """Return what each node has published, without waiting for any."""
-        return [position.speed for position in self._read_positions().values()]
+        return [Position(*value).speed for value in self._read(self._keys)]
 
     def wait_for_all(
         self, exchange_idly: Callable[[str], None], on_poll: Callable[[], None]
@@ -120,8 +145,7 @@ class ExchangeTracker:
         Raises:
             ComputeError: A rank has ended, or did not come within the process group's timeout.
         """
-        self._position = self._position._replace(meetings=self._position.meetings + 1)
-        self._publish()
+        self._announce_arrival()
         count = 0
         while (kind := self._wait_for_exchange(on_poll)) is not None:
             exchange_idly(kind)
@@ -131,6 +155,19 @@ class ExchangeTracker:
                 log.warning(text, dist.get_rank(), count, ADVICE)
         return count
 
+    def _announce_arrival(self) -> None:
+        self._meetings += 1
+        arrivals, furthest, _ = self._counters
+        known, own = self._furthest, self._position.exchanges
+        try:
+            if self._store is not None:
+                while known < own:
+                    known = int(self._store.compare_set(furthest, str(known), str(own)))
+                self._store.add(arrivals, 1)
+        except dist.DistError as error:
+            log.info("the process group's store is gone: %s", error)
+            self._store = None
+
     def _wait_for_exchange(self, on_poll: Callable[[], None]) -> str | None:
         """Return the kind of the next exchange once a rank has begun it, or None once all wait."""
         own = self._position
@@ -139,20 +176,23 @@ class ExchangeTracker:
             for _ in poll_until_timeout(self.timeout_s):
                 self._raise_failure()
                 on_poll()
-                positions = self._read_positions()
-                if ended := [rank for rank, one in positions.items() if one.kind == ENDED]:
+                progress = self._read_progress()
+                if progress.ended:
+                    ended = [progress.ended - 1]
                     problem = f"ranks {ended} have ended, while rank {dist.get_rank()} waits"
                     break
-                if kind := self.find_missed_exchange(positions):
+                if kind := self.find_missed_exchange(progress):
                     return kind
-                if all(one[:2] == own[:2] for one in positions.values()):
+                have_all_arrived = progress.arrivals >= self._meetings * len(self._keys)
+                if have_all_arrived and own.exchanges >= progress.furthest:
+                    self._furthest = progress.furthest
                     return None
         raise ComputeError(f"{problem}. {ADVICE}")
 
-    def find_missed_exchange(self, positions: dict[int, Position] | None = None) -> str | None:
-        """Return the kind of this rank's next exchange, if another rank has begun it."""
+    def find_missed_exchange(self, progress: Progress | None = None) -> str | None:
+        """Return the kind of this rank's next exchange, if a watched rank has begun it."""
         own = self._position
-        for other in (positions or self._read_positions()).values():
+        for other in (progress or self._read_progress()).watched:
             lead = other.exchanges - own.exchanges - 1
             if lead == 0:
                 return other.kind
@@ -160,14 +200,20 @@ class ExchangeTracker:
                 return LOSS if other.losses >> lead & 1 else ROUND
         return None
 
-    def _read_positions(self) -> dict[int, Position]:
+    def _read_progress(self) -> Progress:
+        if not (values := self._read([*self._counters, *self._watched])):
+            return Progress(0, 0, ended=1, watched=[])  # rank 0 hosted the store
+        arrivals, furthest, ended, *watched = values
+        return Progress(arrivals, furthest, ended, [Position(*one) for one in watched])
+
+    def _read(self, keys: list[str]) -> list[Any]:
+        """Return the keys' values; nothing if the store is gone."""
         if self._store is not None:
             try:
-                positions = [Position(*json.loads(t)) for t in self._store.multi_get(self._keys)]
-                return dict(zip(self._transport.ranks, positions, strict=True))
+                return [json.loads(text) for text in self._store.multi_get(keys)]
             except dist.DistError as error:
                 log.info("the process group's store is gone: %s", error)
-        return {0: Position(kind=ENDED)}  # rank 0 hosted it
+        return []
 
     def _publish(self) -> None:
         key = self._keys[self._transport.index]
@@ -175,9 +221,11 @@ class ExchangeTracker:
             self._store = None
 
 
-def _publish_end(store: dist.Store, key: str, pid: int) -> None:
+def _publish_end(store: dist.Store, values: dict[str, str], pid: int) -> None:
     if os.getpid() == pid:  # a forked data loader shares the store's connection
-        try_to_set(store, key, json.dumps(Position(kind=ENDED)))
+        for key, value in values.items():
+            if not try_to_set(store, key, value):
+                return
 
 
 def _keep_store_open(

@@ -14,11 +14,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.autograd import Variable
 
 from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.errors import ComputeError
@@ -26,6 +25,7 @@ from offbeat.core.parameter_vector import get_dense, get_local
 from offbeat.runtime.distributed.parameters import LoopParameters
 from offbeat.runtime.distributed.partitioned import PartitionedMean
 from offbeat.runtime.distributed.ranks import Ranks
+from offbeat.runtime.distributed.torch_internals import call_after_backward, get_autograd_node
 from offbeat.runtime.distributed.transport import PendingSum, Transport
 
 BUCKET_BYTES = 2**24
@@ -153,7 +153,7 @@ class GradientAverager:
             module = self._parameters.module
             if not (self._is_enabled and getattr(module, "require_backward_grad_sync", True)):
                 return
-            Variable._execution_engine.queue_callback(self._make_callback())
+            call_after_backward(self._make_callback())
         if index in self._ready:  # reentrant checkpointing of a shared parameter
             self._overlaps = False
             if any(index in one.indices for one in self._buckets[: len(self._sums)]):
@@ -174,7 +174,7 @@ class GradientAverager:
 
     def _end_pass(self) -> None:
         """Finish the averaging; or, after a reentrant pass, when the pass around it ends."""
-        caller: Any = torch._C._current_autograd_node()
+        caller = get_autograd_node()
         following = [node for node, _ in caller.next_functions if node] if caller else []
         if not following:
             self._overlaps = self._overlaps is not False
@@ -184,7 +184,7 @@ class GradientAverager:
 
         def queue_in_outer_pass(_: object) -> None:
             handle.remove()
-            Variable._execution_engine.queue_callback(callback)
+            call_after_backward(callback)
 
         handle = following[0].register_prehook(queue_in_outer_pass)
 

@@ -3,7 +3,7 @@
 import logging
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, TypedDict
@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError
+from offbeat.runtime.distributed.torch_internals import get_backends, get_group_store, get_timeout
 
 log = logging.getLogger("offbeat")
 
@@ -27,6 +28,8 @@ _connections: list[object] = []  # a forked loader would hang if it collected on
 
 MIN_PAUSE_S = 0.001  # between two reads of the store
 MAX_PAUSE_S = 0.05
+MAX_POLLS_PER_S = 4000  # of all ranks together, in one kind of wait
+WATCHED_RANKS = 8  # whose keys a poll reads
 
 
 class GroupSettings(TypedDict, total=False):
@@ -36,19 +39,11 @@ class GroupSettings(TypedDict, total=False):
     timeout: timedelta
 
 
-def get_group_store(group: Any) -> dist.Store:
-    """Return the store of a process group. torch has had a method for that only since 2.9."""
-    if hasattr(group, "get_group_store"):
-        return group.get_group_store()
-    return dist.distributed_c10d._get_process_group_store(group)
-
-
 def find_timeout(group: Any) -> timedelta:
     """Return how long a collective of ``group`` may take."""
-    for device in group._device_types:
-        options = getattr(group._get_backend(device), "options", None)
-        if options is not None:
-            return options._timeout
+    for backend in get_backends(group).values():
+        if (timeout := get_timeout(backend)) is not None:
+            return timeout
     store: Any = get_group_store(group)  # torch's stubs lack its timeout
     return store.timeout
 
@@ -162,9 +157,35 @@ def explaining_lost_store() -> Iterator[None]:
         ) from error
 
 
+def choose_watched(index: int, count: int) -> list[int]:
+    """Return a few of ``count`` ranks for that at ``index`` to watch, the next one among them.
+
+    Their distances grow geometrically, so what each rank passes on reaches all in a few polls.
+    """
+    distances = (max(k + 1, round(count ** (k / WATCHED_RANKS))) for k in range(WATCHED_RANKS))
+    return [(index + distance) % count for distance in distances if distance < count]
+
+
+def drop_finished(
+    store: dist.Store, keys: Sequence[str], is_finished: Callable[[bytes], bool]
+) -> Sequence[str]:
+    """Return the ``keys`` to poll again. It reads only one for as long as that is unfinished."""
+    with explaining_lost_store():
+        if not is_finished(store.get(keys[len(keys) // 2])):
+            return keys
+        pairs = zip(keys, store.multi_get(list(keys)), strict=True)
+    return [key for key, value in pairs if not is_finished(value)]
+
+
+def find_shortest_pause_s() -> float:
+    """Return the pause between two polls at which the store can serve all ranks."""
+    ranks = dist.get_world_size() if dist.is_initialized() else 1
+    return max(MIN_PAUSE_S, ranks / MAX_POLLS_PER_S)
+
+
 def poll_until_timeout(timeout_s: float) -> Iterator[None]:
     """Yield after pauses that grow with the wait, until ``timeout_s`` have passed."""
     began_s = time.monotonic()
     while (waited_s := time.monotonic() - began_s) < timeout_s:
         yield
-        time.sleep(min(max(waited_s / 8, MIN_PAUSE_S), MAX_PAUSE_S))
+        time.sleep(max(min(waited_s / 8, MAX_PAUSE_S), find_shortest_pause_s()))

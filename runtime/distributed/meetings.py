@@ -9,13 +9,14 @@ import torch
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.distributed.connection import Connection
 from offbeat.runtime.distributed.exchange_tracker import ADVICE
-from offbeat.runtime.distributed.groups import poll_until_timeout
+from offbeat.runtime.distributed.groups import explaining_lost_store, poll_until_timeout
 from offbeat.runtime.distributed.monitor import ScriptMonitor
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.status import Call, Status
 from offbeat.runtime.distributed.steppers.base import Stepper
 
+PASSED = 2**32  # added to the number of a call's ranks, once one is known to have passed it by
 UNEQUAL_CALLS = (
     "only some ranks have left the loop here, or have called averaged(), synchronize(), close() or "
     "gather_state_dict(). Make these calls on all ranks, at the same step. To leave the loop "
@@ -99,24 +100,22 @@ class Meetings:
                 "over the batches."
             )
         call = Call(board.own.run_step, board.own.collectives, self.count)
-        if is_optional:
-            board.own.optional_call = call
-        else:
-            board.own.call = call
+        field = "optional_call" if is_optional else "call"
+        added = int(getattr(board.own, field) != call)  # a rank may save twice at one place
+        setattr(board.own, field, call)
         board.publish()
+        store, key = self._connection.store, f"{field}/{call}"
         timeout_s = self._connection.exchanges.timeout_s
-        with self._connection.transport.waiting_for(None):
+        with self._connection.transport.waiting_for(None), explaining_lost_store():
             for _ in poll_until_timeout(timeout_s):
                 board.raise_failure()
-                others = board.read_all().values()
-                absent = [
-                    one
-                    for one in others
-                    if call != (one.optional_call if is_optional else one.call)
-                ]
-                if not absent:
-                    return True
+                passed, callers = divmod(store.add(key, added), PASSED)
+                added = 0
+                if passed or callers == len(self._connection.all_ranks):
+                    return not passed
+                absent = (one for one in board.read_watched() if getattr(one, field) != call)
                 if any(_has_passed(one, call) for one in absent):
+                    store.add(key, PASSED)
                     return False
         raise ComputeError(f"the other ranks did not arrive within {timeout_s:.0f} s. {ADVICE}")
 

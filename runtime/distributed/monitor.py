@@ -14,7 +14,6 @@ import torch.distributed as dist
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.distributed import collectives
 from offbeat.runtime.distributed.connection import Connection
-from offbeat.runtime.distributed.groups import poll_until_timeout
 
 log = logging.getLogger("offbeat")
 
@@ -143,10 +142,6 @@ class ScriptMonitor:
         if hasattr(sys, "last_value") or self.loop != "batches()":
             return  # after an uncaught exception, end at once
         try:
-            for _ in poll_until_timeout(self._connection.exchanges.timeout_s):
-                others = self._board.read_all().values()
-                is_last = all(one.has_ended or one.run_step >= own.run_step for one in others)
-                if is_last or self._board.failure is not None:
-                    return
+            self._board.wait_for_step(self._connection.exchanges.timeout_s)
         except ComputeError as error:
             log.info("the other ranks have ended: %s", error)

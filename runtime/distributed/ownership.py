@@ -15,6 +15,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.torch_internals import get_forward_pre_hooks
 
 Owner = TypeVar("Owner")
 ATTRIBUTE = "_offbeat_ownership"
@@ -77,7 +78,7 @@ def _is_second_layer(wrapper: nn.Module, module: nn.Module) -> bool:
 
 def _guard_wrapper(wrapper: nn.Module, module: nn.Module | None = None) -> None:
     """Refuse to train through ``wrapper``. Merely holding one, from an earlier stage, is fine."""
-    is_guarded = _refuse_second_layer in wrapper._forward_pre_hooks.values()
+    is_guarded = _refuse_second_layer in get_forward_pre_hooks(wrapper)
     if not is_guarded and _is_second_layer(wrapper, wrapper if module is None else module):
         wrapper.register_forward_pre_hook(_refuse_second_layer)
 

@@ -16,6 +16,7 @@ from offbeat.core.modules import unwrap_names
 from offbeat.core.parameter_vector import ParameterVector, get_local
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.runtime.compute.flat import list_trainable
+from offbeat.runtime.distributed.torch_internals import get_buffer_table, get_version
 from offbeat.workers.tasks.contract import Task
 
 
@@ -130,7 +131,7 @@ class LoopParameters(ParameterVector):
 
     def count_writes(self) -> int:
         """Return how often the parameters have been written to, except through ``.data``."""
-        return sum(p._version for p in self.trainable.values()) - self._ignored_writes
+        return sum(map(get_version, self.trainable.values())) - self._ignored_writes
 
     @contextmanager
     def ignoring_writes(self) -> Iterator[None]:
@@ -227,7 +228,7 @@ class LoopParameters(ParameterVector):
         """Yield a copy of the parameters. Afterwards, restore them, the buffers and ``others``."""
         self.reshard()
         own = self.copy_parameters()
-        tables = [(part._buffers, dict(part._buffers)) for part in self.module.modules()]
+        tables = [(table, dict(table)) for table in map(get_buffer_table, self.module.modules())]
         values = [(buffer, buffer.clone()) for buffer in (*self.list_buffers(), *others)]
         self._preserved = {(one.data_ptr(), one.shape): value for one, value in values}
         try:

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.gradients import GradientAverager
 from offbeat.runtime.distributed.parameters import LoopParameters
+from offbeat.runtime.distributed.torch_internals import get_sparse_values
 
 
 @torch.no_grad()
@@ -40,5 +41,5 @@ def unscale_and_average(
         for gradient in parameters.list_gradients():
             gradient.mul_(math.nan)
     averager.finish()
-    values = [g._values() if g.is_sparse else g for g in parameters.list_gradients()]
+    values = [get_sparse_values(g) if g.is_sparse else g for g in parameters.list_gradients()]
     return not values or bool(torch.stack([one.isfinite().all() for one in values]).all())

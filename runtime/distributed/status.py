@@ -1,13 +1,19 @@
 """What each rank's script publishes about itself, and any rank can read without a collective."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NoReturn
 
 import msgspec
 import torch.distributed as dist
 
 from offbeat.core.errors import ConfigError, OffbeatError
-from offbeat.runtime.distributed.groups import explaining_lost_store, try_to_set
+from offbeat.runtime.distributed.groups import (
+    choose_watched,
+    drop_finished,
+    explaining_lost_store,
+    poll_until_timeout,
+    try_to_set,
+)
 
 FAILURE_KEY = "failure"
 BREAK_KEY = "break"
@@ -37,6 +43,10 @@ class Status(msgspec.Struct):
     records: dict[str, tuple[float, int, float, int]] = {}
 
 
+def _decode(value: bytes) -> Status:
+    return msgspec.msgpack.decode(value, type=Status)
+
+
 class StatusBoard:
     """The statuses of ``ranks``, and two notices that any of them can post.
 
@@ -50,6 +60,7 @@ class StatusBoard:
         self._store = store
         self._rank = dist.get_rank()
         self._keys = {rank: f"status/{rank}" for rank in ranks}
+        self._watched = [ranks[i] for i in choose_watched(ranks.index(self._rank), len(ranks))]
         self._has_store = True
         self.own = Status()
         self.failure: OffbeatError | None = None
@@ -66,10 +77,28 @@ class StatusBoard:
 
     def read_all(self) -> dict[int, Status]:
         """Return the latest status of each rank."""
+        return dict(zip(self._keys, self._read(self._keys), strict=True))
+
+    def read_watched(self) -> list[Status]:
+        """Return the statuses of a few other ranks. Every rank is watched by some."""
+        return self._read(self._watched) if self._watched else []
+
+    def _read(self, ranks: Iterable[int]) -> list[Status]:
         with explaining_lost_store():
-            values = self._store.multi_get(list(self._keys.values()))
-        statuses = (msgspec.msgpack.decode(value, type=Status) for value in values)
-        return dict(zip(self._keys, statuses, strict=True))
+            return list(map(_decode, self._store.multi_get([self._keys[rank] for rank in ranks])))
+
+    def wait_for_step(self, timeout_s: float) -> None:
+        """Wait until every rank has reached this one's step or has ended, or until a failure."""
+
+        def has_arrived(value: bytes) -> bool:
+            status = _decode(value)
+            return status.has_ended or status.run_step >= self.own.run_step
+
+        keys: Sequence[str] = list(self._keys.values())
+        for _ in poll_until_timeout(timeout_s):
+            keys = drop_finished(self._store, keys, has_arrived)
+            if not keys or self.failure is not None:
+                return
 
     def post_break(self, counters: Sequence[int]) -> None:
         """Set ``last_break`` on all ranks."""

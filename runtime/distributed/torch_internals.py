@@ -1,0 +1,71 @@
+"""What ``DistributedOptimizer`` needs of torch's private names. ``make oldest`` checks them."""
+
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.autograd import Variable
+from torch.utils._pytree import tree_map_only
+
+T = TypeVar("T")
+
+
+def get_group_store(group: Any) -> dist.Store:
+    """Return the store of a process group. torch has had a method for that only since 2.9."""
+    if hasattr(group, "get_group_store"):
+        return group.get_group_store()
+    return dist.distributed_c10d._get_process_group_store(group)
+
+
+def get_backends(group: Any) -> dict[str, Any]:
+    """Return the backend of a process group for each type of device."""
+    return {device.type: group._get_backend(device) for device in group._device_types}
+
+
+def get_timeout(backend: Any) -> timedelta | None:
+    """Return how long a backend's collective may take, if it shows that."""
+    options = getattr(backend, "options", None)
+    return None if options is None else options._timeout
+
+
+def count_collectives(backend: Any) -> int:
+    """Return how many collectives a gloo or NCCL backend has started."""
+    return int(backend._get_sequence_number_for_group())
+
+
+def call_after_backward(callback: Callable[[], None]) -> None:
+    """Call ``callback`` when the current backward pass has ended."""
+    Variable._execution_engine.queue_callback(callback)
+
+
+def get_autograd_node() -> Any:
+    """Return the node that autograd is evaluating, or None."""
+    return torch._C._current_autograd_node()
+
+
+def get_version(tensor: Tensor) -> int:
+    """Return how often a tensor has been written to, except through ``.data``."""
+    return tensor._version
+
+
+def get_sparse_values(tensor: Tensor) -> Tensor:
+    """Return the values of a sparse tensor, without coalescing it."""
+    return tensor._values()
+
+
+def get_buffer_table(module: nn.Module) -> dict[str, Tensor | None]:
+    """Return the dictionary in which a module keeps its own buffers."""
+    return module._buffers
+
+
+def get_forward_pre_hooks(module: nn.Module) -> Iterable[Callable[..., Any]]:
+    """Return the hooks that run before a module's forward pass."""
+    return module._forward_pre_hooks.values()
+
+
+def map_leaves(kind: type, function: Callable[[Any], object], tree: T) -> T:
+    """Return a copy of nested containers, with ``function`` applied to the values of a ``kind``."""
+    return tree_map_only(kind, function, tree)
