@@ -15,6 +15,7 @@ from offbeat.core.logs import is_terminal
 from offbeat.core.shared_options import Default, expand_options
 from offbeat.deploy import render
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
+from offbeat.deploy.script_plan import plan_script
 from offbeat.deploy.scripts import parse_script
 from offbeat.runtime.cli.launch import ADDRESS
 from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
@@ -27,7 +28,13 @@ console = Console(
     width=None if is_terminal() else DEFAULT_WIDTH, highlight=False, markup=False, emoji=False
 )
 
-File = Annotated[Path, typer.Argument(metavar="EXPERIMENT.toml", help="A file of a single run.")]
+File = Annotated[
+    Path,
+    typer.Argument(
+        metavar="EXPERIMENT.toml|SCRIPT.py",
+        help="A file of a single run, or a script with DistributedOptimizer.",
+    ),
+]
 Out = Annotated[Path | None, typer.Option(help="The folder to write (default: NAME-RECIPE).")]
 Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace existing files.")]
 Run = Annotated[str | None, typer.Option("--name", help="The run's name (default: the file's).")]
@@ -135,14 +142,23 @@ def _add_recipe(command: Command) -> Command:
 
 def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment:
     """Plan a deployment from the shared ``options`` that a recipe has, and its own ``settings``."""
+    settings |= {key: options[key] for key in ("memory", "server_memory") if key in options}
+    settings |= {key: options[key] or () for key in ("include", "overrides")}
+    if file.suffix == ".py":
+        if "script" not in options or options["script"] is not None:
+            raise ConfigError(
+                f"{file}: kuberay and --script need an experiment file. Deploy a script with "
+                f"DistributedOptimizer as in: offbeat deploy kubernetes {file} --nodes 4"
+            )
+        arguments = "" if options["script_args"] == ADDRESS else options["script_args"]
+        script = parse_script(file, arguments, options["nproc_per_node"])
+        assert script is not None
+        return plan_script(script, run=options["name"], **settings)
     if "script" in options:
         settings["script"] = parse_script(
             options["script"], options["script_args"], options["nproc_per_node"]
         )
-    settings |= {key: options[key] for key in ("memory", "server_memory") if key in options}
-    include = options["include"] or ()
-    overrides = options["overrides"] or ()
-    return plan(file, run=options["name"], include=include, overrides=overrides, **settings)
+    return plan(file, run=options["name"], **settings)
 
 
 @_add_recipe
@@ -268,7 +284,8 @@ def ssh(
 def doctor(
     file: Annotated[Path, typer.Argument(metavar="HOSTS.toml", help="A host file.")],
     experiment: Annotated[
-        Path | None, typer.Option(help="The run's experiment file; with --from-all, inside --dir.")
+        Path | None,
+        typer.Option(help="The experiment file or the script; with --from-all, inside --dir."),
     ] = None,
     keys: Annotated[
         Path | None,
@@ -332,6 +349,8 @@ def _get_common_memory(memory: str, server_memory: str) -> str:
 def _describe_memory(deployment: Deployment) -> str:
     role = "peer" if deployment.peers else "worker"
     server = "" if deployment.peers else f" and the server {deployment.server_mb:,} MiB"
+    if deployment.launch_options:
+        return f"each machine may use {deployment.memory_mb:,} MiB; set --memory for your model"
     caveat = ", counting no frozen weights" if deployment.script else ""
     return (
         f"each {role} may use {deployment.memory_mb:,} MiB{server}; the default is an estimate"

@@ -4,6 +4,7 @@ Each check adds findings, and each problem comes with a fix. This module checks 
 connections to the others; ``everywhere.py`` runs it on every host.
 """
 
+import ast
 import errno
 import hashlib
 import json
@@ -28,6 +29,7 @@ from offbeat.core.deprecation import accepts_old_arguments, old_names
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.deploy.plan import SERVER, as_run
 from offbeat.deploy.resources import MARGIN
+from offbeat.runtime.cli.launch import check_machines
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts, endpoint
 from offbeat.runtime.engines.zmq.routes.mailbox import MIN_DELIVERIES
 from offbeat.runtime.engines.zmq.routes.mailbox_store import Letters
@@ -37,6 +39,8 @@ from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.code_files import hash_shared_option
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.memory import estimate_experiment_memory
+from offbeat.runtime.gossip.quorum.rounds import count_majority
+from offbeat.workers.tasks.torch.task_file import imported
 
 __all__ = [
     "Finding",
@@ -139,7 +143,7 @@ def look(
         hosts: The host file.
         here: This machine's entry in it, or None.
         keys: The key folder of its node, or a folder with one such folder per node.
-        experiment: The experiment file, to check that it can be read.
+        experiment: The experiment file or the training script, to check that it can be read.
         bind: Also check that this machine's own ports can be bound.
     """
     notes = Found(here.name if here else "here")
@@ -147,7 +151,9 @@ def look(
         text = "this machine matches no host, or several: only the connections are checked"
         notes.note("host", text, "name it: --host NAME")
     _check_versions(notes)
-    if experiment is not None:
+    if experiment is not None and experiment.suffix == ".py":
+        _check_script(notes, experiment, hosts, here)
+    elif experiment is not None:
         _check_experiment(notes, experiment, hosts, here)
     if here is not None:
         if keys is not None:
@@ -199,6 +205,8 @@ def _check_versions(notes: Found) -> None:
 
 def fingerprint(experiment: Path) -> dict[str, Any]:
     """Return the settings of an experiment file by dotted key, with files as their digests."""
+    if experiment.suffix == ".py":
+        return {path.name: files.hash_file(path) for path in imported(experiment)}
     _, (one, *others) = as_run(experiment)
     if others:
         raise ConfigError(f"{experiment}: describes {1 + len(others)} runs; use a file of one run")
@@ -208,6 +216,8 @@ def fingerprint(experiment: Path) -> dict[str, Any]:
 
 def is_gossip(experiment: Path) -> bool:
     """Return whether an experiment file describes gossip; False if it cannot be read."""
+    if experiment.suffix == ".py":  # a script's machines have no server either
+        return True
     try:
         return all(isinstance(one.algorithm, Gossip) for one in as_run(experiment)[1])
     except ConfigError:  # the check of the experiment reports it
@@ -238,6 +248,32 @@ def _check_experiment(notes: Found, experiment: Path, hosts: Hosts, here: Host |
             _check_memory(notes, one, len(here.nodes()), serves=here is hosts.server)
     except ConfigError as error:
         notes.wrong("experiment", str(error), "fix the file, and copy it to all hosts")
+
+
+def _check_script(notes: Found, script: Path, hosts: Hosts, here: Host | None) -> None:
+    """Check a script with ``DistributedOptimizer``, without running it."""
+    count = len(hosts.nodes())
+    try:
+        ast.parse(script.read_bytes(), script)
+        check_machines(count, 1, hosts.mailbox)
+        notes.good("experiment", f"{script} with its modules is {digest(fingerprint(script))}")
+    except (OSError, SyntaxError, ValueError) as error:
+        notes.wrong("experiment", f"{script}: {error}", "fix the file, and copy it to all hosts")
+    if spare := count - count_majority(count):
+        notes.good("machines", f"the run continues without any {spare} of its {count} machines")
+    else:
+        fix = "use three machines, or launch two with --min-replicas 1"
+        notes.note("machines", "the run pauses whenever a machine is lost", fix)
+    if here is not None and here.device.startswith("cuda"):
+        import torch
+
+        groups = 1 + max((int(node.device.partition(":")[2]) for node in here.nodes()), default=-1)
+        needed, found = groups * (here.nproc_per_node or 1), torch.cuda.device_count()
+        text = f"its nodes need {needed} GPUs, and torch finds {found}"
+        if found < needed:
+            notes.wrong("gpus", text, "lower slots or nproc_per_node, or install torch with CUDA")
+        else:
+            notes.good("gpus", text)
 
 
 def _check_memory(notes: Found, experiment: Experiment, nodes: int, serves: bool) -> None:

@@ -288,7 +288,8 @@ def compare(notes: list[Finding], heard: Mapping[str, HostReport]) -> None:
                 k for k in {*usual_settings, *settings} if usual_settings.get(k) != settings.get(k)
             )
             first = f"{keys[0]} is {settings.get(keys[0])}, elsewhere {usual_settings.get(keys[0])}"
-            reply = f"experiment.toml is {host_digest}, others have {usual}: {first}"
+            file = "the script" if keys[0].endswith(".py") else "experiment.toml"
+            reply = f"{file} is {host_digest}, others have {usual}: {first}"
             notes.append(Finding(name, "experiment", "wrong", reply, "copy the same file to all"))
 
 

@@ -74,6 +74,7 @@ class Deployment:
         python_path: The folder on the machines from which Ray imports a training loop.
         requirements: The packages that an image needs for the user's code and the trackers.
         loaders: The data loaders that each process starts.
+        launch_options: Those of ``offbeat launch``, if the script has a ``DistributedOptimizer``.
     """
 
     name: str
@@ -96,6 +97,7 @@ class Deployment:
     python_path: str = ""
     requirements: tuple[str, ...] = ()
     loaders: int = 0
+    launch_options: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def server_mb(self) -> int:
@@ -172,7 +174,9 @@ class Deployment:
 
         Only a script needs ``device``; other peers read theirs from the host file.
         """
-        words = [self.experiment, "--hosts", hosts, "--node", node, *self.known(keys), "--out", out]
+        run = [hosts] if self.launch_options else [self.experiment, "--hosts", hosts]
+        words = [*run, "--node", node, *self.known(keys), "--out", out]
+        words += [f"--{key.replace('_', '-')}={one}" for key, one in self.launch_options.items()]
         if self.script is None:
             return ["peer", *words]
         on = device or ("cuda:0" if self.cuda else "cpu")
@@ -266,7 +270,7 @@ def plan(
     on_ray = engine_name == "ray"
     check_script(file, settings, script, on_ray)
     _check_workers(file, settings, on_ray)
-    run_name = _check_name(run or _derive_name(file))
+    run_name = name_run(run, file)
     peers = isinstance(settings.algorithm, Gossip)
     names = _name_participants(file, settings, nodes, prefix[peers].format(run=run_name), on_ray)
     if not on_ray and len(names) < settings.fleet.workers:  # Ray places actors by itself
@@ -282,14 +286,8 @@ def plan(
         _check_device(file, settings, used)
     shipment = Shipment(place.format(run=run_name), include)
     shipped = _ship(file, settings, shipment, script, overrides, on_ray)
-    requirements, private = shipment.list_requirements()
-    notes += [
-        f"{package} was not installed from a package index. Install it on the machines; for an "
-        "image, put its wheel into wheels/."
-        for package in private
-    ]
-    if settings.own_loops and (left := shipment.list_unshipped_names(shipment.code[-1])):
-        notes.append(f"the script names {', '.join(left)}; to ship what it reads, use --include")
+    requirements, of_shipment = shipment.describe_needs(settings.own_loops)
+    notes += of_shipment
     memory_mb, server_memory_mb = _request_memory(settings, shipment, memory, server_memory)
     if script is not None and not memory:
         memory_mb *= script.processes
@@ -325,10 +323,7 @@ def _name_participants(
     else:
         each = settings.engine.spec.options["workers_per_actor"] if on_ray else 1  # type: ignore[union-attr]
         count = math.ceil(size / each) if nodes is None else nodes
-        if not 1 <= count <= MAX_HOSTS:
-            raise ConfigError(f"--nodes must be from 1 to {MAX_HOSTS}, not {count}")
-        names = tuple(f"{stem}{number}" for number in range(count))
-        _check_name(names[-1])
+        names = count_names(stem, count)
     if peers and not on_ray:
         if len(names) != size:
             raise ConfigError(
@@ -341,6 +336,20 @@ def _name_participants(
             f"{file}: the fleet has {size} workers, so of {len(names)} nodes "
             f"{len(names) - size} would have nothing to do; set fleet.workers"
         )
+    return names
+
+
+def name_run(given: str | None, file: Path) -> str:
+    """Return the run's name: the ``given`` one, or else one like that of its ``file``."""
+    return _check_name(given or _derive_name(file))
+
+
+def count_names(stem: str, count: int) -> tuple[str, ...]:
+    """Return that many numbered names of nodes."""
+    if not 1 <= count <= MAX_HOSTS:
+        raise ConfigError(f"--nodes must be from 1 to {MAX_HOSTS}, not {count}")
+    names = tuple(f"{stem}{number}" for number in range(count))
+    _check_name(names[-1])
     return names
 
 

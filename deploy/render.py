@@ -86,6 +86,8 @@ def _check_words(values: Mapping[str, Any]) -> None:
             word(path, "the name of a task file or script")
         for argument in plan.script.arguments if plan.script else ():
             checked("--script-args", ARGUMENT, argument, "would have to be quoted")
+        for key, value in plan.launch_options.items():
+            checked("--set", ARGUMENT, f"{key}={value}", "would have to be quoted")
         if plan.python_path:
             word(plan.python_path, "python_path")
         if plan.through:

@@ -170,6 +170,18 @@ class Shipment:
                     f'another on the machines. Open Path(__file__).parent / "{path.name}" instead.'
                 )
 
+    def describe_needs(self, is_script: bool) -> tuple[list[str], list[str]]:
+        """Return the packages for an image, and notes on what the machines may still lack."""
+        requirements, private = self.list_requirements()
+        notes = [
+            f"{package} was not installed from a package index. Install it on the machines; for an "
+            "image, put its wheel into wheels/."
+            for package in private
+        ]
+        if is_script and (left := ", ".join(self.list_unshipped_names(self.code[-1]))):
+            notes.append(f"the script names {left}; to ship what it reads, use --include")
+        return requirements, notes
+
     def list_requirements(self) -> tuple[list[str], list[str]]:
         """Return the installed packages that the shipped code imports.
 

@@ -150,24 +150,15 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
     if not name:
         raise ConfigError(f"--name: say which machine this is, as in --name {names[0]}")
     node = hosts.node(name)
-    if hosts.mailbox:
-        raise ConfigError(
-            "through: a folder or a bucket cannot carry the rounds of DistributedOptimizer. Use "
-            'through = "relay://host:5556", or open a port on each machine.'
-        )
     is_open = given.get("keys") and not hosts.through
-    defaults = {
+    defaults: dict[str, Any] = {
         "bind": f"tcp://*:{node.port}" if is_open else node.endpoint,
         "min_replicas": len(nodes) // 2 + 1,
     }
     counts = [host.nproc_per_node or processes for host in hosts.hosts for _ in range(host.slots)]
     endpoints = [one.endpoint for one in nodes]
     settings = LaunchSettings(names, endpoints, counts, names.index(name), **defaults | given)
-    if settings.min_replicas > len(nodes):
-        raise ConfigError(
-            f"--min-replicas is {settings.min_replicas}, but the host file has {len(nodes)} "
-            "machines. Lower it, or list more."
-        )
+    check_machines(len(nodes), settings.min_replicas, hosts.mailbox)
     if settings.keys:  # before the script has spent minutes on its model
         keys.identity(Path(settings.keys), name)
         for other in set(names) - {name}:
@@ -178,6 +169,20 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
             "other machine with offbeat keys authorize NAME KEY, and pass --keys FOLDER."
         )
     return settings
+
+
+def check_machines(count: int, min_replicas: int, has_mailbox: bool) -> None:
+    """Raise ConfigError if so many machines could never train a script."""
+    if has_mailbox:
+        raise ConfigError(
+            "through: a folder or a bucket cannot carry the rounds of DistributedOptimizer. Use "
+            'through = "relay://host:5556", or open a port on each machine.'
+        )
+    if min_replicas > count:
+        raise ConfigError(
+            f"min_replicas is {min_replicas}, but there are {count} machines. Lower it, or list "
+            "more."
+        )
 
 
 def _show_gpus(device: str, processes: int) -> None:

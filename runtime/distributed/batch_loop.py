@@ -32,7 +32,6 @@ PUBLISH_S = 0.2  # between two statuses of a plain loop
 class BatchLoop:
     """One rank's way through the steps of the run. ``Epoch`` uses its tickets and feeds too."""
 
-    _has_log = False
     _shared: SharedClaims
     _stop_step: float  # of those claims, as the first rank of the island has seen it
 
@@ -56,11 +55,12 @@ class BatchLoop:
         self._recorder = Recorder(self._status)
         self.warns_of_plain_loop = setup.is_timed  # a trainer gives its own advice
         self._published_s = 0.0
-        self._progress: ProgressWriter | None = None
         self._store_numbers = itertools.count()
         self._start_lock_step()
         meetings.before.append(self._publish_all)
         meetings.after["data"] = self._exchange_batches
+        if position.log is not None:  # that of an earlier stage
+            position.log.read = self._read_progress
 
     def _open_store(self, for_threads: bool) -> dist.Store:
         """Return unused keys. All ranks must call it equally often."""
@@ -369,14 +369,14 @@ class BatchLoop:
             if dist.get_rank() == self._connection.all_ranks[0]:
                 described = self._setup.settings, self._list_names()
                 run_log = RunLog(folder, *described, metrics=metrics, track=track)
-                self._progress = ProgressWriter(run_log, self._read_progress)
+                self.position.log = ProgressWriter(run_log, self._read_progress)
 
         self._connection.ranks.run_on_all(open_on_first_rank)
-        self._has_log = True
+        self.position.has_log = True
 
     def close_log(self, is_finished: bool) -> None:
         """Complete the run's records, if this rank writes them."""
-        progress, self._progress = self._progress, None
+        progress, self.position.log = self.position.log, None
         if progress is not None:
             progress.close(is_finished)
 

@@ -413,6 +413,7 @@ class DistributedOptimizer(Optimizer):
         replica = self._replica
         if replica.optimizers.in_use.keys() == {self._number}:
             replica.close(communicates)
+            replica.loop.close_log(is_finished=communicates)
             replica.loop.position.feeds.clear()  # which ends the loaders' workers
         elif communicates and self._number in replica.optimizers.in_use:
             replica.finish_pending_steps()

@@ -32,7 +32,7 @@ class ProgressWriter:
 
     def __init__(self, run_log: "RunLog", read: Callable[[], Progress]) -> None:
         self._log = run_log
-        self._read = read
+        self.read = read
         self._has_warned = False
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="offbeat log", daemon=True)
@@ -45,7 +45,7 @@ class ProgressWriter:
 
     def _write(self) -> None:
         try:
-            progress = self._read()
+            progress = self.read()
             for event in progress.events:
                 self._log.add_event(*event)
             self._log.write(progress.step, progress.statuses, progress.bytes_sent)

@@ -299,7 +299,6 @@ class Replica:
         self._cleanup.close()
         with self.connection.lock:
             self.stepper.close()
-        self.loop.close_log(is_finished=communicates)
         self.optimizers.in_use.clear()
 
     def _leave(self) -> None:

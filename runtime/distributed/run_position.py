@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from offbeat.runtime.distributed.data.feeds import Feed, SamplerFeed
+from offbeat.runtime.distributed.progress import ProgressWriter
 
 log = logging.getLogger("offbeat")
 
@@ -50,6 +51,8 @@ class RunPosition:
         self.epochs = EpochHistory()
         self.epoch_batches = 0  # that this rank has taken in all asynchronous epochs
         self.feeds: list[Feed] = []
+        self.has_log = False
+        self.log: ProgressWriter | None = None  # on the first rank
         self.objects: dict[str, Any] = {}
         self.history: tuple[str, int, int, int] | None = None
         self._saved: dict[str, Any] = {}  # the positions of loaders without a feed, by name

@@ -7,8 +7,10 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
+
+from offbeat.runtime.engines.zmq.transport import keys
 
 SCRIPT = Path(__file__).with_name("launched_script.py")
 OFFBEAT = [sys.executable, "-m", "offbeat"]
@@ -27,7 +29,7 @@ class Machines:
     def __init__(self, folder):
         self.folder = folder
         self.hosts = folder / "hosts.toml"
-        self.processes = {}
+        self.processes, self.namespaces = {}, {}
 
     def configure(self, names, *flags, sizes=None, through="", **options):
         self.flags, self.options = flags, options
@@ -38,8 +40,23 @@ class Machines:
             lines += [f"nproc_per_node = {sizes[name]}"] if sizes else []
         self.hosts.write_text("\n".join(lines))
 
+    def place(self, net, names):
+        """Move each machine into a network namespace, which needs keys."""
+        self.namespaces = {name: net[index] for index, name in enumerate(names)}
+        table = '[[hosts]]\nname = "{}"\naddress = "{}"\n'
+        self.hosts.write_text("".join(table.format(n, self.namespaces[n].address) for n in names))
+        self.flags += "--keys", self.make_keys(names)
+
+    def make_keys(self, names):
+        folder = self.folder / "keys"
+        for name in names:
+            keys.new(folder, name)
+            keys.authorize(folder, name, keys.show(folder, name))
+        return folder
+
     def spawn(self, name, command):
-        with (self.folder / f"{name}.log").open("a") as log:
+        place = self.namespaces[name].entered() if self.namespaces else nullcontext()
+        with place, (self.folder / f"{name}.log").open("a") as log:
             self.processes[name] = subprocess.Popen(
                 list(map(str, command)),
                 stdout=log,
@@ -90,7 +107,8 @@ class Machines:
             is_running = any(one.poll() is None for one in self.processes.values())
             if is_done():
                 return
-            assert is_running and time.monotonic() < end_s, self.describe()
+            assert is_running, self.describe()
+            assert time.monotonic() < end_s, self.describe()
             time.sleep(0.2)
 
     def wait_for_log(self, name, text):

@@ -55,9 +55,11 @@ spec:
             limits: {memory: {{ size }}{{ ", nvidia.com/gpu: " ~ plan.processes if plan.cuda and role != "server" }}}
           readinessProbe: { {{ probe }} }
 {% if keeps %}
+{% if not plan.launch_options %}
           # A worker that has lost its server reconnects by itself, so it is not killed.
           startupProbe: { {{ probe }}, failureThreshold: 60}
           livenessProbe: { {{ probe }}, failureThreshold: 6}
+{% endif %}
           ports: [{name: offbeat, containerPort: {{ plan.port }}}]
 {% endif %}
           volumeMounts:

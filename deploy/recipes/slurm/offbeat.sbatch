@@ -3,6 +3,9 @@
 #SBATCH --job-name={{ plan.name }}
 #SBATCH --time={{ time }}
 #SBATCH --requeue
+{% if plan.launch_options %}
+#SBATCH --no-kill
+{% endif %}
 #SBATCH --signal=B:USR1@{{ grace_s }}
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
@@ -82,7 +85,7 @@ srun {{ layout }} bash -c 'echo "$SLURM_PROCID $(unused $((OFFBEAT_PORT + SLURM_
     done >hosts.toml
 {% endif %}
 
-{% set options = layout ~ " --kill-on-bad-exit=0 --wait=0 --input=all" %}
+{% set options = layout ~ " --kill-on-bad-exit=0 --wait=0 --input=all" ~ (" --no-kill" if plan.launch_options else "") %}
 {% if separate_server %}
 srun --het-group=0 {{ options }} ./task.sh server < <(echo "$archive") &
 steps=($!)
@@ -102,7 +105,14 @@ count_ended() {  # count_ended PATTERN: prints how many of the files NAME.STATUS
 }
 
 # Stops the job once it cannot make progress, so that it does not hold its machines for nothing.
-{% if plan.peers %}
+{% if plan.launch_options %}
+check_nodes() {
+    if (({{ tasks }} - $(count_ended '*.[1-9]*') < {{ plan.launch_options.min_replicas }})); then
+        echo "offbeat.sbatch: fewer than min_replicas are left; stopping them" >&2
+        stopping=failed
+    fi
+}
+{% elif plan.peers %}
 check_nodes() {
     if (($(count_ended '*.[1-9]*'))); then
         echo "offbeat.sbatch: a peer has failed; stopping the others" >&2
@@ -146,7 +156,9 @@ for step in "${steps[@]}"; do
     wait "$step" || status=$?
 done
 
-{% if plan.peers %}
+{% if plan.launch_options %}
+if (($(count_ended '*.0'))); then
+{% elif plan.peers %}
 if (($(count_ended '*.0') == {{ tasks }})); then
 {% else %}
 if (($(count_ended server.0))); then

@@ -14,6 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
+import msgspec
 from torch.utils.data import DistributedSampler
 
 from offbeat.core.errors import ConfigError
@@ -21,6 +22,7 @@ from offbeat.runtime.distributed.batch_loop import MAX_LOADERS, BatchLoop
 from offbeat.runtime.distributed.data.dealers import Dealer
 from offbeat.runtime.distributed.data.feeds import Feed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler
+from offbeat.runtime.distributed.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.monitor import LoopName
 from offbeat.runtime.distributed.peers.ledger import NEVER
 from offbeat.runtime.distributed.peers.member import Batch
@@ -29,6 +31,7 @@ from offbeat.runtime.distributed.progress import Progress
 from offbeat.runtime.distributed.records import merge_statuses
 from offbeat.runtime.distributed.status import Status
 
+STATUS_KEY = "machines"  # under which the first process shows the others all statuses
 ONLY_BATCHES = (
     "{}: under offbeat launch, machines come and go, so the optimiser has to give out the batches. "
     'Train in "for batch in optimizer.batches(loader)", or start the script with torchrun.'
@@ -103,7 +106,7 @@ class PeerLoop(BatchLoop):
         self._script_handler: Any = None  # of SIGTERM
         self._knows_rank = False
         super().__init__(*others)
-        del self._meetings.after["data"]
+        self._meetings.after["data"] = self.publish  # the ledger has the batches of all
         session.on_leave.append(self.close_log)
 
     def get_place(self) -> tuple[int, int]:
@@ -120,9 +123,13 @@ class PeerLoop(BatchLoop):
 
     def _start(self) -> None:
         launch = self._session.launch
-        if not self._has_log and (launch.folder or launch.metrics):
+        if not self.position.has_log and (launch.folder or launch.metrics):
             self.open_log(None, (), "")
+        self._catch_sigterm()
+        if self._session.island.is_any(self.position.wants_stop)[0]:  # by the script's handler
+            raise SystemExit(INTERRUPTED)
         self._session.start()
+        self.publish()
 
     def check_not_started(self, call: str) -> None:
         if self._session.has_started:
@@ -302,6 +309,9 @@ class PeerLoop(BatchLoop):
             board = self._connection.board
             others = list(board.read_all().values())[1:] if session.island.size > 1 else []
             session.member.status = merge_statuses([board.own, *others])
+            if others:
+                statuses = msgspec.msgpack.encode(self._read_statuses())
+                try_to_set(self._connection.store, STATUS_KEY, statuses)
 
     def open_log(self, folder: Path | None, track: Sequence[str], metrics: str) -> None:
         launch = self._session.launch
@@ -314,8 +324,12 @@ class PeerLoop(BatchLoop):
 
     def _read_statuses(self) -> list[Status]:
         session = self._session
-        if session.island.rank or not session.has_started:
-            return super()._read_statuses()
+        if not session.has_started:
+            return [Status() for _ in session.launch.names]
+        if session.island.rank:
+            with explaining_lost_store():
+                data = self._connection.store.get(STATUS_KEY)
+            return msgspec.msgpack.decode(data, type=list[Status])
         member = session.member
         with member.changed:
             ledger = member.ledger

@@ -71,6 +71,7 @@ class Member:
         outcomes: Those that the script has not taken. While it heals, the first has no mean and
             marks the oldest snapshot that it can use.
         is_healing: Whether the script is waiting for a peer's model.
+        is_loading: Whether it is loading that.
         batches: Those that the script has taken, and no round has counted yet.
         handovers: Their results, each with its number of batches.
         needs: A sampler of which the script lacks batches, and how many it is waiting for.
@@ -117,7 +118,8 @@ class Member:
         self.wants: dict[str, int] = {}
         self.needs = "", 0
         self.meeting = 0
-        self.is_healing = self.is_closed = self.has_exited = self.wants_stop = False
+        self.is_healing = self.is_loading = False
+        self.is_closed = self.has_exited = self.wants_stop = False
         self.seen_s = time.monotonic()
         self.batch_began_s: float | None = None
         self.durations_s = deque([0.0], TIMED_BATCHES)
@@ -164,7 +166,7 @@ class Member:
             return None
         for _ in range(digests.index(snapshot.position.digest) + 1):
             self.applied = self.outcomes.popleft()._replace(mean=None)
-        self.has_model, self.is_healing = True, False
+        self.has_model, self.is_healing, self.is_loading = True, False, True
         return snapshot
 
     def _drop_model(self) -> None:

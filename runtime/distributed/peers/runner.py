@@ -184,7 +184,7 @@ class RoundRunner:
         rounds, member = self._rounds, self._member
         if not rounds.is_ready or member.ledger.has_ended:
             return math.inf
-        if member.is_healing and member.is_full and member.snapshot is None:
+        if member.is_full and (member.is_healing or member.is_loading):
             return math.inf  # else it would have to begin again, for ever
         if member.handovers:
             return now_s
@@ -195,7 +195,7 @@ class RoundRunner:
             return math.inf
         if member.is_away_for(self._launch.timeout_s):
             return now_s
-        if not rounds.position.rounds:  # all begin together
+        if not rounds.position.rounds or member.is_full:  # all begin together
             return math.inf
         if not member.has_model:
             return now_s

@@ -122,7 +122,7 @@ class Session:
         self.has_started = self.is_over = False
         self.terminated_s = math.inf
         self.on_leave: list[Callable[[bool], None]] = []
-        self._is_starting = False
+        self._is_outside_loop = False
         self._mean: Any = None  # of the outcome that the first process has just taken
 
     # -- Joining ---------------------------------------------------------------------------------
@@ -134,14 +134,14 @@ class Session:
                 "DistributedOptimizer: under offbeat launch a script trains one model in one "
                 "stage, which a restarted machine can find. Launch each stage as its own run."
             )
-        Session._has_run = self._is_starting = True
+        Session._has_run = self._is_outside_loop = True
         self.method.load_shared(None)
         state = self._read_state()
         self.applied = self.island.share(lambda: self._connect(state))
         state.clear()
         self.has_started = True
         self.wait(lambda: self._runner.has_joined or None)
-        self._is_starting = False
+        self._is_outside_loop = False
 
     def _connect(self, state: dict[str, Any]) -> Outcome:
         launch, position, island = self.launch, self._position, self.island
@@ -185,8 +185,12 @@ class Session:
         lines = [f"{key} = {value}" for key, value in settings.items()]
         return "\n".join([f"offbeat {version('offbeat')}", *lines])
 
+    @property
+    def _knows_step(self) -> bool:
+        return self._is_outside_loop or self._position.is_in_step
+
     def _read_state(self) -> dict[str, Any]:
-        state = self.script.read(self._is_starting or self._position.is_in_step)
+        state = self.script.read(self._knows_step)
         return state | {"method": self.method.read_shared(), "keys": sorted(self.method.state_keys)}
 
     # -- Between batches -------------------------------------------------------------------------
@@ -231,6 +235,9 @@ class Session:
         member = self.member
         with member.changed:
             member.seen_s = now_s = time.monotonic()
+            member.is_loading = False
+            # A snapshot from a meeting has no step to jump to, so it is the last resort.
+            may_serve = self._knows_step or now_s > member.ended_s + self.launch.timeout_s
             self._connection.counts["bytes"] = self._runner.links.bytes_sent
             if member.failure is not None:
                 raise member.failure
@@ -246,7 +253,7 @@ class Session:
                 outcome = member.outcomes.popleft()
                 self._mean, member.applied = outcome.mean, outcome._replace(mean=None)
                 return Task.APPLY, member.applied
-            elif member.is_snapshot_due and member.offer is None:
+            elif may_serve and member.is_snapshot_due and member.offer is None:
                 return Task.SERVE, None
             elif (value := decide()) is not None or member.ledger.has_ended:
                 return Task.RETURN, value
@@ -302,6 +309,7 @@ class Session:
     def finish(self) -> None:
         """Take part without batches until all machines are done, and leave with the last model."""
         if self.has_started:
+            self._is_outside_loop = True
             self.tell(is_closed=True)
             self.wait(lambda: None, is_for_batch=True)
             self.leave("the run has ended")

@@ -236,12 +236,15 @@ class PeerDiLoCoStepper(PeerStepper):
     def end_step(self) -> None:
         assert self._timer is not None
         self._pacer.count_step(self._island.share(self._timer.end_step))
-        self.session.wait(lambda: not (self._pacer.is_sending and self._pacer.must_wait) or None)
+        self.session.wait(lambda: self._may_step() or None, is_for_batch=True)
         if not self._pacer.is_sending and self._pacer.should_send:
             self._send()
         self._set_deadline()
         self._detector.end_step()
         self._is_in_step = self._has_judged = False
+
+    def _may_step(self) -> bool:
+        return not (self._pacer.is_sending and self._pacer.must_wait)
 
     def _set_deadline(self) -> None:
         pacer = self._pacer

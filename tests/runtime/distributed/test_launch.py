@@ -7,13 +7,15 @@ import signal
 import subprocess
 from collections import Counter
 
+import launched_script as script
+import namespaces
 import psutil
 import pytest
 import torch
+from machines import OFFBEAT, Machines, find_free_ports
 
+from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.run.loop_folder import read_events
-from tests.support import launched_script as script
-from tests.support.machines import OFFBEAT, Machines, find_free_ports
 
 METHODS = ["async-allreduce", "async-diloco"]
 
@@ -192,6 +194,30 @@ def test_the_newest_checkpoint_continues_also_under_the_other_launcher(machines,
 
 
 @pytest.mark.soak
+@namespaces.needed
+@pytest.mark.parametrize(("method", "least"), [("async-allreduce", 2), ("async-diloco", 1)])
+def test_a_split_network_ends_with_one_model(machines, method, least):
+    machines.configure("abc", "--timeout-s=4", f"--min-replicas={least}", method=method)
+    with namespaces.Net(3) as net:
+        machines.place(net, "abc")
+        machines.start("abc")
+        machines.wait_for_batches("abc")
+        net.cut([0], [1, 2])
+        machines.wait_for_log("a", "Start or reconnect b, c" if least == 2 else "b left")
+        machines.wait_for_batches("bc" if least == 2 else "abc", 100)
+        net.heal()
+        machines.wait_for_log("b", "a joined")
+        machines.wait_for_batches("abc")
+        net.cut([1], [2])
+        machines.wait_for_log("a", "it cannot reach all others")
+        machines.wait_for_batches("a")
+        net.heal()
+        machines.wait_for_batches("abc")
+        assert machines.finish("abc")["loss"] < 0.05
+    assert len(machines.read("abc", "start")) == 3
+
+
+@pytest.mark.soak
 def test_millions_of_parameters_survive_a_kill_during_their_transfer(machines):
     machines.configure("abc", width=400_000, batch_s=0)
     machines.start("abc")
@@ -206,12 +232,7 @@ def test_millions_of_parameters_survive_a_kill_during_their_transfer(machines):
 @pytest.mark.soak
 @pytest.mark.parametrize("has_relay", [False, True])
 def test_only_a_machine_with_a_key_and_the_same_run_takes_part(machines, has_relay):
-    from offbeat.runtime.engines.zmq.transport import keys
-
-    right, wrong = machines.folder / "keys", machines.folder / "other keys"
-    for name in "a", "b", "c", "relay":
-        keys.new(right, name)
-        keys.authorize(right, name, keys.show(right, name))
+    right, wrong = machines.make_keys([*"abc", "relay"]), machines.folder / "other keys"
     keys.new(wrong, "c")
     for name in "a", "b", "relay":
         keys.authorize(wrong, name, keys.public(right, name).decode())
@@ -233,7 +254,8 @@ def test_only_a_machine_with_a_key_and_the_same_run_takes_part(machines, has_rel
     machines.start("c", "--keys", right, "--run=old")
     machines.wait_for_exit("c", 2)
     assert 'here --run = "old"; there --run = "new"' in machines.read_log("c")
-    assert not machines.read("c", "start") and "c joined" not in machines.read_log("a")
+    assert not machines.read("c", "start")
+    assert "c joined" not in machines.read_log("a")
 
     machines.start("c", "--keys", right, "--run=new")
     machines.wait_for_batches("abc")
@@ -258,4 +280,5 @@ def test_a_mistake_is_explained_and_not_restarted(machines, options, message):
     machines.configure("a", **options)
     machines.start("a")
     machines.wait_for_exit("a", 2)
-    assert message in machines.read_log("a") and "again" not in machines.read_log("a")
+    assert message in machines.read_log("a")
+    assert "again" not in machines.read_log("a")

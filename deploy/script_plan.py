@@ -1,0 +1,93 @@
+"""The ``Deployment`` of a script with ``DistributedOptimizer``, which has no experiment file."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.deploy.plan import DEVICES, Deployment, checked, count_names, name_run, word
+from offbeat.deploy.resources import MIN_MEMORY_MB, parse_memory_mb
+from offbeat.deploy.scripts import Script, ship_script
+from offbeat.deploy.shipping import SHIPPED, Shipment
+from offbeat.runtime.cli.launch import check_machines
+from offbeat.runtime.engines.zmq.hosts import Hosts
+
+__all__: list[str] = []
+
+SECONDS = r"[1-9]\d*(\.\d+)?"
+# The options of offbeat launch that --set passes on, and their values.
+SETTINGS = {
+    "min_replicas": r"[1-9]\d*",
+    "timeout_s": SECONDS,
+    "hang_timeout_s": SECONDS,
+    "max_restarts": r"\d+",
+    "metrics": r"([\w.-]+:)?\d+",
+}
+
+
+def plan_script(
+    script: Script,
+    *,
+    nodes: int | Hosts | None,
+    run: str | None,
+    include: Sequence[Path],
+    overrides: Sequence[str],
+    prefix: tuple[str, str] = ("w", "n"),
+    place: str = SHIPPED,
+    offbeat: str = "offbeat",
+    memory: str = "",
+    server_memory: str = "",
+    **fields: Any,
+) -> Deployment:
+    """Like ``plan``, for machines that each start ``script``. The ``fields`` are the result's."""
+    if nodes is None:
+        raise ConfigError("--nodes: a script does not show how many machines it needs. Pass it.")
+    if server_memory:
+        raise ConfigError("--server-memory: this run has no server. Use --memory.")
+    if fields.get("device", "cpu") not in DEVICES:
+        raise ConfigError(f'--device must be cpu or cuda, not "{fields["device"]}"')
+    name = name_run(run, Path(script.path))
+    if isinstance(nodes, Hosts):
+        hosts, names = nodes._replace(server=None), tuple(node.name for node in nodes.nodes())
+        processes = max(host.nproc_per_node or script.processes for host in nodes.hosts)
+    else:
+        hosts, names = None, count_names(prefix[1].format(run=name), nodes)
+        processes = script.processes
+    options = {"min_replicas": str(len(names) // 2 + 1), **_parse_settings(overrides), "run": name}
+    check_machines(len(names), int(options["min_replicas"]), bool(hosts and hosts.mailbox))
+    shipment = Shipment(place.format(run=name), include)
+    shipped = ship_script(script, shipment)
+    shipment.check_included()
+    shipment.check_script_paths(shipment.code[-1])
+    requirements, notes = shipment.describe_needs(is_script=True)
+    return Deployment(
+        name=name,
+        text=f"# The settings of this run are in {Path(script.path).name}.\n",
+        peers=True,
+        engine="zmq",
+        participants=names,
+        offbeat=word(offbeat, "--offbeat"),
+        hosts=hosts,
+        files=shipment.sources,
+        notes=tuple(notes),
+        memory_mb=parse_memory_mb(memory, "--memory") if memory else MIN_MEMORY_MB * processes,
+        script=shipped,
+        requirements=tuple(requirements),
+        launch_options=options,
+        **fields,
+    )
+
+
+def _parse_settings(overrides: Sequence[str]) -> dict[str, str]:
+    settings: dict[str, str] = {}
+    for text in overrides:
+        key, _, value = map(str.strip, text.partition("="))
+        if key not in SETTINGS:
+            raise ConfigError(
+                f'--set: a script has no setting "{key}"{suggest_name(key, SETTINGS)} Pass its own '
+                "options in --script-args."
+            )
+        if key in settings:
+            raise ConfigError(f"--set: {key} is given twice. Keep one.")
+        settings[key] = checked(f"--set {key}", SETTINGS[key], value, "is not a valid number")
+    return settings
