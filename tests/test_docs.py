@@ -16,7 +16,7 @@ import pytest
 import typer
 
 from offbeat.extend import ALGORITHMS, COMPRESSORS, INNERS, PROBES, TASKS, WORK
-from offbeat.runtime.cli import commands
+from offbeat.runtime.cli import commands, start
 from offbeat.workers.data.partition import PARTITIONS
 from offbeat.workers.feedback import FEEDBACK
 
@@ -71,6 +71,15 @@ def test_generated_pages_are_up_to_date():
     command = [sys.executable, str(DOCS / "_make" / "generate.py"), "--check"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
+
+
+def test_the_version_is_that_of_the_changelogs_first_entry(monkeypatch, capsys):
+    newest = re.search(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1]
+    monkeypatch.setattr(sys, "argv", ["offbeat", "--version"])
+    start.main()
+    assert capsys.readouterr().out == f"offbeat {newest}\n"
+    assert f'\nversion = "{newest}"\n' in (ROOT / "pyproject.toml").read_text()
+    assert f"\nversion: {newest}\n" in (ROOT / "CITATION.cff").read_text()
 
 
 @cache
@@ -255,7 +264,7 @@ def read_summary(run):
 
 
 def check_readme(text, output, folder):
-    stated = re.search(r"# (0\.\d+) and (0\.\d+)", text).groups()
+    stated = [one for pair in re.findall(r"# ([\d.]+) and ([\d.]+)", text) for one in pair]
     assert split_numbers(output) == pytest.approx(list(map(float, stated)), abs=0.01)
 
 

@@ -27,7 +27,6 @@ IMAGES = DOCS / "images"
 PART = re.compile(r"^(<!-- generated: (.*?) -->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 # Page -> the files that its code writes -> their names in docs/images.
 PAGE_PICTURES = {
-    "README.md": {"stragglers.png": "readme"},
     "docs/tutorials/emulate-stragglers.md": {
         "methods.png": "tutorial-stragglers",
         "local-sgd.png": "tutorial-local-sgd",

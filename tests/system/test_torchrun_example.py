@@ -128,7 +128,7 @@ def apply_diff(text, diff):
 
 
 def test_the_diff_in_the_guide_gives_a_ddp_script(options, tmp_path):
-    guide = (ROOT / "docs" / "howto" / "replace-ddp.md").read_text()
+    guide = (ROOT / "docs" / "reference" / "distributed-optimizer.md").read_text()
     script = tmp_path / "ddp.py"
     script.write_text(apply_diff(EXAMPLE.read_text(), guide.split("```diff\n")[1].split("```")[0]))
     assert "DistributedOptimizer" not in script.read_text()
