@@ -171,7 +171,8 @@ def run(
             "deadline" a worker sends the micro-batches that it has finished in time.
             "batch + deadline" does both. Every worker keeps its weight in the objective.
         min_replicas: With async-allreduce and async-diloco, the run pauses while failures leave
-            fewer nodes than this. By default a majority.
+            fewer nodes than this. By default a majority, except that async-diloco on real
+            processes returns to its last checkpoint unless this is set.
         stop: When to end, such as ``{"epochs": 5}``; see ``Stop``, which also has targets
             and ``patience``. By default after 5000 steps.
         evaluate: How often to evaluate; see ``Evaluate``. By default about a hundred times, or for

@@ -85,7 +85,8 @@ class Experiment(ExperimentFields):
         buffers: Whether BatchNorm statistics and other buffers stay "local" or are "average"d.
         balance: What slow workers leave out: "batch", "deadline" or "batch + deadline".
         min_replicas: With async-allreduce and async-diloco, the run pauses while failures leave
-            fewer nodes than this. By default a majority.
+            fewer nodes than this. By default a majority, except that async-diloco on real
+            processes returns to its last checkpoint unless this is set.
         execution: How a torch task's jobs are spread over the cores.
         input_rules: The version of the rules by which nodes are numbered and files are read.
 

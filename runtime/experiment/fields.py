@@ -8,7 +8,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules as rules
 from offbeat.runtime.experiment import training
-from offbeat.runtime.experiment.engines import EngineSettings, virtual
+from offbeat.runtime.experiment.engines import EngineSettings, uses_process_group, virtual
 from offbeat.runtime.experiment.settings import Evaluate, Record, Stop
 from offbeat.topologies import Topology
 from offbeat.workers.fleet.balance import Balance
@@ -89,6 +89,15 @@ class ExperimentFields:
     def can_lose_nodes(self) -> bool:
         """Whether the method all-reduces, and can do so among some of its nodes."""
         return training.can_lose_nodes(self.algorithm)
+
+    @property
+    def has_quorum_rounds(self) -> bool:
+        """Whether live nodes all-reduce without those that fail, instead of rolling back.
+
+        Such rounds add in another order, so the released ``async-diloco`` has to ask for them.
+        """
+        is_wanted = self.has_gradient_rounds or self.min_replicas is not None
+        return is_wanted and not uses_process_group(self.engine)
 
     @property
     def needed_replicas(self) -> int:

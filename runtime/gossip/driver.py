@@ -51,6 +51,8 @@ from offbeat.workers.fleet.traffic import Traffic
 
 POLL_S = 0.1  # a wait is interrupted this often, to handle signals and checkpoints
 PAUSE_LIMIT_S = 3.0  # after SIGTERM; then the nodes are halted instead
+SILENT_S = 2.0  # without a report, after which a pause would probably wait for a replacement
+MAX_SAVE_DELAY_S = 120.0  # while a node is missing
 REMIND_S = 60.0  # between log messages about a long wait
 
 Snapshot = tuple[float, NDArray, NDArray | None]
@@ -121,8 +123,8 @@ class GossipDriver(RecoveringLoop):
         **hooks: Unpack[LoopHooks],
     ) -> None:
         self._tolerates_failures = make_node(experiment, 0).tolerates_failures
-        needs_all = not self._tolerates_failures
-        super().__init__(experiment, records, backend.restarts_processes, needs_all, **hooks)
+        keeps_state = experiment.has_quorum_rounds or not self._tolerates_failures
+        super().__init__(experiment, records, backend.restarts_processes, keeps_state, **hooks)
         self._backend = backend
         self._evaluating: CompletedRound | None = None
         self._last_models: NDArray | None = None  # ``[n, d]``, from the last query
@@ -263,6 +265,7 @@ class GossipDriver(RecoveringLoop):
         # Synchronous nodes must change their learning rate in the same round.
         is_in_step = not (self.experiment.asynchronous or self.experiment.has_outer_rounds)
         must_pause = (is_in_step or self._is_warming_up) and self._paused_at_s is None
+        must_pause &= not self._is_node_missing
         if must_pause:
             self._pause()
         commands = self._progress_commands.build(
@@ -274,6 +277,17 @@ class GossipDriver(RecoveringLoop):
         if must_pause:
             self._paused_at_s = None
             self._unpause()
+
+    @property
+    def _is_node_missing(self) -> bool:
+        """Whether the rounds go on without a node, for which a pause would make all wait."""
+        if not self.experiment.has_quorum_rounds:
+            return False
+        is_silent = any(self._watchdog.is_silent(slot.process, SILENT_S) for slot in self._slots)
+        return is_silent or len(self._rounds) < self.n
+
+    def _is_save_due(self, now_s: float) -> bool:
+        return super()._is_save_due(now_s - MAX_SAVE_DELAY_S * self._is_node_missing)
 
     @property
     def _is_warming_up(self) -> bool:
@@ -405,6 +419,10 @@ class GossipDriver(RecoveringLoop):
         for loss in report.losses:
             self.experiment.task.report(loss)
         self._rounds |= report.rounds
+        for i in slot.nodes if report.began else ():
+            has_dropped_model = i not in report.rounds and self._rounds.pop(i, None) is not None
+            if has_dropped_model and not self._rounds:
+                self._check_others_can_continue(slot, "it was left behind", MAX_ROLLBACKS)
         counts = sum(map(Counter, report.counts.values()), Counter())
         self._counts[slot.process, slot.replaced] = counts
         self._rows += report.rows
@@ -440,6 +458,8 @@ class GossipDriver(RecoveringLoop):
             now = self.step, self._reported_gradients, self.time_s
             commands = [self._progress_commands.build_first(i, *now) for i in slot.nodes]
             self._backend.send(slot.process, *commands)
+        if slot.lost:
+            self._limit_gradients(slot)
         self._set_limit(self._limit, slot)
         for j in {j for i, j in self._closed_links if i in slot.nodes and not slot.lost}:
             self._backend.send(slot.process, Notify("up", j))
@@ -495,6 +515,13 @@ class GossipDriver(RecoveringLoop):
                 self.records.event({"event": "gone", "worker": i, "why": why}, now_s)
         slot.status = ProcessStatus.ABSENT
         slot.lost = True
+        left = sum(len(other.nodes) for other in self._slots if not other.lost)
+        if self.experiment.has_quorum_rounds and left < (needed := self.experiment.needed_replicas):
+            text = (
+                f"the run pauses until a node is replaced: it has {left} of {self.n}, and "
+                f"min_replicas is {needed}"
+            )
+            report_fault(self.notes, "waiting", text, here=[])
         self._sent = [message for message in self._sent if message[0] not in slot.nodes]
         for i in slot.nodes:
             for key, *_ in list(self._traffic.lines.get(i, ())):
@@ -589,11 +616,14 @@ class GossipDriver(RecoveringLoop):
                 self._backend.send(slot.process, Notify("extend", limit))
                 slot.limits += 1
 
-    def _unpause(self) -> None:
+    def _limit_gradients(self, *slots: Slot) -> None:
         if self.experiment.has_gradient_rounds:  # its nodes count them, and stop by themselves
             command = Notify("limit_gradients", self.stop.gradients or math.inf)
-            for slot in self._slots:
+            for slot in slots:
                 self._backend.send(slot.process, command)
+
+    def _unpause(self) -> None:
+        self._limit_gradients(*self._slots)
         synchronous = not self.experiment.asynchronous
         self._set_limit(self.stop.steps if synchronous and self.stop.steps else math.inf)
 

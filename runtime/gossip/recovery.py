@@ -8,7 +8,7 @@ from typing import Any, TypeVar, Unpack
 
 from offbeat.core.errors import ComputeError
 from offbeat.core.logs import report_fault
-from offbeat.runtime.experiment.engines import LoopHooks
+from offbeat.runtime.experiment.engines import LoopHooks, uses_process_group
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import GossipLoop
 from offbeat.runtime.run import signals
@@ -49,8 +49,7 @@ class RecoveringLoop(GossipLoop):
         experiment: The run's settings.
         records: Receives the trace and the metrics.
         recovers: Whether the processes can be restarted.
-        needs_all: Whether any failure needs that. A small run without a folder then keeps its
-            checkpoints in memory.
+        keeps_state: Whether a small run without a folder keeps its checkpoints in memory.
         **hooks: Callbacks for checkpoints and progress.
 
     Attributes:
@@ -62,14 +61,14 @@ class RecoveringLoop(GossipLoop):
         experiment: Experiment,
         records: Records,
         recovers: bool,
-        needs_all: bool,
+        keeps_state: bool,
         **hooks: Unpack[LoopHooks],
     ) -> None:
         super().__init__(experiment, records, **hooks)
         self.restarts = 0
         self._recovers = recovers
         is_small = self.n * experiment.task.dim <= MAX_RECOVERY_PARAMETERS
-        self._saves_in_memory = recovers and needs_all and is_small and self._save is None
+        self._saves_in_memory = recovers and keeps_state and is_small and self._save is None
         # The last checkpoint, unless this process has written it, and its rows of metrics.
         self._recovery_point: tuple[dict[str, Any], int] | None = None
         self._keep_again_s = 0.0
@@ -164,6 +163,10 @@ class RecoveringLoop(GossipLoop):
             f"node {lost.node} failed at step {failed_step} ({lost.why}). All nodes continue from "
             f"the checkpoint of step {self.step}."
         )
+        experiment = self.experiment
+        could_survive = experiment.can_lose_nodes and not uses_process_group(experiment.engine)
+        if could_survive and not experiment.has_quorum_rounds:
+            text += " In a run with min_replicas, the others would go on without it."
         report_fault(self.notes, "rolled_back", text, step=self.step)
 
     def _restore_last_checkpoint(self, lost: NodeLost) -> None:

@@ -227,7 +227,7 @@ class ReplayLoop(GossipLoop):
 
     def _feed_dead(self, node: GossipNode) -> bool:
         """Advance a dead node beyond its last recorded input; return whether it did anything."""
-        if self.experiment.asynchronous:
+        if self.experiment.asynchronous or self.experiment.has_quorum_rounds:
             return False
         messages = list(islice(self._sent[node.i].items(), self._fed_after_death[id(node)], None))
         self._fed_after_death[id(node)] += len(messages)

@@ -403,6 +403,9 @@ class Loop(ABC, Stateful):
                 'shorter jobs, longer uptimes, or on_outage = "pause"'
             )
 
+    def _is_save_due(self, now_s: float) -> bool:
+        return now_s >= self._next_save_s
+
     def _check_wall_clock(self) -> str | None:
         """Handle signals, the time limit, saving and progress; return any reason to stop."""
         now_s = time.monotonic()
@@ -410,7 +413,7 @@ class Loop(ABC, Stateful):
             return "interrupted"
         if now_s >= self._wall_end_s:
             return "wall time"
-        if now_s >= self._next_save_s:
+        if self._is_save_due(now_s):
             with self._saves.attempt(), abandon_after(math.inf):
                 self._checkpoint()
             self._next_save_s = math.inf  # until this one is complete

@@ -13,6 +13,8 @@ from baselines import BASELINES
 from canonical import METHODS, N, canonical
 from gradient_reference import assert_compressed_run_replays, assert_stalled_run_is_exact
 from outer_reference import assert_live_run_is_exact
+from survival import METHODS as SURVIVORS
+from survival import assert_others_go_on
 
 import offbeat
 from offbeat.algorithms.gossip import ad_psgd, dsgt
@@ -359,3 +361,11 @@ def test_async_allreduce_goes_on_without_a_stalled_node(engine, tolerance, tmp_p
 @pytest.mark.parametrize("compressor", ["bf16", "int8", "int4"])
 def test_async_allreduce_compresses(compressor, tmp_path):
     assert_compressed_run_replays(compressor, tmp_path, engine="ray(workers_per_actor=2)")
+
+
+@pytest.mark.wide
+@pytest.mark.cover
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
+@pytest.mark.parametrize("method", SURVIVORS)
+def test_an_all_reduce_goes_on_without_a_lost_actor(method, fault, tmp_path):
+    assert_others_go_on(method, fault, "ray(workers_per_actor=1, job_timeout_s=6)", tmp_path)

@@ -57,7 +57,7 @@ class RankDriver(RecoveringLoop):
         **hooks: Unpack[LoopHooks],
     ) -> None:
         recovers = isinstance(experiment.engine, Ray)  # torchrun restarts its own ranks
-        super().__init__(experiment, records, recovers, needs_all=True, **hooks)
+        super().__init__(experiment, records, recovers, keeps_state=True, **hooks)
         self._open_ranks = open_ranks
         self._ranks: RankGroup | None = None
         self._is_launched = False  # whether the ranks have their nodes

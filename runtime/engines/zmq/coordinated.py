@@ -53,8 +53,7 @@ class CoordinatedPolicy(StandalonePolicy):
         super().__init__(peer)
         self._checkpoints = RoundCheckpoints(peer.folder)
         network = Network(self.experiment)
-        has_own_state = network.method.channels or self.experiment.has_gradient_rounds
-        self._is_like_others = network.is_builtin and not has_own_state
+        self._is_like_others = network.is_builtin and not network.method.channels
         # Peers of 0.2.0 marked only those of an all-reduce, and resumed from any other.
         is_unmarked = network.all_reduce is None and not self._checkpoints.exists
         self._is_exact = peer.state is not None and (peer.is_exact or is_unmarked)

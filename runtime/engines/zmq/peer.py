@@ -35,7 +35,7 @@ from threadpoolctl import threadpool_limits
 from offbeat.core import system
 from offbeat.core.errors import ComputeError, ConfigError, PeerError, Refused, StorageError
 from offbeat.core.logs import Reminder, add_fault_note, log_event, report_fault, set_log_identity
-from offbeat.runtime.engines.zmq.coordinated import CoordinatedPolicy, RestartNeeded
+from offbeat.runtime.engines.zmq.coordinated import MAX_WAIT_S, CoordinatedPolicy, RestartNeeded
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settings
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
@@ -85,7 +85,7 @@ class PeerProcess:
         policy: Whether it keeps its own records or is controlled by a driver.
         metrics: The address to serve Prometheus metrics at; "" for none.
         elsewhere: Called with the node and its job, if a training loop computes the gradients.
-        max_wait_s: How long to wait for a missing peer, if the method needs every node; None for
+        max_wait_s: How long to wait for a missing peer, if the run cannot go on without; None for
             half an hour.
 
     Attributes:
@@ -164,6 +164,8 @@ class PeerProcess:
         self._exporter: Exporter | None = None
         self._reminder = Reminder()
         self._failed_handshakes = 0
+        self._paused_since_s = math.inf
+        self._up: set[int] = set()  # the neighbours that were up at the last tick
         self._closed = False
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -177,8 +179,7 @@ class PeerProcess:
         if policy is StandalonePolicy and self._needs_all and not experiment.asynchronous:
             policy = CoordinatedPolicy
         x = experiment.task.initial(experiment.seed)
-        # An item of a message is a vector like the model, or the sender's buffers.
-        kinds = messages.make_peer_kinds(np.empty(max(node.network.reduced_sizes), x.dtype))
+        kinds = messages.make_peer_kinds(np.empty(node.max_item_size, x.dtype))
         most_bytes = count_inflight_bytes(kinds)
         self.sockets = PeerSockets(
             peers, self.me, self.liveness, most_bytes, len(self.neighbours), self._keys_folder
@@ -519,8 +520,10 @@ class PeerProcess:
         if self.node_loop is not None:
             self._is_poll_due = True
             self.protocol.lacks_model = is_joining = self.node_loop.nodes[self.me].joining
+            if self.experiment.has_quorum_rounds:
+                self._check_quorum(self.node_loop, now_s)
             alone = self.protocol.stage == Stage.RUNNING and self.protocol.is_isolated(now_s)
-            goes_on_alone = alone and not self._needs_all
+            goes_on_alone = alone and not (self._needs_all or self._paused_since_s < math.inf)
             if (goes_on_alone or is_joining) and self._reminder.due(now_s):
                 text = (
                     f"{self.address.name} hears none of its neighbours, and continues alone for now"
@@ -531,6 +534,31 @@ class PeerProcess:
                         "sent yet. If none is running, start one that has a checkpoint."
                     )
                 log_event("waiting", text, WARNING, here=[])
+
+    def _check_quorum(self, node_loop: NodeLoop, now_s: float) -> None:
+        """Explain a pause for lack of peers, and end one that is too long."""
+        neighbours = self.protocol.neighbours
+        was_up, self._up = self._up, {j for j, other in neighbours.items() if other.up}
+        is_done = self.protocol.stage == Stage.DONE
+        # The protocol reports no more failures then, but a peer that is behind needs a new view.
+        for j in sorted(was_up - self._up) if is_done else ():
+            node_loop.notify("down", j)
+        needed = self.experiment.needed_replicas
+        if is_done or 1 + len(self._up) >= needed:
+            self._paused_since_s = math.inf
+            return
+        self._paused_since_s = min(self._paused_since_s, now_s)
+        name = self.address.name
+        missing = ", ".join(other.name for other in neighbours.values() if not other.up)
+        why = f"min_replicas is {needed}, and it does not reach {missing}"
+        paused_s = now_s - self._paused_since_s
+        if paused_s > (max_wait_s := self.max_wait_s or MAX_WAIT_S):
+            self.policy.failure = ComputeError(
+                f"{name} has paused for {max_wait_s:.0f} s: {why}. Start all peers again."
+            )
+        elif paused_s > self.liveness.down_after_s and self._reminder.due(now_s):
+            here = [neighbours[j].name for j in sorted(self._up)]
+            log_event("waiting", f"{name} pauses: {why}", WARNING, here=here)
 
     def _check_connections(self, now_s: float) -> None:
         """Handle new connections and refused handshakes."""

@@ -31,6 +31,7 @@ COMMON = (
     "weight_decay",
     "buffers",
     "balance",
+    "min_replicas",
 )
 MAX_FROZEN_LINES = 256  # frozen parameters that peers compare by name; the rest share a checksum
 

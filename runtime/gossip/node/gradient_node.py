@@ -162,10 +162,14 @@ class GradientNode(SynchronousNode):
         self.rounds.send([self.rounds.take_gradients(self.i)], self.node.x, buffers)
 
     def _apply_result(self) -> RoundDone:
-        mean, buffers = self.rounds.receive([max(self.read_clock() - self._sent_s, 0.0)])
+        return self._step_on_result(None)
+
+    def _step_on_result(self, members: list[int] | None) -> RoundDone:
+        dropped = self.rounds.dropped[self.i]  # perhaps by an earlier process
+        mean, buffers = self.rounds.receive([max(self.read_clock() - self._sent_s, 0.0)], members)
         self.mean_buffers = [to_numpy(one).copy() for one in buffers]
         if mean is not None:
             total = None if self.followed is None else self.followed[1].total
             self._model.step(mean, self.rounds.finished, total)
-        self.counts[DROPPED] = self.rounds.dropped[self.i]
+        self.counts[DROPPED] += self.rounds.dropped[self.i] - dropped
         return self._finish_round()

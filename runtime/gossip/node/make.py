@@ -30,7 +30,11 @@ def make_node(
     """
     raise_first(find_real_clock_errors(experiment))
     node_class: type[GossipNode] = AsynchronousNode if experiment.asynchronous else SynchronousNode
-    if experiment.has_outer_rounds:
+    if experiment.has_quorum_rounds:
+        from offbeat.runtime.gossip.surviving.nodes import QuorumGradientNode, QuorumOuterNode
+
+        node_class = QuorumOuterNode if experiment.has_outer_rounds else QuorumGradientNode
+    elif experiment.has_outer_rounds:
         node_class = OuterNode
     elif experiment.has_gradient_rounds:
         node_class = GradientNode

@@ -27,7 +27,7 @@ most that one exchange. The sums of ``conserved`` channels stay exact, because e
 back all that it took over the link. Both ends have equal copies whenever a link is open.
 
 A method that all-reduces or whose weights must not change, or any method but push-sum on a directed
-graph, cannot tolerate a closed link. Its nodes ignore ``down`` and wait.
+graph, cannot tolerate a closed link. Its nodes ignore ``down`` and wait; but see ``surviving``.
 """
 
 from abc import ABC, abstractmethod
@@ -363,6 +363,11 @@ class GossipNode(ABC, Stateful):
             return frozenset(range(self.n)) - {self.i}
         views = (LocalView.of(self.network.whole(k), self.i) for k in range(period))
         return frozenset(j for view in views for j in (*view.shares, *view.takes))
+
+    @property
+    def max_item_size(self) -> int:
+        """The length of the longest item in a message, in numbers of the model's type."""
+        return max(self.network.reduced_sizes)
 
     @property
     def model(self) -> Array:

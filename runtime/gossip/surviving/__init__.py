@@ -1,0 +1,1 @@
+"""Live nodes that take their rounds from ``quorum``, and so survive the failures of others."""

@@ -1,0 +1,87 @@
+"""Turns a node's messages, which may be late or reordered, into the links that ``quorum`` needs.
+
+Each end numbers the times that it has seen a link come up. A pair of such numbers is a connection.
+A message names its connection and its place in it, so a higher number reports a loss too.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+import msgspec
+
+from offbeat.core.errors import PeerError
+from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.gossip.node.items import Item
+from offbeat.runtime.gossip.node.node import MAX_OPENINGS
+from offbeat.runtime.gossip.quorum.rounds import decode_item
+
+MAX_EARLY_MESSAGES = 4096  # on one link, that have overtaken another
+
+Message = tuple[str, int, Sequence[Item]]  # its kind, number and items
+
+
+@dataclass
+class Connection:
+    """One end of a connection."""
+
+    mine: int
+    theirs: int = 0  # until it is known
+    is_up: bool = False
+    sent: int = 0
+    received: int = 0
+    early: dict[int, Message] = field(default_factory=dict)
+
+
+class OrderedLinks:
+    """The links of one ``incarnation`` of a node to its ``neighbours``, all down at first.
+
+    ``on_change`` is called with a neighbour, and whether a connection to it begins or ends.
+    """
+
+    def __init__(
+        self, neighbours: Iterable[int], incarnation: int, on_change: Callable[[int, bool], None]
+    ) -> None:
+        self._on_change = on_change
+        self.connections = {j: Connection(incarnation * MAX_OPENINGS) for j in neighbours}
+
+    def set_link(self, j: int, is_up: bool) -> None:
+        """End the connection to ``j``, and begin another if the link ``is_up``."""
+        old = self.connections[j]
+        self._replace(j, Connection(old.mine + 1, old.theirs, is_up))
+
+    def _replace(self, j: int, new: Connection) -> None:
+        if self.connections[j].is_up:
+            self._on_change(j, False)
+        self.connections[j] = new
+        if new.is_up:
+            self._on_change(j, True)
+
+    def add_headers(self, sends: Sequence[Send]) -> list[Send]:
+        """Return the messages as they travel. Their items become bytes, a shared one only once."""
+        items = {id(item): item for send in sends for item in send.items}
+        encoded = {key: None if item is None else bytes(item) for key, item in items.items()}
+        numbered = []
+        for send in sends:
+            link = self.connections[send.to]
+            header = msgspec.msgpack.encode((link.mine, link.theirs, link.sent))
+            link.sent += 1
+            parts = [header, *(encoded[id(item)] for item in send.items)]
+            numbered.append(Send(send.to, send.kind, send.number, parts))
+        return numbered
+
+    def receive(self, j: int, kind: str, number: int, items: Sequence[Item]) -> list[Message]:
+        """Take a message of ``j``, and return those that are now in order."""
+        theirs, mine, place = decode_item(items[0] if items else None, tuple[int, int, int])
+        if theirs > (old := self.connections[j]).theirs:
+            self._replace(j, Connection(old.mine, theirs, old.is_up))
+        link = self.connections[j]
+        if not link.is_up or (mine, theirs) != (link.mine, link.theirs) or place < link.received:
+            return []
+        if place - link.received > MAX_EARLY_MESSAGES:
+            raise PeerError(f"node {j} sent message {place} before message {link.received}")
+        link.early[place] = kind, number, items[1:]
+        ready = []
+        while link.received in link.early:
+            ready.append(link.early.pop(link.received))
+            link.received += 1
+        return ready

@@ -1,0 +1,309 @@
+"""The ``Transfer`` of a live node whose rounds go on without the nodes that have failed.
+
+While the node has no model, this sends empty updates for it, stores the results, and fetches a
+snapshot from a member.
+"""
+
+import hashlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.errors import ComputeError, PeerError
+from offbeat.core.state import Stateful, dump_state, load_state
+from offbeat.core.tensors import to_numpy
+from offbeat.runtime.gossip.node.all_gather import average_frames
+from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.gossip.node.items import Item, decode_items
+from offbeat.runtime.gossip.node.node import GossipNode
+from offbeat.runtime.gossip.node.outer_round import Result, Update
+from offbeat.runtime.gossip.quorum import snapshots
+from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, RoundResult, decode_item
+from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange
+from offbeat.runtime.gossip.quorum.views import Position, choose_source
+from offbeat.runtime.gossip.surviving.links import OrderedLinks
+
+MAX_STORED_RESULTS = 32  # of a node without a model; then the others wait for its copy
+GREETINGS = 3  # to all nodes at a common start: its connections, its links and its vote
+# Only nodes with the same settings reach each other, so the run needs no name.
+START = Position("", b"start")
+NOWHERE = Position("", b"")
+
+
+class Note(msgspec.Struct, array_like=True):
+    """What all members get of a node's update. That of a node without a model is empty."""
+
+    report: list[float]  # begins with its number of jobs
+    next_job: int
+    schedule_end: float | None
+    buffers: bytes
+    frame: bytes = b""  # an update whose compressor cannot add
+    exact: bytes = b""  # a gradient of the warm-up, in a run whose rounds would compress it
+
+
+class QuorumTransfer(Stateful):
+    """Connects ``node`` with ``QuorumRounds``. After any input, call ``advance``.
+
+    Attributes:
+        has_model: False while the node needs a snapshot.
+        results: Those that the node has not taken.
+        applied: The position before them.
+        next_jobs: The number of each node's first job that no result has.
+        max_item_bytes: No item of a message is longer.
+    """
+
+    def __init__(self, node: GossipNode) -> None:
+        network, method = node.network, node.method
+        self._node = node
+        self._gathers = network.experiment.has_outer_rounds and method.gathers_updates
+        self._compressor = None if method.exact or self._gathers else method.compressor
+        model_bytes = node.task.dim * network.dtype.itemsize
+        has_long_notes = self._gathers or (self._compressor and network.experiment.warmup_rounds)
+        note_bytes = 256 + 8 * network.mixed_buffers + (2 * model_bytes if has_long_notes else 0)
+        mean_bytes = max(model_bytes, network.partition.nbytes if network.partition else 0)
+        self.max_item_bytes = max(mean_bytes, node.n * note_bytes, snapshots.MIN_CHUNK_BYTES)
+        self.has_model = not node.joining
+        self.results: list[RoundResult] = []
+        self.applied = START if self.has_model else NOWHERE
+        self.next_jobs = [1] * node.n
+        self._work = 0
+        self._starts = 0  # of the protocol, over all resumes
+        self._pending: tuple[NDArray | None, bytes] | None = None
+        self._empty_update_view = 0
+        self._has_input = False
+        self._greetings = GREETINGS  # that it has sent
+
+    def open_links(self, are_up: bool) -> None:
+        """Start the protocol. The links ``are_up`` if all nodes start together."""
+        node = self._node
+        self._links = OrderedLinks(sorted(node.neighbours), node.incarnation, self._on_link_change)
+        self._start_protocol(node.neighbours if are_up else ())
+        self._rounds.wait_for_all(are_up)
+        self._greetings = 0 if are_up else GREETINGS
+
+    def _start_protocol(self, up: Collection[int]) -> None:
+        node, network = self._node, self._node.network
+        self._starts += 1
+        process = repr((node.i, node.incarnation, self._starts)).encode()
+        self._rounds = QuorumRounds(
+            self,
+            node.i,
+            node.n,
+            network.experiment.needed_replicas,
+            self.results[-1].position if self.results else self.applied,
+            int.from_bytes(hashlib.blake2b(process, digest_size=7).digest()),  # as in a replay
+            self._compressor,
+            network.partition.sizes if network.partition else [node.task.dim],
+            network.dtype,
+        )
+        self._snapshots = SnapshotExchange(self.max_item_bytes)
+        if self._pending is not None:
+            self._rounds.contribute(*self._pending)
+        for j in sorted(up):
+            self._links.set_link(j, True)
+
+    # -- Messages --------------------------------------------------------------------------------
+
+    def set_link(self, j: int, is_up: bool) -> None:
+        """Note that ``j`` has become reachable or unreachable."""
+        if is_up != self._links.connections[j].is_up:
+            self._node.counts["opened" if is_up else "closed"] += 1
+        self._links.set_link(j, is_up)
+        self._greetings = GREETINGS
+        if not is_up:
+            self._rounds.wait_for_all(False)
+
+    def _on_link_change(self, j: int, is_up: bool) -> None:
+        self._rounds.set_link(j, is_up)
+        if not is_up:
+            self._snapshots.remove_link(j)
+            if self._links.connections[j].theirs:  # the other end has seen a failure
+                self._greetings = GREETINGS
+
+    def receive(self, sender: int, kind: str, number: int, items: Sequence[Item]) -> None:
+        """Take a message, or raise PeerError."""
+        for message in self._links.receive(sender, kind, number, items):
+            protocol = self._snapshots if message[0] in snapshots.KINDS else self._rounds
+            protocol.receive(sender, *message)
+
+    def advance(self) -> list[Send]:
+        """Return the messages that can be sent now, and count them."""
+        self._has_input = False
+        if self._greetings < GREETINGS:
+            if not self._have_all_greeted():  # to answer each would take n^3 messages
+                return []
+            self._greetings += 1
+            self._has_input = True
+        try:
+            sends = self._rounds.advance()
+        except ComputeError:  # no member of this view has a model, so it waits for the next
+            return self.advance()
+        sends = self._links.add_headers(sends + self._snapshots.outbox)
+        self._snapshots.outbox = []
+        self._node.counts.update(messages=len(sends), bytes=sum(send.nbytes for send in sends))
+        return sends
+
+    def _have_all_greeted(self) -> bool:
+        connections = self._links.connections
+        if self._greetings == 1:
+            return all(one.theirs for one in connections.values())
+        return not self._greetings or len(self._rounds.views.others) == len(connections)
+
+    @property
+    def must_advance(self) -> bool:
+        """Whether it has got something to send since the last ``advance``."""
+        return self._has_input or (self._greetings == GREETINGS and bool(self._snapshots.outbox))
+
+    # -- Transfer --------------------------------------------------------------------------------
+
+    def start(self, update: Update) -> None:
+        if self.results:  # the node catches up on a round that it has missed
+            return
+        node, network = self._node, self._node.network
+        note = Note(
+            update.reports[node.i].tolist(),
+            node.jobs,
+            None if node.followed is None else float(node.followed[1].total),
+            b"".join(to_numpy(one).tobytes() for one in update.buffers),
+        )
+        values = None
+        if update.frames:
+            (note.frame,) = update.frames
+        elif self._compressor is not None and update.round < network.experiment.warmup_rounds:
+            note.exact = to_numpy(update.values).astype(network.dtype, copy=False).tobytes()
+        else:
+            values = to_numpy(update.values)
+        self._contribute(values, msgspec.msgpack.encode(note))
+
+    def _contribute(self, values: NDArray | None, note: bytes) -> None:
+        self._pending = values, note
+        self._rounds.contribute(values, note)
+        self._has_input = True
+
+    def is_done(self, node: int) -> bool:
+        return bool(self.results)
+
+    def read_notes(self, result: RoundResult) -> dict[int, Note]:
+        """Return the notes of the members that had a model."""
+        notes = {j: decode_item(data, Note) for j, data in result.notes.items() if data}
+        for j, note in notes.items():
+            is_complete = len(note.report) == self._node.network.report_fields
+            if not (0 <= j < self._node.n and is_complete and np.isfinite(note.report).all()):
+                raise PeerError(f"the report of node {j} is invalid")
+        return notes
+
+    def take_result(self) -> Result:
+        node, network = self._node, self._node.network
+        result = self.results.pop(0)
+        self.applied = result.position
+        notes = list(self.read_notes(result).values())
+        mean: Any
+        if result.mean is not None:
+            mean = result.mean * (len(result.notes) / len(notes))
+        elif notes[0].frame:
+            frames = [note.frame for note in notes]
+            decode_items(frames, [node.task.dim] * len(frames), network.dtype)  # validates them
+            mean = average_frames(frames, node.task.dim, node.device)
+        else:
+            mean = self._average([note.exact for note in notes], node.task.dim)
+        buffers = []
+        if network.mixed_buffers:
+            buffers = [self._average([note.buffers for note in notes], network.mixed_buffers)]
+        return Result(mean, buffers, np.array([note.report for note in notes]))
+
+    def _average(self, vectors: Sequence[bytes], size: int) -> NDArray:
+        dtype = self._node.network.dtype
+        if any(len(data) != size * dtype.itemsize for data in vectors):
+            raise PeerError(f"a node's note does not have {size} numbers")
+        mean: NDArray = np.mean([np.frombuffer(data, dtype) for data in vectors], axis=0)
+        return mean
+
+    # -- Participant -----------------------------------------------------------------------------
+
+    def count_work(self) -> int:
+        return self._work
+
+    def find_rejected(self, notes: Mapping[int, bytes]) -> Collection[int]:
+        return ()  # a node ends the run before it sends a gradient that is not finite
+
+    def apply_result(self, result: RoundResult) -> None:
+        self._pending = None
+        self.results.append(result)
+        for j, note in self.read_notes(result).items():
+            self._work += round(note.report[0])
+            self.next_jobs[j] = note.next_job
+
+    def dump_shared_state(self) -> bytes:
+        return msgspec.msgpack.encode((self._work, self.next_jobs))
+
+    def load_shared_state(self, state: bytes) -> None:
+        self._work, self.next_jobs = decode_item(state, tuple[int, list[int]])
+        self.has_model = False
+        self.applied = self._rounds.position
+        self.results = []
+        self._pending = None
+        self._snapshots.cancel()
+
+    # -- Snapshots -------------------------------------------------------------------------------
+
+    def offer_snapshot(self, dump: Callable[[], bytes]) -> None:
+        """Send the node's state to those that wait for it, if any do."""
+        if self._snapshots.is_wanted(self.applied.rounds):
+            self._snapshots.offer(Snapshot(self.applied, dump()))
+
+    def take_snapshot(self) -> bytes | None:
+        """Return the state before ``results``, if it has arrived. The node must load it."""
+        snapshot = self._snapshots.received
+        is_in_same_view = self._empty_update_view == self._rounds.views.own.last_view
+        if snapshot is None or (self._pending is not None and is_in_same_view):
+            return None
+        history = [self.applied.digest, *(one.position.digest for one in self.results)]
+        self._snapshots.cancel()
+        if snapshot.position.digest not in history:
+            return None
+        del self.results[: history.index(snapshot.position.digest)]
+        self.applied = snapshot.position
+        self.has_model = True
+        if self._pending is not None:
+            # Who began that round may be gone, and the others may never begin it.
+            self._pending = None
+            self._start_protocol(self._rounds.views.own.links)
+            self._rounds.wait_for_all(True)
+            self._has_input = True
+        return bytes(snapshot.data)
+
+    def follow_rounds(self) -> None:
+        """Ask for a snapshot, and keep the others from waiting for a node without a model."""
+        rounds, exchange = self._rounds, self._snapshots
+        if rounds.members and exchange.sender is None:
+            votes = {j: one.vote for j, one in rounds.views.others.items() if j in rounds.members}
+            standings = {j: vote.standing for j, vote in sorted(votes.items()) if vote}
+            source = choose_source(standings)[1] if standings else None
+            if source is not None and source not in exchange.asked:
+                exchange.ask(source, self.applied.rounds)
+        if rounds.is_ready and rounds.is_requested and len(self.results) < MAX_STORED_RESULTS:
+            self._empty_update_view = rounds.views.own.last_view
+            self._contribute(None, b"")
+
+    # -- Checkpoints -----------------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        """Return all but the protocol, which starts again. A node that is behind then heals."""
+        encode = msgspec.msgpack.encode
+        results = [(encode(one.position), one.notes, one.mean) for one in self.results]
+        progress = (encode(self.applied), results, self._pending) if self.has_model else None
+        counters = self._starts, self._work, self.next_jobs
+        return {"counters": dump_state(counters), "progress": dump_state(progress)}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._starts, self._work, self.next_jobs = load_state(None, state["counters"])
+        self.has_model = state["progress"] is not None
+        self.applied, self.results, self._pending = NOWHERE, [], None
+        if self.has_model:
+            applied, results, self._pending = load_state(None, state["progress"])
+            self.applied = decode_item(applied, Position)
+            self.results = [RoundResult(decode_item(at, Position), *rest) for at, *rest in results]
+        self.open_links(are_up=True)

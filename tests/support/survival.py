@@ -1,0 +1,107 @@
+"""Kills or freezes real nodes of the two methods that go on without them."""
+
+import os
+import signal
+
+import numpy as np
+
+import offbeat
+from offbeat.runtime.api.api import read_checkpoint
+from offbeat.workers.tasks import Task
+
+N = 4
+METHODS = {
+    "async-allreduce": {},
+    "async-diloco": {"work": "local-steps(sgd(lr=0.1), steps=4)", "min_replicas": 3},
+}
+JOBS = 40  # before a fault, during it, and after it
+
+
+def make_task(folder):
+    """Return a task whose jobs append their process id to their node's file in ``folder``."""
+    driver = os.getpid()
+
+    class Logging(Task):  # local, so that it is pickled by value
+        dim, workers = 1000, 4
+
+        def initial(self, seed):
+            return np.zeros(self.dim)
+
+        def gradient(self, x, worker, draw):
+            if os.getpid() != driver:
+                with (folder / str(worker[0])).open("a") as file:
+                    file.write(f"{os.getpid()}\n")
+            return np.zeros(len(x)), 0.01 * (x - 1)
+
+        def evaluate(self, x):
+            return {"loss": float(((x - 1) ** 2).mean())}
+
+    for i in range(N):
+        (folder / str(i)).touch()
+    return Logging()
+
+
+def read_jobs(folder, i):
+    return [int(line) for line in (folder / str(i)).read_text().split()]
+
+
+class Fault:
+    """A callback that strikes ``victims``, and ends the run once they train again."""
+
+    def __init__(self, fault, folder, victims):
+        self.folder = folder
+        self.stages = self.run_stages(fault, victims)
+
+    def on_progress(self, status):
+        next(self.stages, None)
+
+    def await_jobs(self, i):
+        count = len(read_jobs(self.folder, i)) + JOBS
+        while len(read_jobs(self.folder, i)) < count:
+            yield
+
+    def run_stages(self, fault, victims):
+        yield from self.await_jobs(victims[0])
+        for i in victims:
+            pid = read_jobs(self.folder, i)[-1]
+            os.kill(pid, signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
+        if fault == "thawed":
+            yield from self.await_jobs(N - 1)
+            os.kill(pid, signal.SIGCONT)
+        for i in victims:
+            yield from self.await_jobs(i)
+        raise offbeat.StopTraining
+
+
+def train_with_fault(method, fault, engine, folder, victims):
+    result = offbeat.run(
+        make_task(folder),
+        method,
+        f"{N} 0.02",
+        engine=engine,
+        stop={"wall_s": 60},
+        evaluate={"steps": 2},
+        folder=folder / "run",
+        callbacks=[Fault(fault, folder, victims)],
+        progress=False,
+        **METHODS[method],
+    )
+    assert result.reason == "callback"
+    assert result.final["loss"] < result.rows[len(result.rows) // 2]["loss"] < 1
+    return result
+
+
+def assert_others_go_on(method, fault, engine, folder, victims=(0,)):
+    """Assert that the survivors keep their processes and all their work, and the victims heal."""
+    result = train_with_fault(method, fault, engine, folder, victims)
+    for i in range(N):
+        pids = read_jobs(folder, i)
+        assert len(set(pids)) == 1 + (i in victims and fault != "thawed")
+        if i not in victims:  # its last job may be unfinished
+            assert 0 <= len(pids) - (result.trace[:, 1] == i).sum() <= 1
+    assert result.facts["joined"] == len(victims)
+    assert not any("checkpoint" in note for note in result.notes)
+    states = read_checkpoint(folder / "run")["nodes"]
+    fields = [state["node"]["node"]["peer"]["fields"] for state in states]
+    assert len({one.get("anchor", one["x"]).tobytes() for one in fields}) == 1
+    return result
