@@ -197,7 +197,7 @@ def find_command_error(words):
         command = command.commands[arguments.pop(0)]
     if hasattr(command, "commands") and arguments and arguments[0].isupper():
         return None  # a placeholder, as in "offbeat deploy RECIPE"
-    known = {"--help"}
+    known = {"--help", "--"}
     for parameter in command.params:
         known.update(parameter.opts, parameter.secondary_opts)
     return f"unknown flags {sorted(flags - known)}" if flags - known else None

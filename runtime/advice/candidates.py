@@ -110,7 +110,6 @@ def time_safe_methods(trials: Trials, merged: Fleet | None = None) -> list[Candi
     for setting in SAFE:
         candidate = Candidate([setting], replicas=merged.workers if merged else 0)
         try:
-            workload.build_experiment(workload.describe_run(setting, workload.steps, workload.seed))
             candidate.batch_s = time_batch(trials, setting, merged)
             candidate.steps = workload.steps
             candidate.reason = "DDP" if candidate.name == REFERENCE.name else "learns like DDP"
@@ -136,7 +135,6 @@ def time_rival(trials: Trials, variants: Sequence[Setting]) -> Candidate:
         variants = [one for one in variants if "weights=equal" not in one.algorithm]
     try:
         settings = _fit_to_links(trials, variants)
-        workload.build_experiment(workload.describe_run(settings[0], workload.steps, workload.seed))
         return Candidate(settings, time_batch(trials, settings[0]))
     except ConfigError as error:
         return Candidate([set_compressor(variants[0], None)], reason=f"cannot run: {error}")

@@ -32,6 +32,8 @@ def adapt_fleet(fleet: Fleet, algorithm: str, parameters: int) -> Fleet:
         buckets = math.ceil(4 * parameters / BUCKET_BYTES)
         overlap = costs.backward_share or BACKWARD_SHARE * (1 - 1 / buckets)
     table = fleet_table(replace(fleet, costs=replace(costs, backward_share=overlap)))
+    if isinstance(method, Gossip) and not name.startswith("async-"):
+        table["on_outage"] = "pause"  # the others wait for a failed node
     if "bandwidth" in table and not isinstance(method, Gossip):  # or a server's link is unlimited
         link = {key: table.pop(key) for key in LINK_SETTINGS if key in table}
         table["links"] = describe_switch(link["bandwidth"]) | link

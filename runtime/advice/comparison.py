@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import fmean, stdev
 
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice.candidates import MIN_GAIN, SAFE, Candidate
 from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.advice.trials import Trials, get_loss
@@ -85,7 +86,10 @@ class Comparison:
 
     def estimate(self, candidate: Candidate, best_s: float) -> Candidate:
         """Train the variants on the tuning seed, and tune the best unless it is hopeless."""
-        best, *others = sorted(candidate.settings, key=self._estimate_seconds)
+        try:
+            best, *others = sorted(candidate.settings, key=self._estimate_seconds)
+        except ConfigError as error:  # the method does not take this task or optimiser
+            return replace(candidate, steps=0, reason=f"cannot run: {error}")
         stretch = self._estimate_stretch(self._measure_loss(best) - self.target)
         has_hope = math.isinf(stretch) or self._estimate_seconds(best) < HOPELESS * best_s
         if stretch > MIN_GAIN and has_hope and best not in SAFE:

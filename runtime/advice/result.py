@@ -140,4 +140,4 @@ def describe_verdict(search: Search, workload: Workload) -> str:
             )
     elif search.steps and winner is search.safe:
         sentences.append(f"No other method was clearly sooner in trials of {search.steps:,} steps.")
-    return " ".join(filter(None, [*sentences, search.ending]))
+    return "\n".join(filter(None, [*sentences, search.ending]))

@@ -19,7 +19,7 @@ from offbeat.runtime.api import api
 from offbeat.runtime.api.launch import loop
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.divergence import describe_divergence
-from offbeat.runtime.experiment.evaluation import MIN_SAMPLES, PASSES, SHARE
+from offbeat.runtime.experiment.evaluation import MIN_SAMPLES, PASSES
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.studies.cell import summarize_result
@@ -40,7 +40,8 @@ from offbeat.workers.tasks.torch.scope import EvaluationScope
 LOSSES = "validation_loss", "test_loss", "loss"  # the first that a task has is its quality
 EVALUATED_STEPS = 16  # an evaluation has the samples of this many steps,
 MAX_SAMPLES = 2048  # up to this many
-MAX_EVALUATIONS = 8  # in a curve
+MAX_EVALUATIONS = 8  # in a curve,
+CURVE_SHARE = 0.2  # which may cost this share of its training
 
 Progress = Callable[[float, str], None]  # receives the share of the budget, and the present work
 
@@ -128,18 +129,22 @@ class Trials:
         if isinstance(task, TorchTask) and task.evaluates_subsets:
             per_step = workers * task.count_samples()[TRAIN] / task.gradients_per_epoch
             samples = min(MAX_SAMPLES, max(MIN_SAMPLES, round(EVALUATED_STEPS * per_step)))
-            points = min(points, math.ceil(SHARE * PASSES * steps * per_step / samples))
+            cost = min(samples, task.count_samples()[_choose_split(task)])
+            points = min(points, math.ceil(CURVE_SHARE * PASSES * steps * per_step / cost))
             table["samples"] = samples
         # The last interval ends after the run, whose end is evaluated anyway.
         return table | {"gradients": math.ceil(steps * workers / (points - 0.5))}
+
+
+def _choose_split(task: TorchTask) -> str:
+    return next(one for one in (VALIDATION, TEST, TRAIN) if one in task.count_samples())
 
 
 def _simulate(experiment: Experiment) -> Line:
     engine = loop(experiment, None, None)
     task = experiment.task
     if isinstance(task, TorchTask) and task.evaluates_subsets and not task.is_customised:
-        split = next(one for one in (VALIDATION, TEST, TRAIN) if one in task.count_samples())
-        engine.evaluations = ComparedLoss(experiment, split)
+        engine.evaluations = ComparedLoss(experiment, _choose_split(task))
     try:
         result = api.run_loop(engine)
     except Diverged as error:

@@ -70,7 +70,7 @@ def test_equal_workers_on_free_links_get_ddp_without_training(advise, tmp_path):
     assert advice.winner.seconds == pytest.approx(32 * 0.1001)
     assert [one.reason for one in advice.ranking[6:]] == ["ruled out by the clock"] * len(RIVALS)
     assert list_trained(tmp_path) == []
-    assert re.search("<h1>Use plain DDP.*</p>\n<img", advice.page.read_text())
+    assert re.search("<h1>Use plain DDP.*</h1><p>[^<]*</p>\n<img", advice.page.read_text())
 
 
 @pytest.mark.each(2)
@@ -104,6 +104,19 @@ def test_machines_on_a_slow_link_become_replicas(advise):
     assert "one replica per machine" in advice.verdict
     assert "(2, 4)" in advice.code
     assert "--nproc-per-node 4 --nnodes 2" in advice.command
+
+
+@pytest.mark.wide
+def test_ddp_waits_for_machines_that_the_advised_method_does_without(advise):
+    advice = advise("1M", "4 1s availability=preemption(30, 10) on_outage=lose", minutes=0)
+    assert advice.winner.name == "async-allreduce"
+
+
+@pytest.mark.wide
+def test_the_safe_answer_builds_no_run_of_the_model(advise, monkeypatch):
+    monkeypatch.delattr(Workload, "build_experiment")  # each tries the optimiser on all parameters
+    monkeypatch.delattr(Workload, "describe_identity")
+    assert advise(TASK, "4 1s stragglers=1x4", minutes=0).winner.name == "async-allreduce"
 
 
 @pytest.mark.wide
