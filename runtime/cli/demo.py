@@ -1,5 +1,6 @@
 """``offbeat demo``: what the project is for, in about a minute and without downloads."""
 
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
@@ -8,13 +9,15 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from offbeat.core.install import describe_install_command
+from offbeat.runtime.api import api
+from offbeat.runtime.cli.demo_results import report_results
 from offbeat.runtime.cli.runs import (
+    INTERRUPTED,
     RUNS,
     console,
     prepare_comparison,
     print_plain,
     replace_run,
-    run_and_report,
 )
 from offbeat.runtime.experiment.loading import from_table
 
@@ -26,6 +29,7 @@ class Part(NamedTuple):
     title: str
     setting: str
     lesson: str
+    target: float  # the loss to which its runs are timed
     experiment: dict[str, Any]
 
 
@@ -35,54 +39,65 @@ SHUFFLING = {
     "task": DIGITS | {"partition": "sorted"},
     "algorithm": ["pure(lr=0.05)", "shuffled(lr=0.05)"],
 }
+ADAMW = {"seed": 1, "task": "mlp:digits", "optimizer": "AdamW(lr=0.01)"}
+TO_TARGET = {"stop": {"loss": 0.1, "seconds": 5000}, "evaluate": {"steps": 1}}
 
 PARTS = (
     Part(
-        "stragglers",
-        "AsGrad shuffling under stragglers",
-        "Ten workers with non-IID data take 1 to 9 s per gradient, and one straggler takes 100 s.",
-        "Plain asynchronous SGD (pure) makes far more steps, but fast workers dominate its model. "
-        "Shuffled job assignment weights all workers equally and reaches a lower loss.",
-        SHUFFLING
+        "async-allreduce",
+        "Stragglers and slow links",
+        "Eight nodes take 1 s per step, two of them 4 s, and an all-reduce takes another 4 s.",
+        "allreduce trains as DistributedDataParallel does. async-allreduce does not wait for the "
+        "stragglers, and int4 shortens its transfers. All three have the same learning rate.",
+        0.1,
+        ADAMW
+        | TO_TARGET
         | {
-            "fleet": {"workers": 10, "speeds": "1..10", "stragglers": "1x10"},
-            "stop": {"seconds": 20_000},
-        },
-    ),
-    Part(
-        "balance",
-        "All-reduce that does not wait for stragglers",
-        "Eight nodes with two classes each take about 1 s per gradient, and two of them 4 s. "
-        "A fifth of that time does not shrink with the batch.",
-        "Plain all-reduce waits for the slowest node in every round. With balance, slow nodes take "
-        "smaller batches and late ones send what they have. It makes over 2.5 times the steps.",
-        {
-            "seed": 1,
-            "task": DIGITS | {"partition": "classes(2)", "batch": 32},
-            "algorithm": "allreduce(lr=0.3)",
-            "balance": ["", "batch + deadline"],
-            "fleet": {
-                "workers": 8,
-                "speeds": "lognormal(0.5)",
-                "stragglers": "2x4",
-                "fixed_cost": 0.2,
-            },
-            "stop": {"seconds": 300},
+            "algorithm": ["allreduce", "async-allreduce", "async-allreduce(compressor=int4)"],
+            "fleet": {"workers": 8, "stragglers": "2x4", "bandwidth": 8400},
         },
     ),
     Part(
         "async-diloco",
-        "Asynchronous DiLoCo with stragglers and slow links",
-        "Eight nodes take 1 s per step, two of them 4 s, and an all-reduce takes another 4 s.",
-        "DiLoCo waits for the stragglers and then for the links. With async-diloco, each node "
-        "takes the steps that fit into a round, and goes on while the updates travel.",
-        {
-            "seed": 1,
-            "task": DIGITS,
-            "algorithm": ["diloco(allreduce=ring, momentum=0.5)", "async-diloco"],
-            "work": "local-steps(adamw(lr=0.03), steps=8)",
-            "fleet": {"workers": 8, "stragglers": "2x4", "latency_s": 0.28},
-            "stop": {"seconds": 200},
+        "Very slow links",
+        "Eight nodes take 1 s per step, and an uncompressed all-reduce takes 50 s.",
+        "Even with int4, an exchange in every step takes most of the time. async-diloco exchanges "
+        "once in eight steps, and goes on meanwhile. It needs more samples, but less time.",
+        0.1,
+        ADAMW
+        | TO_TARGET
+        | {
+            "algorithm": ["async-allreduce(compressor=int4)", "async-diloco(compressor=int4)"],
+            "work": "local-steps(steps=8)",
+            "fleet": {"workers": 8, "bandwidth": 675},
+        },
+    ),
+    Part(
+        "failure",
+        "A machine dies and returns",
+        "One of eight nodes fails after 10 s, and is back 25 s later.",
+        "allreduce stands still meanwhile. With async-allreduce the others go on, and the node "
+        "rejoins with their model.",
+        0.1,
+        ADAMW
+        | {
+            "algorithm": ["allreduce", "async-allreduce"],
+            "fleet": {"workers": 8, "outages": [{"worker": 7, "from_s": 10.5, "to_s": 35.5}]},
+            "stop": {"seconds": 110},
+            "evaluate": {"steps": 1},
+        },
+    ),
+    Part(
+        "stragglers",
+        "AsGrad shuffling, when a straggler has data of its own",
+        "Ten workers with non-IID data take 1 to 9 s per gradient, and one straggler takes 100 s.",
+        "Plain asynchronous SGD (pure) makes far more steps, but fast workers dominate its model. "
+        "Shuffled job assignment weights all workers equally and reaches a lower loss.",
+        0.5,
+        SHUFFLING
+        | {
+            "fleet": {"workers": 10, "speeds": "1..10", "stragglers": "1x10"},
+            "stop": {"seconds": 20_000},
         },
     ),
     Part(
@@ -91,6 +106,7 @@ PARTS = (
         "Four devices train a small PyTorch language model, at 0.58 to 3.33 s per AdamW step.",
         "DiLoCo waits for the slowest device in every round. Delayed Nesterov gives slower devices "
         "fewer local steps, keeps all of them busy, and gets much further in the same time.",
+        3.0,
         {
             "seed": 1,
             "task": "lm(length=32, batch=8, evaluated=64)",
@@ -104,15 +120,16 @@ PARTS = (
     Part(
         "gossip",
         "MoTEF on a ring and on a time-varying graph",
-        "Sixteen nodes with two classes each train without a server, by gossip.",
+        "Sixteen nodes with two classes each train without a server, by gossip on slow links.",
         "MoTEF sends the largest tenth of two vectors. It ends at a lower loss than uncompressed "
         "D-SGD with a quarter of the traffic. The time-varying graph halves the traffic again.",
+        0.45,
         {
             "seed": 1,
             "task": DIGITS | {"partition": "classes(2)"},
             "algorithm": ["dsgd(lr=0.1)", "motef(lr=0.1, gamma=0.2, compressor='topk(0.1)')"],
             "topology": ["ring", "one-peer-exponential"],
-            "fleet": {"workers": 16},
+            "fleet": {"workers": 16, "bandwidth": 2000},
             "stop": {"steps": 1000},
         },
     ),
@@ -124,6 +141,7 @@ ON_RAY = Part(
     "Four actor processes take 1, 2, 3 and 16 s per gradient, run at 100 times that speed.",
     'The method\'s code is the same; only engine = "ray" changed. Real time never repeats exactly, '
     "but offbeat replay reproduces the model from the recorded arrivals.",
+    1.0,
     SHUFFLING
     | {
         "algorithm": "shuffled(lr=0.5)",
@@ -143,7 +161,7 @@ def demo(
         bool, typer.Option("--ray/--no-ray", help="Also run on Ray actors, if Ray is installed.")
     ] = True,
 ) -> None:
-    """Show the three core methods and balancing, with tables and pictures, in about a minute."""
+    """Race the methods with stragglers, slow links and a failure, in about a minute."""
     has_ray = find_spec("ray") is not None
     parts = [*PARTS, ON_RAY] if ray and has_ray else list(PARTS)
     for number, part in enumerate(parts, start=1):
@@ -155,10 +173,20 @@ def demo(
         print_plain(f"\nTo see it on real Ray actors too: {describe_install_command('ray')}")
     print_plain(f"\nAn interactive report: offbeat report {quote(str(out / PARTS[0].name))}")
     print_plain("An experiment to start from: offbeat new experiment first")
+    print_plain("The method for your cluster, from your model's size or from its file:")
+    print_plain('  offbeat advise 125M "8 200ms stragglers=2x4 bandwidth=10Gbit/s"')
 
 
 def run_part(part: Part, folder: Path) -> None:
     """Run one comparison into ``folder``, and print its table."""
     experiments = from_table(part.experiment)
+    for index, one in enumerate(experiments):
+        if one.fleet.outages and one.has_gradient_rounds:  # allreduce can only wait for the node
+            experiments[index] = replace(one, fleet=replace(one.fleet, on_outage="lose"))
     with replace_run(folder):
-        run_and_report(prepare_comparison(experiments, folder), folder)
+        results = {}
+        for label, run_folder in prepare_comparison(experiments, folder).items():
+            results[label] = api.resume(run_folder)
+            if results[label].reason == "interrupted":
+                raise typer.Exit(INTERRUPTED)
+        report_results(results, part.target, folder / "picture.png")

@@ -1,6 +1,7 @@
 """The demo shows what its text claims, and the starter experiment runs."""
 
 import json
+import re
 import tomllib
 
 import pytest
@@ -34,11 +35,28 @@ def test_shuffling_reaches_a_lower_loss_with_fewer_steps(tmp_path):
 
 
 @pytest.mark.wide
-def test_balance_makes_well_over_twice_the_steps_of_plain_all_reduce(tmp_path):
-    ends = run_part("balance", tmp_path)
-    plain, balanced = ends["allreduce"], ends["allreduce batch + deadline"]
-    assert balanced["step"] > 2.5 * plain["step"]
-    assert balanced["loss"] < 0.7 * plain["loss"]
+def test_int4_without_waiting_is_four_times_sooner_than_allreduce(tmp_path, capsys):
+    plain, exact, quantised = run_part("async-allreduce", tmp_path).values()
+    assert {end["reason"] for end in (plain, exact, quantised)} == {"target loss"}
+    assert 4 * quantised["time_s"] < plain["time_s"]
+    assert quantised["time_s"] < exact["time_s"] < plain["time_s"]
+    # Of a round's 8 s, the mean node computes for 1.75 s, and the transfer takes 4 s.
+    assert re.search(r"^allreduce +\d+ +22% +50% +28%", capsys.readouterr().out, re.MULTILINE)
+
+
+@pytest.mark.wide
+def test_async_diloco_takes_more_samples_and_less_time_on_very_slow_links(tmp_path):
+    every_step, local = run_part("async-diloco", tmp_path).values()
+    assert local["gradients"] > every_step["gradients"]
+    assert 3 * local["time_s"] < every_step["time_s"]
+
+
+@pytest.mark.wide
+def test_the_others_go_on_while_a_machine_is_dead(tmp_path):
+    waiting, going = run_part("failure", tmp_path).values()
+    assert (going["joined"], going["alive"]) == (1, 8)
+    assert going["lost_work"] == pytest.approx(0.5 / (8 * 110))  # it dies in mid-step
+    assert going["step"] >= waiting["step"] + 20
 
 
 @pytest.mark.wide
@@ -71,7 +89,8 @@ def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monk
     for _ in range(2):
         output = invoke("demo", "--out", str(tmp_path))
     assert "pip install" in output
-    assert (tmp_path / "stragglers" / "picture.png").exists()
+    assert "offbeat advise" in output.splitlines()[-1]
+    assert (tmp_path / short.name / "picture.png").exists()
 
 
 @pytest.mark.wide
