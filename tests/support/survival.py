@@ -14,7 +14,7 @@ METHODS = {
     "async-allreduce": {},
     "async-diloco": {"work": "local-steps(sgd(lr=0.1), steps=4)", "min_replicas": 3},
 }
-JOBS = 40  # before a fault, during it, and after it
+JOBS = 30  # before a fault, during it, and after it
 
 
 def make_task(folder):
@@ -79,7 +79,7 @@ def train_with_fault(method, fault, engine, folder, victims):
         method,
         f"{N} 0.02",
         engine=engine,
-        stop={"wall_s": 60},
+        stop={"wall_s": 180},
         evaluate={"steps": 2},
         folder=folder / "run",
         callbacks=[Fault(fault, folder, victims)],

@@ -7,6 +7,7 @@ from gradient_reference import make_task
 import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.gossip import transfer_loop
+from offbeat.runtime.report.report import collect_data
 from offbeat.workers.tasks import Task
 
 GRADIENTS = {"algorithm": "async-allreduce(lr=0.1)"}
@@ -81,6 +82,12 @@ def test_a_minority_pauses_until_a_node_has_copied_the_state(method):
     assert train(method, [(0, 10.5), (1, 20.5)]).reason == "idle"
 
 
+def test_a_paused_run_has_a_report(tmp_path):
+    train(GRADIENTS, [(0, 10.5, 50), (1, 20.5, 40)], folder=tmp_path)
+    (curves,) = (one for one in collect_data([tmp_path])["curves"] if one["x"] == "time_s")
+    assert set(curves["bands"]["alive"][0]) == {2, 3, 4}
+
+
 def test_a_transfer_that_loses_a_node_starts_again():
     result = train(GRADIENTS, [(3, 4.0)], 1, {"latency_s": 1.0})
     assert result.final["time_s"] == 4 + 2 * (3 - 1)
@@ -94,7 +101,7 @@ def test_the_loss_of_all_nodes_is_noted(method):
     assert any("no node had the model" in note for note in result.notes)
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(7)
 @pytest.mark.parametrize("links", ["latency_s=0.1", "bandwidth=1e4 machines=2"])
 @pytest.mark.parametrize(
     "method",
