@@ -4,11 +4,24 @@ It counts "models": vectors of the trainable parameters in float32, also if they
 ``benchmarks/loop_memory.py`` compares it with measurements.
 """
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from offbeat.algorithms.gossip.contract import Gossip
-from offbeat.runtime.experiment.memory import count_peer_models
-from offbeat.runtime.experiment.training import has_gradient_rounds, has_outer_rounds
+from offbeat.runtime.experiment.memory import ADAM_STATES, count_peer_models
+from offbeat.runtime.experiment.training import (
+    has_gradient_rounds,
+    has_outer_rounds,
+    is_all_reduce_sgd,
+)
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+
+QUANTISATION_ERRORS = 1.5  # of the vector, and of the part that a rank adds: at most half
+QUANTISATION_BUFFERS = 2  # the blocks with their padding, and the bytes
+QUEUED_GRADIENTS = 5  # and means, on their way between the script and its thread
+LOOK_AHEAD = 4  # the exact model, the one before it, and two temporaries
+LOCAL_SGD = 4  # its model, the update, the mean and the next model
 
 
 class LoopMemory(NamedTuple):
@@ -21,11 +34,35 @@ class LoopMemory(NamedTuple):
 def estimate_loop_memory(
     method: Gossip, *, offload: bool | None = None, fragments: int = 1, neighbours: int = 2
 ) -> LoopMemory:
-    """Return what a rank needs for ``method``, if its model is on a GPU and the group is NCCL."""
+    """Return what a rank needs for ``method``, if its model is on a GPU and the group is NCCL.
+
+    ``offload`` and ``fragments`` are those of ``DistributedOptimizer``.
+    """
     if has_gradient_rounds(method):
-        return LoopMemory(1, 3)
-    if has_outer_rounds(method) and method.max_delay:
-        return LoopMemory(0, 4)
-    if method.allreduce_scheme:
-        return LoopMemory(1 if method.optimizer_use == "mean" else 3, 0)
-    return LoopMemory(count_peer_models(method, neighbours), 0)
+        gpu = 1 if method.exact else 1 + QUANTISATION_ERRORS + QUANTISATION_BUFFERS
+        return LoopMemory(gpu + LOOK_AHEAD * bool(method.usual_delay), QUEUED_GRADIENTS)
+    if has_outer_rounds(method):
+        state = _count_outer_state(method.outer) + bool(method.max_delay)  # the model that it sent
+        buffers = 1.0
+        if method.adds_by_parts:
+            state, buffers = state + QUANTISATION_ERRORS, buffers + QUANTISATION_BUFFERS
+        elif not method.exact:
+            state, buffers = state + 1, buffers + (2 if method.gathers_updates else 0.5)
+        is_offloaded = bool(method.max_delay) if offload is None else offload
+        return _place(state + buffers / fragments, is_offloaded)
+    if not is_all_reduce_sgd(method):
+        return LoopMemory(count_peer_models(method, neighbours), 0)
+    if method.optimizer_use == "mean":
+        return LoopMemory(1 if method.exact else 1 + QUANTISATION_ERRORS + QUANTISATION_BUFFERS, 0)
+    if method.is_plain_sgd and method.lr == 1 and not method.momentum:
+        return LoopMemory(LOCAL_SGD, 0)
+    return _place(_count_outer_state(method) + 1 / fragments, bool(offload))
+
+
+def _count_outer_state(outer: "AllReduceSGD") -> float:
+    """Return the anchor and the outer optimiser's moments."""
+    return 1 + (bool(outer.momentum) if outer.is_plain_sgd else ADAM_STATES)
+
+
+def _place(models: float, is_offloaded: bool) -> LoopMemory:
+    return LoopMemory(0, models) if is_offloaded else LoopMemory(models, 0)

@@ -22,7 +22,8 @@ from offbeat.core.registry import parse_call
 from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure, use_log_scale
 from offbeat.runtime.experiment.components import component_to_table, fleet_table, make_part
 from offbeat.runtime.experiment.fitting import Method, fit_settings, needs_topology
-from offbeat.runtime.experiment.memory import estimate_memory
+from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
+from offbeat.runtime.experiment.memory import ADAM_STATES, LOOP_MODELS, estimate_memory
 from offbeat.runtime.experiment.method_costs import describe_calibration_gaps
 from offbeat.runtime.experiment.training import find_optimizer_use
 from offbeat.runtime.run.checkpoint import write_atomically
@@ -287,7 +288,15 @@ def describe_memory(algorithm: str, parameters: int, workers: int) -> str:
     method = ALGORITHMS.parse(algorithm)
     if isinstance(method, Gossip):
         node = format_gigabytes(estimate_memory("peer", method, parameters, workers=workers))
-        return f"memory of {algorithm}: node with Adam {node} GB"
+        line = f"memory of {algorithm}: node with Adam {node} GB"
+        if not method.synchronous:
+            return line
+        added = estimate_loop_memory(method)
+        gpu, host = (
+            format_gigabytes(round(4 * parameters * models))
+            for models in (LOOP_MODELS + ADAM_STATES + added.gpu, added.host)
+        )
+        return f"{line}; under DistributedOptimizer {gpu} GB on the GPU and {host} GB on the host"
     server, worker = (
         format_gigabytes(estimate_memory(role, method, parameters, workers=workers))
         for role in ("server", "worker")

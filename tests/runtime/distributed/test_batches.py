@@ -8,10 +8,10 @@ import threading
 import time
 from collections import Counter
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
@@ -336,11 +336,7 @@ def close_twice(rank, method):
     for _ in range(2):
         scripts.append(Script(method).run_until(4))
         scripts[-1].optimizer.close()
-        names = []
-        for path in Path("/proc/self/task").glob("*/comm"):
-            with suppress(OSError):  # that thread has just ended
-                names.append(path.read_text())
-        counts.append(sum("gloo" in name for name in names))
+        counts.append(len(psutil.Process().net_connections()))
     assert 0 < counts[1] <= counts[0]
 
 

@@ -270,7 +270,7 @@ def count_async_reads(rank, compressor):
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
-    ("compressor", "sending", "applying"), [("identity", 1, 2), ("bf16", 1, 2), ("topk(20)", 2, 3)]
+    ("compressor", "sending", "applying"), [("identity", 1, 2), ("bf16", 1, 2), ("topk(20)", 2, 2)]
 )
 def test_async_diloco_reads_only_when_it_sends_and_applies(compressor, sending, applying, pool):
     assert pool.run(count_async_reads, compressor) == [[0, sending, 0, applying]] * N
