@@ -1,6 +1,8 @@
 """A training loop's records, as the commands, a tracker and Prometheus show them."""
 
 import math
+import os
+from concurrent.futures import ThreadPoolExecutor
 from urllib.request import urlopen
 
 import pytest
@@ -153,3 +155,20 @@ def test_tensorboard_gets_the_numbers_and_the_machines(tmp_path):
     events = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
     assert [one.value for one in events.Scalars("loss")] == [4, 2, 1.5]
     assert [one.value for one in events.Scalars("machines/oslo/is_training")] == [1, 0, 1]
+
+
+@pytest.mark.wide
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:mlflow", "ignore:The ``noload``")
+def test_mlflow_is_written_and_closed_by_another_thread(tmp_path, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("MLFLOW_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", f"sqlite:///{tmp_path}/mlflow.db")
+    monkeypatch.chdir(tmp_path)
+    client = pytest.importorskip("mlflow").MlflowClient()
+    with ThreadPoolExecutor(1) as thread:
+        log = thread.submit(RunLog, None, SETTINGS, NAMES, track=["mlflow"]).result()
+    lose_and_regain_oslo(log)
+    log.close(True)
+    (run,) = client.search_runs([client.get_experiment_by_name("offbeat").experiment_id])
+    assert (run.info.status, run.data.metrics["machines/oslo/steps"]) == ("FINISHED", 11)

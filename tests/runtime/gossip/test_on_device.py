@@ -275,3 +275,14 @@ def test_late_gradients_equal_numpy_and_resume_bitwise(options, name, tmp_path):
         overrides = [f"stop.steps={steps}"]
         resumed = offbeat.resume(tmp_path, overrides=overrides, task=make_task(name))
     np.testing.assert_array_equal(resumed.x, whole.x)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", DEVICES)
+@pytest.mark.parametrize("method", ["async-allreduce", "async-diloco(compressor=topk(9))"])
+def test_a_simulated_node_heals_as_in_numpy(method, name):
+    settings = {"algorithm": method, **FAULTS["an outage"], **ADAMW}
+    settings |= {"work": "local-steps(steps=2)"} if "diloco" in method else {}
+    result = run(make_task(name), settings)
+    assert result.facts["joined"] == 1
+    assert_close(result.x, run(to_host(make_task(name)), settings).x)

@@ -5,10 +5,12 @@ from collections import defaultdict
 
 import numpy as np
 import pytest
+from devices import CUDA_DEVICES, simulate_named_device  # noqa: F401
 from gradient_reference import make_task
 
 import offbeat
 from offbeat.core.state import deserialize_tree, serialize_tree
+from offbeat.core.tensors import to_numpy
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node_jobs import NodeJobs
@@ -118,7 +120,7 @@ class Cluster:
         return all(node.is_paused for node in self.nodes)
 
     def read_model(self):
-        first, *others = (getattr(node.node, "anchor", node.model) for node in self.nodes)
+        first, *others = (to_numpy(getattr(one.node, "anchor", one.model)) for one in self.nodes)
         for other in others:
             np.testing.assert_array_equal(other, first)
         return first
@@ -172,7 +174,9 @@ def test_all_nodes_end_with_the_model_of_a_plain_loop(method, seed, list_rounds)
     assert any(node.counts["joined"] for node in cluster.nodes)
 
 
-@pytest.mark.each(4)
+@pytest.mark.cover
+@pytest.mark.each(9)
+@pytest.mark.parametrize("name", ["cpu", *CUDA_DEVICES])
 @pytest.mark.parametrize(
     "method",
     [
@@ -183,9 +187,9 @@ def test_all_nodes_end_with_the_model_of_a_plain_loop(method, seed, list_rounds)
         "async-diloco(compressor=int8, warmup_steps=14)",
     ],
 )
-def test_a_replacement_gets_the_optimiser_the_schedule_and_the_buffers(method):
+def test_a_replacement_gets_the_optimiser_the_schedule_and_the_buffers(method, name):
     options = {"optimizer": "AdamW(lr=0.01)", "scheduler": "cosine(total=200)", "min_replicas": 3}
-    cluster = Cluster(method, 0, make_task(), buffers="average", **options)
+    cluster = Cluster(method, 0, make_task().to(name), buffers="average", **options)
     first = cluster.nodes[0]
     cluster.run_until(lambda: first.round == 3)
     cluster.cut_off(2)
