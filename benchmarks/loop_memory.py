@@ -188,6 +188,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--parameters", type=float, nargs="+", default=[10e6])
     parser.add_argument("--only", default="", help="a regular expression for the rows")
+    parser.add_argument("--cpu-only", action="store_true")
     parser.add_argument("--bfloat16", action="store_true")
     parser.add_argument("--torchft", action="store_true")
     arguments = parser.parse_args()
@@ -208,7 +209,8 @@ def main():
             estimate = f"{expected.gpu:g} + {expected.host:g}"
         for parameters in map(int, arguments.parameters):
             row = method, options, parameters
-            gpu = "" if method == "DDP" else f"{measure(*row, 'cuda', dtype)[0]:.2f}"
+            skips_gpu = method == "DDP" or arguments.cpu_only
+            gpu = "" if skips_gpu else f"{measure(*row, 'cuda', dtype)[0]:.2f}"
             host, seconds = measure(*row, "cpu", dtype)
             cells = name, f"{parameters:,}", gpu, f"{host:.2f}", f"{seconds:.3f}", estimate
             print(f"| {' | '.join(cells)} |", flush=True)

@@ -69,7 +69,7 @@ class Fragment:
         self._tensors = parameters.parameters()
         self._starts = list(accumulate(parameters.sizes, initial=0))
         self.entries = entries
-        self.vectors = vectors
+        self.vectors: Any = vectors  # the method chooses its fields
 
     @cached_property
     def segments(self) -> list[Segment]:

@@ -57,6 +57,7 @@ class CollectiveTransfer:
         self.means: list[Array] | None = None
         self._length = 0  # of the values
         self._buffer: Tensor | None = None  # which ``allocate`` has made for the next ones
+        self._kept: Tensor | None = None  # the last such buffer, to be used again
         method = network.method
         is_gathered = has_outer_rounds(method) and method.gathers_updates
         has_two_collectives = is_gathered or network.partition is not None
@@ -78,7 +79,14 @@ class CollectiveTransfer:
         """Return memory for the next update's values, in which it sums them without a copy."""
         extras = buffer_entries + len(self._transport.ranks) * REPORT_FIELDS + len(self.flags)
         tensor = like if is_tensor(like) else torch.from_numpy(like)
-        self._buffer = tensor.new_empty(len(like) + extras)
+        if self._kept is not None and len(self._kept) >= len(like) + extras:
+            self._buffer = self._kept
+        else:
+            self._kept = None
+            self._buffer = tensor.new_empty(len(like) + extras)
+        # Small blocks would split the host's freed one. A GPU needs it for activations meanwhile.
+        if tensor.is_cpu and self._network.method.exact:
+            self._kept = self._buffer
         values = self._buffer[: len(like)]
         return values if is_tensor(like) else values.numpy()
 

@@ -136,7 +136,7 @@ class Transport:
 
     def start_sum(self, tensor):
         parts = self._sums[next(self._numbers)]
-        parts.append((self.simulation.now_s, tensor))
+        parts.append((self.simulation.now_s, tensor.clone()))
         return Sum(self, parts)
 
 

@@ -1,0 +1,30 @@
+"""The example fine-tunes the real DistilGPT-2 about as well as DDP does, across a stop."""
+
+import re
+
+import pytest
+from frameworks import run_example
+
+pytestmark = pytest.mark.soak
+
+
+def train(folder, method, *arguments, ranks=2):
+    pytest.importorskip("transformers")
+    text = run_example("finetune_gpt2.py", ranks, folder, "--method", method, *arguments)
+    return text, [float(loss) for loss in re.findall(r"held-out loss (\S+)", text)]
+
+
+@pytest.fixture(scope="module")
+def ddp_losses(tmp_path_factory):
+    return train(tmp_path_factory.mktemp("ddp"), "ddp")[1]
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("method", ["async-allreduce", "async-diloco"])
+def test_a_resumed_run_ends_within_a_percent_of_ddps_loss(method, shards, ddp_losses, tmp_path):
+    arguments = f"--shards={shards}", f"--batch-size={2 // shards}"
+    train(tmp_path, method, *arguments, "--stop-at=6", ranks=2 * shards)
+    text, (loss,) = train(tmp_path, method, *arguments, ranks=2 * shards)
+    first, last = ddp_losses
+    assert "resumed at step" in text
+    assert loss < 1.01 * last < 0.98 * first
