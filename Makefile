@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test all smoke gpu soak hard storm lint types generate pictures docs clean
+.PHONY: demo test all smoke gpu oldest soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
@@ -45,6 +45,20 @@ gpu:  ## the device tests on a real CUDA GPU, and NCCL on two, with the torch of
 	@$(GPU_VENV)/bin/python tests/support/require_gpu.py
 	CUBLAS_WORKSPACE_CONFIG=:4096:8 $(GPU_VENV)/bin/python -m pytest -q -m gpu $(TESTS)
 
+# pip cannot choose the lowest versions, so uv does. Old releases warn about each other.
+OLD_VENV := build/oldest
+OLD_TESTS := tests/oldest.txt
+
+$(OLD_VENV)/.installed: pyproject.toml tests/oldest-constraints.txt
+	$(PYTHON) -m venv --clear $(OLD_VENV)
+	$(OLD_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv pytest hypothesis
+	$(OLD_VENV)/bin/uv pip install --quiet --native-tls --python $(OLD_VENV) --resolution lowest-direct \
+	    -c tests/oldest-constraints.txt -e '.[ray,transformers,lightning]'
+	touch $@
+
+oldest: $(OLD_VENV)/.installed  ## a sample of the tests, on the lowest versions that pyproject.toml allows
+	$(OLD_VENV)/bin/python -m pytest -q -W ignore -m "not wide" @$(OLD_TESTS) $(TESTS)
+
 $(VENV)/.soaked: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[soak]'
 	touch $@
@@ -52,8 +66,9 @@ $(VENV)/.soaked: $(VENV)/.installed
 smoke: $(VENV)/.soaked  ## one quick case of each file of soak tests, so that none goes stale
 	$(SUITE) -m smoke $$(grep -rlE 'mark\.(soak|quick)' tests --include='test_*.py')
 
-soak: $(VENV)/.soaked  ## long fault tests, trackers, trainers and S3; then `make hard`
+soak: $(VENV)/.soaked  ## long fault tests, trackers, trainers and S3; then `make oldest` and `make hard`
 	$(BIN)/python -m pytest -q -n 2 -m soak
+	$(MAKE) oldest
 	$(MAKE) hard
 
 hard: $(VENV)/.installed  ## the fast suite in random order, with SIGINT ignored and two busy processes
