@@ -21,7 +21,7 @@ QUANTISATION_ERRORS = 1.5  # of the vector, and of the part that a rank adds: at
 QUANTISATION_BUFFERS = 2  # the blocks with their padding, and the bytes
 QUEUED_GRADIENTS = 5  # and means, on their way between the script and its thread
 LOOK_AHEAD = 4  # the exact model, the one before it, and two temporaries
-LOCAL_SGD = 4  # its model, the update, the mean and the next model
+LOCAL_SGD = 5  # its model, the update, the mean, the step and the next model
 
 
 class LoopMemory(NamedTuple):
