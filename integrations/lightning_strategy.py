@@ -226,7 +226,7 @@ class GossipStrategy(DDPStrategy):
         if by_norm and move_clipping_to_mean(self.optimizers[0], trainer.gradient_clip_val):
             self._patches.enter_context(patch.object(plugin, "clip_grad_by_norm", lambda *_: None))
         for optimizer in self.optimizers:
-            optimizer._replica.loop.warns_of_plain_loop = False
+            optimizer._replica.loop.hand_to_trainer()
         is_tuning = not any(isinstance(one, _FirstHooks) for one in trainer.callbacks)
         is_asynchronous = any(optimizer.is_asynchronous for optimizer in self.optimizers)
         if is_asynchronous and self.world_size > 1 and not (self._lock_step or is_tuning):

@@ -137,7 +137,7 @@ class GossipTrainer(Trainer):
             self._training.enter_context(
                 patch.object(self.accelerator, "clip_grad_norm_", measure_norm)
             )
-        wrapper._replica.loop.warns_of_plain_loop = False
+        wrapper._replica.loop.hand_to_trainer()
         shares_steps = wrapper.is_asynchronous and self.args.world_size > 1 and not self._lock_step
         if shares_steps and (loop := open_trainer_loop(self, wrapper)):
             self._training.enter_context(patch.object(self, "_run_epoch", loop.run_epoch))

@@ -289,9 +289,18 @@ def check_prediction(text, output, folder):
 
 
 def check_deployment(text, output, folder):
+    torchrun, *machines = map(float, re.findall(r"test accuracy ([\d.]+)", output))
+    assert machines == 3 * machines[:1]
+    assert min(torchrun, machines[0]) > 0.9
+    assert re.search(r"paris-1 left at step \d+: its connection was closed", output)
+    assert re.search(r"paris-1 +absent", output)
+    assert re.search(r"paris-1 joined at step \d+: it copies the model", output)
+
+
+def check_real_processes(text, output, folder):
     ends = {name: read_summary(folder / "runs" / name) for name in ("ray", "ring-ray", "ring-zmq")}
-    torchrun, served = map(float, re.findall(r"^test accuracy (.*)$", output, re.MULTILINE))
-    assert min(torchrun, served, *(end["test_accuracy"] for end in ends.values())) > 0.9
+    (served,) = map(float, re.findall(r"^test accuracy (.*)$", output, re.MULTILINE))
+    assert min(served, *(end["test_accuracy"] for end in ends.values())) > 0.9
     assert ends["ring-ray"]["loss"] == ends["ring-zmq"]["loss"]
     assert "the replay is bitwise identical (4810 parameters)" in output
     assert output.count("its tracked momentum") == 2
@@ -303,6 +312,7 @@ CLAIMS = {
     "docs/tutorials/study-topologies.md": check_topologies,
     "docs/tutorials/predict-a-real-run.md": check_prediction,
     "docs/tutorials/deploy-gpu-nodes.md": check_deployment,
+    "docs/howto/real-processes.md": check_real_processes,
 }
 
 

@@ -22,7 +22,6 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.distributed.fragments import Fragment
 from offbeat.runtime.distributed.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.parameters import LoopParameters
-from offbeat.runtime.distributed.sketches import SAMPLED_ENTRIES as SAMPLED_ENTRIES
 from offbeat.runtime.distributed.sketches import Sketch, Sketcher
 from offbeat.runtime.distributed.state_dicts import AnchorState, DetectorState
 from offbeat.runtime.distributed.transport import Transport

@@ -53,7 +53,7 @@ class BatchLoop:
         self.nodes = len(connection.ranks.members)
         self._status = connection.board.own
         self._recorder = Recorder(self._status)
-        self.warns_of_plain_loop = setup.is_timed  # a trainer gives its own advice
+        self.warns_of_plain_loop = setup.is_timed
         self._published_s = 0.0
         self._store_numbers = itertools.count()
         self._start_lock_step()
@@ -74,6 +74,10 @@ class BatchLoop:
     def find_run_step(self) -> int:
         """Return the step from which the script's loop goes on."""
         return self.position.step
+
+    def hand_to_trainer(self) -> None:
+        """Note that a framework runs the loop, which gives its own advice."""
+        self.warns_of_plain_loop = False
 
     def check_not_started(self, call: str) -> None:
         """Raise ConfigError if it is too late for a call that prepares the loop."""
@@ -344,6 +348,7 @@ class BatchLoop:
         self._recorder.read_due_values(self.position.step)
         self._status.run_step = self.position.step
         self._status.seconds_waited = self._connection.transport.waited_s
+        self._status.bytes_sent = int(self._connection.counts["bytes"])
         self._connection.board.publish()
         self._published_s = time.monotonic()
 
@@ -385,4 +390,4 @@ class BatchLoop:
 
     def _read_progress(self) -> Progress:
         statuses = dict(zip(self._list_names(), self._read_statuses(), strict=True))
-        return Progress(max(one.run_step for one in statuses.values()), statuses, {})
+        return Progress(max(one.run_step for one in statuses.values()), statuses)

@@ -68,7 +68,7 @@ class DistributedOptimizer(Optimizer):
             those of the fastest rank.
         group: The ranks that gossip with each other; by default all.
         seed: The seed of random graphs and compressors, the same on all ranks.
-        offload: Whether a DiLoCo keeps its state and messages in pinned host memory, sends them by
+        offload: Whether a DiLoCo keeps its state and messages in host memory, sends them by
             gloo, and takes its outer step on the CPU. By default it does if it uses gloo anyway, as
             "async-diloco" does.
         fragments: A DiLoCo exchanges the model in so many parts, in turn: one in every

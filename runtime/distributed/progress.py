@@ -19,11 +19,10 @@ INTERVAL_S = 1.0
 
 
 class Progress(NamedTuple):
-    """The arguments of ``RunLog.write``, and those of ``add_event`` for each new event."""
+    """The run's step, its machines, and the arguments of ``RunLog.add_event`` for new events."""
 
     step: int
     statuses: Mapping[str, Status]
-    bytes_sent: Mapping[str, int]
     events: Sequence[tuple[str, str, str, int]] = ()
 
 
@@ -48,7 +47,8 @@ class ProgressWriter:
             progress = self.read()
             for event in progress.events:
                 self._log.add_event(*event)
-            self._log.write(progress.step, progress.statuses, progress.bytes_sent)
+            sent = {name: one.bytes_sent for name, one in progress.statuses.items()}
+            self._log.write(progress.step, progress.statuses, sent)
         except OffbeatError as error:
             if not self._has_warned:
                 log.warning("log_to(): the run's records are behind: %s", error)

@@ -58,7 +58,7 @@ def merge_statuses(current: Sequence[Status], earlier: Sequence[Status] = ()) ->
     """Return the status of a machine, given those of its ``current`` and ``earlier`` processes."""
     counted = [current[0], *earlier]
     merged = Status(run_step=current[0].run_step)
-    for field in "steps", "seconds_waited", "late", "dropped":
+    for field in "steps", "seconds_waited", "bytes_sent", "late", "dropped":
         setattr(merged, field, sum(getattr(one, field) for one in counted))
     rows = [pair for one in current for pair in one.records.items()]
     rows += [(name, (0.0, 0, *row[2:])) for one in earlier for name, row in one.records.items()]

@@ -37,6 +37,7 @@ class Status(msgspec.Struct):
     has_ended: bool = False
     steps: int = 0
     seconds_waited: float = 0.0
+    bytes_sent: int = 0
     late: int = 0  # gradients
     dropped: int = 0
     # For each recorded name: the sum and count of the recent values, and of all.

@@ -35,7 +35,6 @@ class Note(msgspec.Struct, array_like=True):
     """One machine's part in a round, beside its values."""
 
     status: Status
-    bytes_sent: int
     has_model: bool
     is_overdue: bool  # whether its script has been away for too long to wait for
     next_step: int  # it will send no batch of an earlier step
@@ -66,7 +65,6 @@ class Ledger(msgspec.Struct):
     version: int = 0  # the rounds that have changed the model
     fingerprints: dict[int, dict[int, Fingerprint]] = {}  # by version and machine
     statuses: dict[int, Status] = {}  # the last of each machine that has ever been a member
-    bytes_sent: dict[int, int] = {}
     members: list[int] = []
     sources: list[int] = []  # those of them that could send a snapshot soon
     stop_step: int = NEVER
@@ -113,7 +111,6 @@ class Ledger(msgspec.Struct):
         self.sources = [node for node, one in holders.items() if not one.is_overdue]
         for node, note in notes.items():
             self.statuses[node] = note.status
-            self.bytes_sent[node] = note.bytes_sent
             if note.fingerprint is not None and node not in rejected:
                 self.fingerprints.setdefault(note.fingerprint.version, {})[node] = note.fingerprint
         for version in sorted(self.fingerprints)[:-COMPARED_VERSIONS]:

@@ -131,6 +131,9 @@ class PeerLoop(BatchLoop):
         self._session.start()
         self.publish()
 
+    def hand_to_trainer(self) -> None:
+        raise ConfigError(ONLY_BATCHES.format("Trainer and Lightning"))
+
     def check_not_started(self, call: str) -> None:
         if self._session.has_started:
             raise ConfigError(
@@ -148,8 +151,6 @@ class PeerLoop(BatchLoop):
         self, loader: Iterable[Any], accumulate: int | None, is_equal: bool = False
     ) -> Iterator[Any]:
         session, position = self._session, self.position
-        if is_equal:
-            raise ConfigError(ONLY_BATCHES.format("the trainer"))
         if session.is_over:
             raise SystemExit(INTERRUPTED)
         self.check_may_continue("batches()")
@@ -342,11 +343,10 @@ class PeerLoop(BatchLoop):
 
     def _read_progress(self) -> Progress:
         if not self._session.has_started:
-            return Progress(0, {}, {})
+            return Progress(0, {})
         member, names = self._session.member, self._list_names()
         with member.changed:
             ledger, events = member.ledger, list(member.events)
             member.events.clear()
             statuses = {names[node]: ledger.statuses[node] for node in ledger.members}
-            sent = {names[node]: ledger.bytes_sent[node] for node in ledger.members}
-            return Progress(member.run_step, statuses, sent, events)
+            return Progress(member.run_step, statuses, events)

@@ -107,9 +107,7 @@ class Member:
         self.reasons: dict[int, str] = {}
         self.events: deque[tuple[str, str, str, int]] = deque(maxlen=MAX_EVENTS)
         self._sent = 0  # the handovers in the pending update
-        self._earlier: tuple[list[Status], int] | None = (
-            None  # counts of this machine's last process
-        )
+        self._earlier: list[Status] | None = None  # of this machine's last process, if any
         # From the script:
         self.applied = self._describe_round()
         self.status = Status(run_step=ledger.met)
@@ -198,7 +196,7 @@ class Member:
             return False
         return sum(one.mean is not None for one in self.outcomes) >= self._max_outcomes
 
-    def begin_update(self, bytes_sent: int) -> tuple[list[Any], Note]:
+    def begin_update(self) -> tuple[list[Any], Note]:
         """Return the payloads of the next update, and its note."""
         self._sent, self._sent_s = len(self.handovers), time.monotonic()
         count = sum(count for _, count in self.handovers)
@@ -210,11 +208,10 @@ class Member:
             next_step = NEVER
         if self._earlier is None:
             last = self.ledger.statuses.get(self._me)
-            self._earlier = [last] if last else [], self.ledger.bytes_sent.get(self._me, 0)
+            self._earlier = [last] if last else []
         self.status.late, self.status.dropped = self.updates.late, self.updates.dropped
         note = Note(
             self.merge_own_status(),
-            self._earlier[1] + bytes_sent,
             self.has_model,
             is_overdue,
             next_step,
@@ -235,7 +232,7 @@ class Member:
 
     def merge_own_status(self) -> Status:
         """Return the script's status, with the counts of this machine's earlier processes."""
-        return merge_statuses([self.status], self._earlier[0] if self._earlier else ())
+        return merge_statuses([self.status], self._earlier or ())
 
     def count_work(self) -> int:
         """Return the batches that the run has trained on."""

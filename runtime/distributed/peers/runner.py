@@ -154,7 +154,7 @@ class RoundRunner:
             left_s = self._find_turn_s(now_s) - time.monotonic()
             if left_s > 0:
                 return min(left_s, IDLE_S)
-            payloads, note = member.begin_update(self.links.bytes_sent)
+            payloads, note = member.begin_update()
             self._last_wait = member.meeting, member.needs, member.is_closed
         self._requested_s = math.inf
         values = member.updates.make_values(payloads, note)
@@ -289,7 +289,7 @@ class RoundRunner:
                     "why": member.reasons.get(node, ""),
                     "steps": status.steps,
                     "seconds_waited": status.seconds_waited,
-                    "bytes": ledger.bytes_sent.get(node, 0),
+                    "bytes": status.bytes_sent,
                 }
             )
         return {

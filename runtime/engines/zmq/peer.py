@@ -382,16 +382,7 @@ class PeerProcess:
         if self.protocol.incarnation != self._claim.incarnation:
             self._claim.take(self.protocol.incarnation)  # persist it before anybody learns of it
             set_log_identity(incarnation=self.protocol.incarnation)
-        while self.protocol.outbox or (self.protocol.held and self.protocol.feed(time.monotonic())):
-            posts = self.protocol.outbox
-            self.protocol.outbox = []
-            for j, is_heartbeat, frames in posts:
-                if not self.sockets.post(j, is_heartbeat, frames):
-                    self.protocol.counts["unreachable"] += 1  # the channel retransmits it
-        replies = self.protocol.replies
-        self.protocol.replies = []
-        for reply in replies:  # not retransmitted: the sender's next message triggers another
-            self.sockets.route(*reply)
+        self.sockets.send_outbox()
         while self.parts and self.sockets.route(*self.parts[0]) != "slow":
             self.parts.popleft()
 

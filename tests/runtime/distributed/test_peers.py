@@ -18,7 +18,7 @@ from offbeat.runtime.distributed.status import Status
 
 
 def make_note(**fields):
-    note = Note(Status(), 0, True, False, 0, 0, False, False, False, {})
+    note = Note(Status(), True, False, 0, 0, False, False, False, {})
     return msgspec.structs.replace(note, **fields)
 
 

@@ -188,7 +188,7 @@ def test_links_round_trip_through_spec_and_table(tmp_path):
         ("direct(regions={'a': [0, 1], 'b': [1, 2]})", "worker 1 is named 2 times"),
         ("direct(regions={'server': [0, 1, 2]})", '"server" is the server'),
         ("direct(latency_s=[0.1, -0.1, 0.1])", '"latency_s.1" should be greater than or equal'),
-        ("direct(bandwidth='1G')", "\"bandwidth\" should be a valid number of bytes per second"),
+        ("direct(bandwidth='1G')", '"bandwidth" should be a valid number of bytes per second'),
         ("direct(server='eu')", 'server: there is no worker "eu"'),
         ("direct(shared={'eu': 1.0})", 'shared: there is no region "eu"; known: server'),
         ("direct(latncy_s=1.0)", 'unknown key "latncy_s"; did you mean "latency_s"?'),
