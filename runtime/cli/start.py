@@ -42,6 +42,7 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
         "join": "Work for a server until its run ends, reconnecting if needed.",
         "launch": "Run a training script as one machine of a run, with a process for each of its "
         "GPUs.",
+        "peer": "Run one node of a gossip run. After a restart it rejoins the run.",
         "relay": "Forward encrypted traffic between machines that cannot accept connections.",
         "status": "Show the progress of a server and its workers, or of a peer and its neighbours.",
         "keys": "Create and authorise the keys of a networked run.",

@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 
-from offbeat.algorithms.gossip.async_diloco import OuterRounds
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.state import load_state
@@ -170,6 +169,8 @@ class PeerDiLoCoStepper(PeerStepper):
         optimizers: OptimizerSet,
         position: RunPosition,
     ) -> None:
+        from offbeat.algorithms.gossip.async_diloco import OuterRounds
+
         super().__init__(setup, connection, optimizers)
         self.session = Session(launch, setup, connection, optimizers, position, self)
         self._island = island = self.session.island

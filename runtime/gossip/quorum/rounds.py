@@ -22,7 +22,7 @@ Links must be reliable and ordered while they are up, and both ends must learn i
 
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 import numpy as np
@@ -30,11 +30,13 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import Compressor
-from offbeat.algorithms.compression.partition import Partition, PartReducer
 from offbeat.core.errors import ComputeError, PeerError, Refused
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.quorum.views import Position, Presence, Standing, Views, choose_source
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.compression.partition import PartReducer
 
 T = TypeVar("T")
 
@@ -140,7 +142,7 @@ class QuorumRounds:
         self._participant = participant
         self._me = me
         self._layout = compressor, sizes, dtype
-        self._codec = self._owner = PartReducer(Partition(*self._layout, 1), 0)
+        self._codec = self._owner = self._make_reducer((me,))
         self._identifier = nonce
         self.views = Views(me, n, min_members)
         self.position = position
@@ -287,8 +289,12 @@ class QuorumRounds:
         assert self.views.own.vote is not None
         self.members = self.views.own.vote.members
         self._source = None
-        partition = Partition(*self._layout, len(self.members))
-        self._owner = PartReducer(partition, self.members.index(self._me))
+        self._owner = self._make_reducer(self.members)
+
+    def _make_reducer(self, members: tuple[int, ...]) -> "PartReducer":
+        from offbeat.algorithms.compression.partition import Partition, PartReducer
+
+        return PartReducer(Partition(*self._layout, len(members)), members.index(self._me))
 
     def _is_in_view(self, node: int) -> bool:
         """Return whether the messages of a member are still those of this node's view."""
