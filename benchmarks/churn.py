@@ -33,8 +33,8 @@ from offbeat.runtime.engines.zmq.transport import keys
 
 SCRIPT = Path(__file__).with_name("churn_training.py")
 KILL_EVERY_S = 15.0
-STEPS, QUICK_STEPS, LINK_STEPS = 2400, 140, 60
-LAST_STEPS = 50  # without a kill, so that every machine ends with the model
+STEPS, QUICK_STEPS, LINK_STEPS = 2400, 120, 60
+LAST_STEPS = 40  # without a kill, so that every machine ends with the model
 STALL_S = 120.0  # without progress, after which a run is given up
 FORKING_TORCHRUN = "import torch._dynamo, race_problems, torch.distributed.run as run; run.main()"
 START_LIGHTHOUSE = f"""

@@ -125,12 +125,16 @@ class Machine:
             checkpoint_transport=PGTransport(group, TORCHFT_TIMEOUT, torch.device("cpu")),
             init_sync=False,
         )
-        model = torchft.DistributedDataParallel(manager, self.model)
         while manager.batches_committed() < self.steps * MACHINES:
             manager.start_quorum()
             self.optimizer.zero_grad()
-            self.compute_gradient(model, self.get_batch(manager.current_step()))
+            self.compute_gradient(self.model, self.get_batch(manager.current_step()))
+            # The hook of torchft 0.2's DDP fails an assertion on every survivor of a kill.
+            gradients = [p.grad for p in self.model.parameters()]
+            mean = torch.nn.utils.parameters_to_vector(gradients)
+            manager.allreduce(mean).wait()
             if manager.should_commit():
+                torch.nn.utils.vector_to_parameters(mean, gradients)
                 before = manager.batches_committed() - manager.num_participants()
                 self.set_rate(before / MACHINES)
                 self.optimizer.step()

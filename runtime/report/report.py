@@ -55,8 +55,8 @@ def write(folders: Sequence[Path], path: Path, *, figures: bool = False) -> Path
     return path
 
 
-def render_page(data: ReportData, preface: str = "") -> str:
-    """Return the HTML of a report, with data, styles and scripts inlined. ``preface`` is HTML."""
+def render_page(data: ReportData) -> str:
+    """Return the HTML of a report, with data, styles and scripts inlined."""
     # Without "<", no text in the data can close the script tag.
     encoded = json.dumps(data, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     parts = {
@@ -64,7 +64,6 @@ def render_page(data: ReportData, preface: str = "") -> str:
         "css": (HERE / "report.css").read_text(encoding="utf-8"),
         "js": (HERE / "plotly.js").read_text(encoding="utf-8")
         + (HERE / "report.js").read_text(encoding="utf-8"),
-        "preface": preface,
         "data": encoded,
     }
     template = (HERE / "report.html").read_text(encoding="utf-8")
