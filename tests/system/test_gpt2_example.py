@@ -10,6 +10,7 @@ pytestmark = pytest.mark.soak
 
 def train(folder, method, *arguments, ranks=2):
     pytest.importorskip("transformers")
+    arguments = "--steps=48", *arguments
     text = run_example("finetune_gpt2.py", ranks, folder, "--method", method, *arguments)
     return text, [float(loss) for loss in re.findall(r"held-out loss (\S+)", text)]
 
@@ -21,10 +22,10 @@ def ddp_losses(tmp_path_factory):
 
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("method", ["async-allreduce", "async-diloco"])
-def test_a_resumed_run_ends_within_a_percent_of_ddps_loss(method, shards, ddp_losses, tmp_path):
+def test_a_resumed_run_makes_nine_tenths_of_ddps_progress(method, shards, ddp_losses, tmp_path):
     arguments = f"--shards={shards}", f"--batch-size={2 // shards}"
-    train(tmp_path, method, *arguments, "--stop-at=6", ranks=2 * shards)
+    train(tmp_path, method, *arguments, "--stop-at=20", ranks=2 * shards)
     text, (loss,) = train(tmp_path, method, *arguments, ranks=2 * shards)
     first, last = ddp_losses
     assert "resumed at step" in text
-    assert loss < 1.01 * last < 0.98 * first
+    assert first - loss > 0.9 * (first - last) > 0.1

@@ -215,7 +215,11 @@ def leave_alone(rank):
         script.step()
         if (rank, script.steps) == (1, 5):
             break
-    return script.finish(), script.steps
+    scheduled = script.finish()
+    # Its last ticket may follow ones that others claimed and never used. A next epoch makes up.
+    ahead = script.optimizer._replica.loop.position.epochs.ahead
+    assert scheduled - ahead == script.optimizer.run_step
+    return scheduled - ahead, script.steps
 
 
 def test_the_others_follow_a_rank_that_leaves(pool):
