@@ -36,6 +36,7 @@ EVENTS = {  # name -> "meaning; fields"
     "raised": "a worker's task raised an exception; member, job, why",
     "stalled": "a job takes far longer than usual, or a process is silent; seconds",
     "replaced": "a process is replaced, because its job hangs or fails, or it is silent; why",
+    "left_out": "a node's update is not finite, or its model has diverged; why",
     "rolled_back": "all nodes continue from a checkpoint, because one has failed; step",
     "same_batches": "two training loops sent identical updates; member, worker, other",
     "moments_lost": "a worker's optimiser state was lost and is reset; worker, job",

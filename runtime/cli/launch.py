@@ -180,8 +180,8 @@ def check_machines(count: int, min_replicas: int, has_mailbox: bool) -> None:
         )
     if min_replicas > count:
         raise ConfigError(
-            f"min_replicas is {min_replicas}, but there are {count} machines. Lower it, or list "
-            "more."
+            f"min_replicas is {min_replicas}, but the number of machines is {count}. Lower it, or "
+            "list more."
         )
 
 

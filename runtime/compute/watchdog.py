@@ -21,6 +21,8 @@ FIRST_JOB_REPORT_S = 60.0  # the same, while no job has finished
 SLOW_FACTOR = 10  # times the usual duration, from which a job is reported
 MAX_DURATIONS = 5  # per process; their median is its usual duration
 SILENCE_LIMIT_S = 30.0  # after which a process is replaced, unless job_timeout_s is set
+HANG_S = 300.0  # no shorter job counts as hung, unless job_timeout_s is set
+FIRST_JOB_HANG_S = 3600.0  # the same, while no job has finished
 MAX_REPLACEMENTS = 2  # in a row, of a process whose jobs fail or time out
 MAX_REMEMBERED_FAILURES = 1024  # jobs, per process
 
@@ -42,6 +44,7 @@ class Watchdog:
         notes: Receives what is reported.
         job_timeout_s: How long a job may take before its process is replaced; None for no limit.
         silence_limit_s: The same for silence, if there is no ``job_timeout_s``.
+        detects_hangs: Without it, replace a process whose job takes far longer than any before.
     """
 
     def __init__(
@@ -50,11 +53,14 @@ class Watchdog:
         notes: list[str],
         job_timeout_s: float | None = None,
         silence_limit_s: float = 0.0,
+        detects_hangs: bool = False,
     ) -> None:
         self._describe = describe
         self._notes = notes
         self._job_timeout_s = job_timeout_s or math.inf
         self._silence_limit_s = job_timeout_s or max(silence_limit_s, SILENCE_LIMIT_S)
+        self._detects_hangs = detects_hangs and job_timeout_s is None
+        self._longest_s: dict[int, float] = {}  # not the median: a replacement compiles again
         self._checked_s = time.monotonic()
         self._jobs: dict[int, Stall] = {}
         self._silences: dict[int, Stall] = {}
@@ -81,11 +87,16 @@ class Watchdog:
         for process, stall in _advance_stalls(self._jobs, busy, elapsed_s).items():
             durations = self._durations.setdefault(process, deque(maxlen=MAX_DURATIONS))
             durations.append(stall.seconds)
+            self._longest_s[process] = max(stall.seconds, self._longest_s.get(process, 0.0))
         _advance_stalls(self._silences, unanswered, elapsed_s)
         overdue = {}
         for process, stall in self._jobs.items():
             if stall.seconds > self._job_timeout_s:
                 overdue[process] = f"its job exceeded job_timeout_s = {self._job_timeout_s:g}"
+            elif self._detects_hangs and stall.seconds > self._find_hang_limit_s(process):
+                overdue[process] = (
+                    f"its job has hung for {stall.seconds:.0f} s; job_timeout_s sets another limit"
+                )
             elif stall.seconds >= MIN_REPORT_S and not self.is_silent(process, MAX_GAP_S):
                 self._report_if_slow(process, stall)
         for process, stall in self._silences.items():
@@ -103,6 +114,11 @@ class Watchdog:
         """Return whether a process has owed a sign of life for longer than ``seconds``."""
         return process in self._silences and self._silences[process].seconds > seconds
 
+    def _find_hang_limit_s(self, process: int) -> float:
+        if process not in self._longest_s:
+            return FIRST_JOB_HANG_S
+        return max(HANG_S, SLOW_FACTOR * self._longest_s[process])
+
     def _report_if_slow(self, process: int, stall: Stall) -> None:
         usual_s = self._find_usual_s(process)
         limit_s = FIRST_JOB_REPORT_S if usual_s is None else SLOW_FACTOR * usual_s
@@ -112,7 +128,7 @@ class Watchdog:
         text = f"{self._describe(process)} has been at one job for {stall.seconds:.0f} s"
         if usual_s is not None:
             text += f"; its jobs usually take at most {math.floor(usual_s) + 1} s"
-        if self._job_timeout_s == math.inf:
+        if self._job_timeout_s == math.inf and not self._detects_hangs:
             text += ". Set the engine's job_timeout_s to replace a process whose job hangs."
         report_fault(self._notes, "stalled", text, seconds=stall.seconds)
 

@@ -103,7 +103,8 @@ class Ray(BuiltinEngine):
             torch.distributed instead of through Ray: by NCCL if each actor has its own GPU, else by
             gloo. Nothing is emulated, and after a failure all actors return to a checkpoint.
         job_timeout_s: Replace a process whose job, or whose step of a gossip method, takes longer
-            than this. None only reports jobs that take far longer than usual.
+            than this. None only reports jobs that take far longer than usual, unless the run
+            all-reduces without its lost nodes.
     """
 
     clocks = "real", "virtual"
@@ -138,7 +139,8 @@ class Zmq(BuiltinEngine):
             the task is. "cuda" gives process i the GPU i modulo the number of visible GPUs.
         server_device: Where a server evaluates a torch task; by default where the task is.
         job_timeout_s: Replace a process whose job, or whose step of a gossip method, takes longer
-            than this. None only reports jobs that take far longer than usual.
+            than this. None only reports jobs that take far longer than usual, unless the run
+            all-reduces without its lost nodes.
     """
 
     clocks = "real", "virtual"

@@ -44,6 +44,7 @@ from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import CLOSED
 from offbeat.runtime.gossip.progress import ProgressCommands
 from offbeat.runtime.gossip.recovery import MAX_ROLLBACKS, NodeLost, RecoveringLoop
+from offbeat.runtime.gossip.surviving.faults import report_rejections
 from offbeat.runtime.run import signals
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, TRACE_COLUMNS, Records
 from offbeat.runtime.run.signals import Abandoned, abandon_after
@@ -137,7 +138,11 @@ class GossipDriver(RecoveringLoop):
         backend = self._backend
         self._slots = [Slot(process, nodes) for process, nodes in enumerate(backend.nodes)]
         self._watchdog = Watchdog(
-            self._describe_process, self.notes, backend.job_timeout_s, backend.silence_limit_s
+            self._describe_process,
+            self.notes,
+            backend.job_timeout_s,
+            backend.silence_limit_s,
+            detects_hangs=self.experiment.has_quorum_rounds,
         )
         self._is_launched = False
         self._saved_states: States | None = None  # to start from
@@ -412,6 +417,7 @@ class GossipDriver(RecoveringLoop):
             return
         if not slot.is_running:
             self._on_nodes_started(slot)
+        report_rejections(self.notes, slot.report.counts, report.counts)
         slot.report = report
         slot.complete_s = report.now_s
         slot.has_progressed |= bool(report.rows)

@@ -626,7 +626,7 @@ class NodeLoop:
     def _take_result(self, i: int, number: int, result: JobResult) -> Event | None:
         """Return the event that ends a job. If its emulated time has not passed, schedule it."""
         if self._reports_losses:
-            self._report.losses += result[0]
+            self._report.losses += filter(math.isfinite, result[0])
         start_s = self._job_start_s.pop(i)
         event = partial(self._end_job, i, number, result, start_s)
         due_s = self._lifecycle.clock.finish(i, number, start_s, self._steps)

@@ -46,7 +46,7 @@ def test_every_machine_launches_the_script_with_the_host_file(recipe):
     [
         (["kuberay"], "need an experiment file"),
         (["slurm", "--set", "lr=1"], "--script-args"),
-        (["slurm", "--set", "min_replicas=4"], "there are 3 machines"),
+        (["slurm", "--set", "min_replicas=4"], "number of machines is 3"),
         (["slurm", "--set", "timeout_s=1;ls"], "not a valid number"),
     ],
 )

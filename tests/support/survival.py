@@ -31,6 +31,9 @@ def make_task(folder):
             if os.getpid() != driver:
                 with (folder / str(worker[0])).open("a") as file:
                     file.write(f"{os.getpid()}\n")
+                if (poison := folder / f"poison{worker[0]}").exists():
+                    poison.unlink()
+                    x = np.nan * x
             return np.zeros(len(x)), 0.01 * (x - 1)
 
         def evaluate(self, x):
@@ -64,7 +67,10 @@ class Fault:
         yield from self.await_jobs(victims[0])
         for i in victims:
             pid = read_jobs(self.folder, i)[-1]
-            os.kill(pid, signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
+            if fault == "nan":
+                (self.folder / f"poison{i}").touch()
+            else:
+                os.kill(pid, signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
         if fault == "thawed":
             yield from self.await_jobs(N - 1)
             os.kill(pid, signal.SIGCONT)
@@ -96,10 +102,11 @@ def assert_others_go_on(method, fault, engine, folder, victims=(0,)):
     result = train_with_fault(method, fault, engine, folder, victims)
     for i in range(N):
         pids = read_jobs(folder, i)
-        assert len(set(pids)) == 1 + (i in victims and fault != "thawed")
+        assert len(set(pids)) == 1 + (i in victims and fault in ("killed", "frozen"))
         if i not in victims:  # its last job may be unfinished
             assert 0 <= len(pids) - (result.trace[:, 1] == i).sum() <= 1
     assert result.facts["joined"] == len(victims)
+    assert any("node 0 is left out" in note for note in result.notes) == (fault == "nan")
     assert not any("checkpoint" in note for note in result.notes)
     states = read_checkpoint(folder / "run")["nodes"]
     fields = [state["node"]["node"]["peer"]["fields"] for state in states]

@@ -365,7 +365,7 @@ def test_async_allreduce_compresses(compressor, tmp_path):
 
 @pytest.mark.wide
 @pytest.mark.cover
-@pytest.mark.parametrize("fault", ["killed", "frozen"])
+@pytest.mark.parametrize("fault", ["killed", "frozen", "nan"])
 @pytest.mark.parametrize("method", SURVIVORS)
 def test_an_all_reduce_goes_on_without_a_lost_actor(method, fault, tmp_path):
     assert_others_go_on(method, fault, "ray(workers_per_actor=1, job_timeout_s=6)", tmp_path)

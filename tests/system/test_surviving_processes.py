@@ -12,7 +12,7 @@ import offbeat
 pytestmark = [pytest.mark.wide, pytest.mark.usefixtures("preload_nothing")]
 
 
-@pytest.mark.parametrize("fault", ["killed", "frozen", "thawed"])
+@pytest.mark.parametrize("fault", ["killed", "frozen", "thawed", "nan"])
 @pytest.mark.parametrize("method", METHODS)
 def test_the_others_go_on_and_the_node_heals(method, fault, tmp_path):
     engine = "zmq(job_timeout_s=4)" if fault == "frozen" else "zmq"
@@ -29,6 +29,13 @@ def test_the_others_go_on_and_the_node_heals(method, fault, tmp_path):
 def test_one_survivor_pauses_and_then_heals_all_others(method, tmp_path):
     result = assert_others_go_on(method, "killed", "zmq", tmp_path, victims=(0, 1, 2))
     assert any("pauses" in note and "min_replicas is 3" in note for note in result.notes)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_a_rate_that_is_too_high_ends_the_run_as_diverged(method):
+    options = {"optimizer": "SGD(lr=1e30)", "min_replicas": 3, "stop": {"steps": 1000}}
+    with pytest.raises(offbeat.Diverged, match="smaller learning rate"):
+        offbeat.run("quadratic(6)", method, f"{N} 0.005", engine="zmq", **options)
 
 
 def test_without_a_survivor_the_run_returns_to_its_checkpoint(tmp_path):

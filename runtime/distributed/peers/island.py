@@ -17,14 +17,12 @@ from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import dtype_of
 from offbeat.runtime.distributed.groups import open_host_group
 from offbeat.runtime.distributed.parameters import LoopParameters
-from offbeat.runtime.distributed.peers.ledger import Fingerprint
 from offbeat.runtime.distributed.torch_internals import map_leaves
+from offbeat.runtime.gossip.quorum.fingerprints import SUM_ERROR, TOLERANCE, Fingerprint
 
 T = TypeVar("T")
 
-TOLERANCE = 1e-5  # of the norm, since different processors may round differently
-HALF_TOLERANCE = 1e-3  # for parameters of 16 bits
-SUM_ERROR = 1e-6  # of a tensor's sum, if it is added in another order
+HALF_TOLERANCE = 1e-3  # of the norm, for parameters of 16 bits
 NORM_STEPS = 100  # between two measurements of the norm
 
 

@@ -9,18 +9,11 @@ import msgspec
 from offbeat.runtime.distributed.data.sampler import Ranges, merge_ranges
 from offbeat.runtime.distributed.late_gradients.notes import BatchInfo
 from offbeat.runtime.distributed.status import Status
+from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, count_votes, find_largest_group
 
 COMPARED_VERSIONS = 64  # of the model, whose fingerprints are remembered for stragglers
 OUTLIER_FACTOR = 10  # times the longest of the others, from which a long update is corrupt
 NEVER = 2**53  # a step
-
-
-class Fingerprint(msgspec.Struct, frozen=True, array_like=True):
-    """The sum of a model's entries, and by how much rounding may have changed that."""
-
-    version: int
-    total: float
-    tolerance: float
 
 
 class Distance(msgspec.Struct, frozen=True, array_like=True):
@@ -85,18 +78,14 @@ class Ledger(msgspec.Struct):
         return rejected
 
     def _find_diverged(self, notes: Mapping[int, Note]) -> Iterator[int]:
-        """The largest group of equal models is right; in a tie, that of the first machine."""
         new = {node: note.fingerprint for node, note in notes.items() if note.fingerprint}
         for version in {one.version for one in new.values()}:
             fresh = {node: one for node, one in new.items() if one.version == version}
             votes = self.fingerprints.get(version, {}) | fresh
-            groups = [
-                {node for node, other in votes.items() if _is_close(one, other)}
-                for _, one in sorted(votes.items())
-            ]
-            best = max(groups, key=len)
+            best = find_largest_group(votes)
             have_all_voted = all(node in votes for node, note in notes.items() if note.has_model)
-            if 2 * len(best) > len(votes) or have_all_voted:
+            support = count_votes(votes[node] for node in best)
+            if 2 * support > count_votes(votes.values()) or have_all_voted:
                 yield from fresh.keys() - best
 
     def add_round(
@@ -148,10 +137,6 @@ class Ledger(msgspec.Struct):
         while short := [node for node in notes if len(reserved[node]) < wants[node]]:
             for node in short:
                 reserved[node] += itertools.islice(free, processes[node])
-
-
-def _is_close(first: Fingerprint, second: Fingerprint) -> bool:
-    return abs(first.total - second.total) <= min(first.tolerance, second.tolerance)
 
 
 def _iterate_gaps(ranges: Ranges) -> Iterator[int]:

@@ -19,10 +19,11 @@ from offbeat.core.errors import ComputeError, Diverged
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.data.sampler import Ranges
 from offbeat.runtime.distributed.launch_settings import LaunchSettings
-from offbeat.runtime.distributed.peers.ledger import NEVER, Distance, Fingerprint, Ledger, Note
+from offbeat.runtime.distributed.peers.ledger import NEVER, Distance, Ledger, Note
 from offbeat.runtime.distributed.peers.updates import Updates
 from offbeat.runtime.distributed.records import merge_statuses
 from offbeat.runtime.distributed.status import Status
+from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint
 from offbeat.runtime.gossip.quorum.rounds import RoundResult, decode_item
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot
 from offbeat.runtime.gossip.quorum.views import Position
@@ -107,6 +108,7 @@ class Member:
         self.reasons: dict[int, str] = {}
         self.events: deque[tuple[str, str, str, int]] = deque(maxlen=MAX_EVENTS)
         self._sent = 0  # the handovers in the pending update
+        self._is_new_copy = False  # until a round has had its fingerprint
         self._earlier: list[Status] | None = None  # of this machine's last process, if any
         # From the script:
         self.applied = self._describe_round()
@@ -165,6 +167,7 @@ class Member:
         for _ in range(digests.index(snapshot.position.digest) + 1):
             self.applied = self.outcomes.popleft()._replace(mean=None)
         self.has_model, self.is_healing, self.is_loading = True, False, True
+        self._is_new_copy = True
         return snapshot
 
     def _drop_model(self) -> None:
@@ -228,6 +231,8 @@ class Member:
             note.fingerprint = handover.fingerprint or note.fingerprint
             note.distance = handover.distance or note.distance
             note.fault = handover.fault or note.fault
+        if note.fingerprint and self._is_new_copy:
+            note.fingerprint = msgspec.structs.replace(note.fingerprint, is_new_copy=True)
         return [one.payload for one, _ in self.handovers if one.payload is not None], note
 
     def merge_own_status(self) -> Status:
@@ -263,6 +268,8 @@ class Member:
             del self.batches[: sum(count for _, count in self.handovers[: self._sent])]
             del self.handovers[: self._sent]
             self._sent = 0
+            if self._me in notes and notes[self._me].fingerprint:
+                self._is_new_copy = False
             if self._me in rejected or (self.has_model and mean is not None and self.is_full):
                 self._drop_model()  # far behind, it is faster to copy a model than to catch up
             if self.has_model or self.is_healing:

@@ -32,6 +32,7 @@ from offbeat.runtime.gossip.messages import Begin, NodeReport, decode_command
 from offbeat.runtime.gossip.node.outer import RUN_STEPS
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.gossip.progress import ProgressCommands
+from offbeat.runtime.gossip.surviving.faults import report_rejections
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.model_files import write_task_files
@@ -200,7 +201,12 @@ class StandalonePolicy(DrivenPolicy):
         self._initial_loss: Future[float | None] | None = None  # measured once the run is over
         self._is_final = False  # whether the node is being halted for good
         job_timeout_s = getattr(self.experiment.engine, "job_timeout_s", None)
-        self._watchdog = Watchdog(lambda _: peer.address.name, peer.notes, job_timeout_s)
+        self._watchdog = Watchdog(
+            lambda _: peer.address.name,
+            peer.notes,
+            job_timeout_s,
+            detects_hangs=self.experiment.has_quorum_rounds,
+        )
 
     @staticmethod
     def check(experiment: Experiment) -> None:
@@ -281,6 +287,7 @@ class StandalonePolicy(DrivenPolicy):
     def _record(self, report: NodeReport) -> None:
         """Record a report, and start or finish the background evaluation and save."""
         self._check_process(report)
+        report_rejections(self.peer.notes, self._last_report.counts, report.counts)
         self._last_report = report
         self.peer.protocol.round = report.rounds.get(self.peer.me, 0)
         self.records.rows += report.rows

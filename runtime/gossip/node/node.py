@@ -220,9 +220,7 @@ class GossipNode(ABC, Stateful):
             return self._drop_message("jobs")
         gradients: tuple[Array, ...] = result if isinstance(result, tuple) else (result,)
         if not all(np.isfinite(losses)) or not all(is_finite(g) for g in gradients):
-            raise make_divergence_error(
-                f"the gradient or loss of node {self.i}", f"in round {self.round}"
-            )
+            gradients = self._replace_bad_result(gradients)
         if is_tensor(gradients[0]) and self.device is None and self.network.is_builtin:
             self._move_to(gradients[0].device)  # a training loop's first result shows its device
         try:
@@ -232,6 +230,11 @@ class GossipNode(ABC, Stateful):
                 raise
             when = f"after round {self.round}"
             raise make_divergence_error(f"the model of node {self.i}", when) from None
+
+    def _replace_bad_result(self, gradients: tuple[Array, ...]) -> tuple[Array, ...]:
+        """Raise Diverged, unless the method can go on after a job that is not finite."""
+        what = f"the gradient or loss of node {self.i}"
+        raise make_divergence_error(what, f"in round {self.round}")
 
     @abstractmethod
     def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.state import deserialize_tree, dump_state, serialize_tree
-from offbeat.core.tensors import to_numpy
+from offbeat.core.tensors import get_namespace, to_numpy
 from offbeat.runtime.gossip.node.effects import Effect, RoundDone
 from offbeat.runtime.gossip.node.gradient_node import GradientNode
 from offbeat.runtime.gossip.node.gradient_round import Contributor
@@ -72,6 +72,12 @@ class QuorumNode(SynchronousNode):
         self._close_job(gradients)  # it is of a model that the node has given up
         return self._advance()
 
+    def _replace_bad_result(self, gradients: tuple[Array, ...]) -> tuple[Array, ...]:
+        """Return zeros, with which it reaches the round that rejects its update."""
+        self.quorum.has_bad_job = self.quorum.has_model
+        self._state_after = None  # a peer may yet copy its state
+        return tuple(get_namespace(one).zeros_like(one) for one in gradients)
+
     # -- Rounds ----------------------------------------------------------------------------------
 
     def _advance(self) -> list[Effect]:
@@ -94,7 +100,7 @@ class QuorumNode(SynchronousNode):
                 return effects
 
     def _apply_result(self) -> RoundDone:
-        notes = self.quorum.read_notes(self.quorum.results[0])
+        notes = self.quorum.read_notes(self.quorum.results[0].notes)
         own = self.followed
         # The nodes learn of a new end in different rounds, but must take the same step.
         if own is not None and (end := notes[min(notes)].schedule_end) is not None:

@@ -1,7 +1,7 @@
 """The ``Transfer`` of a live node whose rounds go on without the nodes that have failed.
 
 While the node has no model, this sends empty updates for it, stores the results, and fetches a
-snapshot from a member.
+snapshot from a member. A node whose update is rejected gives up its model, and heals likewise.
 """
 
 import hashlib
@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ComputeError, PeerError
+from offbeat.core.errors import ComputeError, PeerError, make_divergence_error
 from offbeat.core.state import Stateful, dump_state, load_state
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.gossip.node.all_gather import average_frames
@@ -21,9 +21,11 @@ from offbeat.runtime.gossip.node.items import Item, decode_items
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node.outer_round import Result, Update
 from offbeat.runtime.gossip.quorum import snapshots
+from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, find_largest_group
 from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, RoundResult, decode_item
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange
 from offbeat.runtime.gossip.quorum.views import Position, choose_source
+from offbeat.runtime.gossip.surviving.faults import DIVERGED, NOT_FINITE, take_fingerprint
 from offbeat.runtime.gossip.surviving.links import OrderedLinks
 
 MAX_STORED_RESULTS = 32  # of a node without a model; then the others wait for its copy
@@ -40,6 +42,7 @@ class Note(msgspec.Struct, array_like=True):
     next_job: int
     schedule_end: float | None
     buffers: bytes
+    fingerprint: Fingerprint | None  # of the shared model; None after a job that was not finite
     frame: bytes = b""  # an update whose compressor cannot add
     exact: bytes = b""  # a gradient of the warm-up, in a run whose rounds would compress it
 
@@ -49,6 +52,7 @@ class QuorumTransfer(Stateful):
 
     Attributes:
         has_model: False while the node needs a snapshot.
+        has_bad_job: Whether a job was not finite, so that its next update must be rejected.
         results: Those that the node has not taken.
         applied: The position before them.
         next_jobs: The number of each node's first job that no result has.
@@ -69,6 +73,10 @@ class QuorumTransfer(Stateful):
         self.results: list[RoundResult] = []
         self.applied = START if self.has_model else NOWHERE
         self.next_jobs = [1] * node.n
+        self.has_bad_job = False
+        self._sources: set[int] = set()  # the peers whose updates the last result has
+        self._failing: set[int] = set()  # the nodes whose last update with jobs was rejected
+        self._is_new_copy = False  # until a round has accepted its model
         self._work = 0
         self._starts = 0  # of the protocol, over all resumes
         self._pending: tuple[NDArray | None, bytes] | None = None
@@ -120,6 +128,7 @@ class QuorumTransfer(Stateful):
         self._rounds.set_link(j, is_up)
         if not is_up:
             self._snapshots.remove_link(j)
+            self._sources.discard(j)
             if self._links.connections[j].theirs:  # the other end has seen a failure
                 self._greetings = GREETINGS
 
@@ -163,11 +172,13 @@ class QuorumTransfer(Stateful):
         if self.results:  # the node catches up on a round that it has missed
             return
         node, network = self._node, self._node.network
+        shared = node.node.anchor if network.experiment.has_outer_rounds else node.node.x
         note = Note(
             update.reports[node.i].tolist(),
             node.jobs,
             None if node.followed is None else float(node.followed[1].total),
             b"".join(to_numpy(one).tobytes() for one in update.buffers),
+            None if self.has_bad_job else take_fingerprint(shared, update.round, self._is_new_copy),
         )
         values = None
         if update.frames:
@@ -186,20 +197,21 @@ class QuorumTransfer(Stateful):
     def is_done(self, node: int) -> bool:
         return bool(self.results)
 
-    def read_notes(self, result: RoundResult) -> dict[int, Note]:
-        """Return the notes of the members that had a model."""
-        notes = {j: decode_item(data, Note) for j, data in result.notes.items() if data}
+    def read_notes(self, encoded: Mapping[int, bytes]) -> dict[int, Note]:
+        """Return the notes of a round, except for the empty and the rejected ones."""
+        notes = {j: decode_item(data, Note) for j, data in encoded.items() if data}
         for j, note in notes.items():
             is_complete = len(note.report) == self._node.network.report_fields
             if not (0 <= j < self._node.n and is_complete and np.isfinite(note.report).all()):
                 raise PeerError(f"the report of node {j} is invalid")
-        return notes
+        fingerprints = {j: one.fingerprint for j, one in notes.items() if one.fingerprint}
+        return {j: notes[j] for j in sorted(find_largest_group(fingerprints))}
 
     def take_result(self) -> Result:
         node, network = self._node, self._node.network
         result = self.results.pop(0)
         self.applied = result.position
-        notes = list(self.read_notes(result).values())
+        notes = list(self.read_notes(result.notes).values())
         mean: Any
         if result.mean is not None:
             mean = result.mean * (len(result.notes) / len(notes))
@@ -227,21 +239,38 @@ class QuorumTransfer(Stateful):
         return self._work
 
     def find_rejected(self, notes: Mapping[int, bytes]) -> Collection[int]:
-        return ()  # a node ends the run before it sends a gradient that is not finite
+        return {j for j, data in notes.items() if data} - self.read_notes(notes).keys()
 
     def apply_result(self, result: RoundResult) -> None:
         self._pending = None
         self.results.append(result)
-        for j, note in self.read_notes(result).items():
+        notes = self.read_notes(result.notes)
+        for j, note in notes.items():
             self._work += round(note.report[0])
             self.next_jobs[j] = note.next_job
+        self._sources = notes.keys() & self._rounds.views.own.links
+        if self._node.i in notes:
+            self._is_new_copy = False
+        self._failing -= {j for j, note in notes.items() if note.report[0]}
+        rejected = {j for j, data in result.notes.items() if data and j not in notes}
+        self._failing |= rejected
+        if rejected and (not notes or self._failing.issuperset(result.notes)):
+            when = f"in round {result.position.rounds - 1}"
+            raise make_divergence_error("the gradient or loss of every node", when)
+        if self._node.i in rejected:
+            self._node.counts[NOT_FINITE if self.has_bad_job else DIVERGED] += 1
+            self._drop_model()
 
     def dump_shared_state(self) -> bytes:
         return msgspec.msgpack.encode((self._work, self.next_jobs))
 
     def load_shared_state(self, state: bytes) -> None:
         self._work, self.next_jobs = decode_item(state, tuple[int, list[int]])
-        self.has_model = False
+        self._sources, self._failing = set(), set()
+        self._drop_model()
+
+    def _drop_model(self) -> None:
+        self.has_model = self.has_bad_job = False
         self.applied = self._rounds.position
         self.results = []
         self._pending = None
@@ -266,7 +295,7 @@ class QuorumTransfer(Stateful):
             return None
         del self.results[: history.index(snapshot.position.digest)]
         self.applied = snapshot.position
-        self.has_model = True
+        self.has_model = self._is_new_copy = True
         if self._pending is not None:
             # Who began that round may be gone, and the others may never begin it.
             self._pending = None
@@ -279,14 +308,20 @@ class QuorumTransfer(Stateful):
         """Ask for a snapshot, and keep the others from waiting for a node without a model."""
         rounds, exchange = self._rounds, self._snapshots
         if rounds.members and exchange.sender is None:
-            votes = {j: one.vote for j, one in rounds.views.others.items() if j in rounds.members}
-            standings = {j: vote.standing for j, vote in sorted(votes.items()) if vote}
-            source = choose_source(standings)[1] if standings else None
+            source = self._choose_source()
             if source is not None and source not in exchange.asked:
                 exchange.ask(source, self.applied.rounds)
         if rounds.is_ready and rounds.is_requested and len(self.results) < MAX_STORED_RESULTS:
             self._empty_update_view = rounds.views.own.last_view
             self._contribute(None, b"")
+
+    def _choose_source(self) -> int | None:
+        rounds = self._rounds
+        if sources := self._sources.intersection(rounds.members):
+            return min(sources)
+        votes = {j: one.vote for j, one in rounds.views.others.items() if j in rounds.members}
+        standings = {j: vote.standing for j, vote in sorted(votes.items()) if vote}
+        return choose_source(standings)[1] if standings else None
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
@@ -296,10 +331,15 @@ class QuorumTransfer(Stateful):
         results = [(encode(one.position), one.notes, one.mean) for one in self.results]
         progress = (encode(self.applied), results, self._pending) if self.has_model else None
         counters = self._starts, self._work, self.next_jobs
-        return {"counters": dump_state(counters), "progress": dump_state(progress)}
+        return {
+            "counters": dump_state(counters),
+            "progress": dump_state(progress),
+            "has_bad_job": self.has_bad_job,
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._starts, self._work, self.next_jobs = load_state(None, state["counters"])
+        self.has_bad_job = state.get("has_bad_job", False)
         self.has_model = state["progress"] is not None
         self.applied, self.results, self._pending = NOWHERE, [], None
         if self.has_model:

@@ -45,6 +45,18 @@ def test_a_first_job_is_reported_after_a_minute(monkeypatch):
     assert run.notes[0].startswith("worker 2 has been at one job for 60 s")
 
 
+@pytest.mark.parametrize(
+    ("jobs_s", "job_timeout_s", "limit_s"),
+    [([], None, 3600), ([1], None, 300), ([50] + 9 * [1], None, 500), ([1], 700, 700)],
+)
+def test_a_hang_is_detected_without_a_setting(jobs_s, job_timeout_s, limit_s, monkeypatch):
+    run = Watched(monkeypatch, job_timeout_s=job_timeout_s, detects_hangs=True)
+    for job, seconds in enumerate(jobs_s):
+        run.wait(seconds, {0: job})
+    assert run.wait(limit_s, {0: "hung"}) == {}
+    assert "job_timeout_s" in run.wait(0, {0: "hung"})[0]
+
+
 def test_a_timeout_replaces_only_the_late_process(monkeypatch):
     run = Watched(monkeypatch, job_timeout_s=8)
     assert run.wait(5, {0: "a", 1: "a"}) == {}

@@ -12,9 +12,10 @@ from typer.testing import CliRunner
 
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.distributed.peers.ledger import NEVER, Distance, Fingerprint, Ledger, Note
+from offbeat.runtime.distributed.peers.ledger import NEVER, Distance, Ledger, Note
 from offbeat.runtime.distributed.peers.state_codec import decode_state, encode_state
 from offbeat.runtime.distributed.status import Status
+from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint
 
 
 def make_note(**fields):
@@ -44,6 +45,14 @@ def test_every_batch_is_used_once_while_machines_come_and_go():
 def test_a_model_that_differs_from_most_is_rejected(totals, rejected):
     notes = [make_note(fingerprint=total and Fingerprint(3, total, 0.01)) for total in totals]
     assert Ledger(0, 0, {}).find_rejected(dict(enumerate(notes))).keys() == rejected
+
+
+@pytest.mark.parametrize(("last", "rejected"), [(Fingerprint(3, 1, 0.01), {0, 1}), (None, set())])
+def test_a_new_copy_of_a_diverged_model_has_no_vote(last, rejected):
+    copy = Fingerprint(3, 5, 0.01, is_new_copy=True)
+    fingerprints = Fingerprint(3, 5, 0.01), copy, Fingerprint(3, 1, 0.01), last
+    notes = {node: make_note(fingerprint=one) for node, one in enumerate(fingerprints)}
+    assert Ledger(0, 0, {}).find_rejected(notes).keys() == rejected
 
 
 def test_a_straggler_is_compared_with_the_model_that_it_had():
@@ -94,7 +103,7 @@ def test_an_object_is_neither_sent_nor_read():
         ("", [], "--name a"),
         ("", ["--name=b"], 'no node is called "b"'),
         ("", ["--name=a"], "machines on a network need keys"),
-        ("", ["--name=a", "--min-replicas=2"], "there are 1 machines"),
+        ("", ["--name=a", "--min-replicas=2"], "number of machines is 1"),
         ('through = "/shared/run"', ["--name=a"], "relay://"),
     ],
 )

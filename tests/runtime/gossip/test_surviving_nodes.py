@@ -32,6 +32,7 @@ class Cluster:
         self.mail = []
         self.notices = defaultdict(list)
         self.cut = set()
+        self.poisoned = set()  # the nodes whose next gradient is NaN
         self.limit = np.inf
         for node in self.nodes:
             self.post(node, node.start())
@@ -48,6 +49,9 @@ class Cluster:
         node, chance, effects = self.draw.choice(self.nodes), self.draw.random(), []
         if chance < 0.1 and node.job is not None:
             result = node.compute_job(node.job)
+            if node.i in self.poisoned:
+                self.poisoned.remove(node.i)
+                result = result[0], np.nan * result[1]
             _, effects = self.jobs.end_job(node, node.job.number, result, 0.0, 1.0 + (node.i == 3))
         elif chance < 0.12 and getattr(node, "deadline_s", np.inf) < np.inf:
             effects = node.close_round()
@@ -96,6 +100,8 @@ class Cluster:
             i = self.draw.randrange(1, N)
             if self.draw.random() < 0.1:
                 self.resume()
+            elif self.draw.random() < 0.2 and self.experiment.min_replicas == 3:
+                self.poisoned.add(1)
             elif self.cut and self.draw.random() < 0.7:
                 self.bring_back(min(self.cut), self.can_spare(min(self.cut)) and i > 1)
             elif i not in self.cut:
@@ -136,11 +142,13 @@ def list_rounds(monkeypatch):
         start(self, update)
         if not self.results:
             i = self._node.i
-            sent[self.applied.digest, i, self._pending[1]] = update.values.copy(), update.reports[i]
+            used = None if self.has_bad_job else (update.values.copy(), update.reports[i])
+            sent[self.applied.digest, i, self._pending[1]] = used
 
     def record_round(self, result):
         before = (self.results[-1].position if self.results else self.applied).digest
         updates = [sent[before, i, note] for i, note in result.notes.items() if note]
+        updates = [one for one in updates if one is not None]
         rounds[result.position.digest] = [*rounds.get(before, []), updates]
         apply_result(self, result)
 
@@ -202,6 +210,55 @@ def test_a_replacement_gets_the_optimiser_the_schedule_and_the_buffers(method, n
     assert [node.counts["joined"] for node in cluster.nodes] == [0, 0, 1, 0]
     floats = first.network.mixed_buffers
     np.testing.assert_array_equal(cluster.nodes[2].buffers[:floats], first.buffers[:floats])
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("fault", ["not finite", "diverged"])
+@pytest.mark.parametrize("victims", [{0}, {0, 1}])
+@pytest.mark.parametrize(
+    "method",
+    [
+        "async-allreduce(compressor=int8)",
+        "async-diloco",
+        "async-diloco(compressor=topk(3))",
+        "async-diloco(compressor=int8, warmup_steps=8)",
+    ],
+)
+def test_a_corrupt_update_is_left_out_and_its_node_heals(method, victims, fault, seed):
+    cluster = Cluster(method, seed, optimizer="SGD(lr=0.01)", min_replicas=3)
+    cluster.run_until(lambda: cluster.nodes[2].round == 3)
+    for i in victims:
+        state = cluster.nodes[i].node
+        if fault == "not finite":
+            cluster.poisoned.add(i)
+        else:
+            state.x = state.x + 1e6 * (i + 1)
+            if "diloco" in method:
+                state.anchor = state.anchor + 1e6 * (i + 1)
+    cluster.run_until(lambda: cluster.nodes[2].round == 15)
+    cluster.finish()
+    task = cluster.experiment.task
+    assert task.evaluate(cluster.read_model())["loss"] < task.evaluate(task.initial(0))["loss"]
+    for node in cluster.nodes:
+        assert node.counts[fault] == node.counts["joined"]
+        # A victim heals twice if it copies the other before that one's fault has shown.
+        assert 1 <= node.counts[fault] <= len(victims) or node.i not in victims
+    assert {node.i for node in cluster.nodes if node.counts[fault]} == victims
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("method", ["async-allreduce", "async-diloco"])
+def test_a_run_diverges_only_if_no_node_has_finite_gradients(method, seed):
+    cluster = Cluster(method, seed, optimizer="SGD(lr=0.01)", min_replicas=3)
+
+    def poison_until(nodes, last_round):
+        cluster.poisoned |= nodes
+        return cluster.nodes[2].round == last_round
+
+    cluster.run_until(lambda: poison_until({0}, 20))
+    assert cluster.nodes[0].counts["not finite"] > 1
+    with pytest.raises(offbeat.Diverged, match="every node"):
+        cluster.run_until(lambda: poison_until(set(range(N)), 50))
 
 
 def test_a_minority_finishes_no_round():

@@ -1,0 +1,36 @@
+"""Why a round leaves out a live node's update, and how the run reports that."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from offbeat.core.logs import report_fault
+from offbeat.core.tensors import get_namespace
+from offbeat.runtime.gossip.quorum.fingerprints import SUM_ERROR, TOLERANCE, Fingerprint
+
+# These are also the keys of a node's counters.
+NOT_FINITE = "not finite"
+DIVERGED = "diverged"
+REASONS = {
+    NOT_FINITE: "its gradient or loss is not finite",
+    DIVERGED: "its model differs from that of the others",
+}
+
+
+def take_fingerprint(x: Any, version: int, is_new_copy: bool) -> Fingerprint:
+    """Return that of a model ``[d]``. If the model is not finite, it equals no other."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        total, norm = float(x.sum()), float(get_namespace(x).linalg.norm(x))
+    return Fingerprint(version, total, TOLERANCE * norm + SUM_ERROR * abs(total), is_new_copy)
+
+
+def report_rejections(
+    notes: list[str], before: Mapping[int, Mapping[str, int]], now: Mapping[int, Mapping[str, int]]
+) -> None:
+    """Name the nodes whose updates were left out between two reports of their counters."""
+    for node in sorted(before.keys() & now.keys()):
+        for key, why in REASONS.items():
+            if now[node].get(key, 0) > before[node].get(key, 0):
+                text = f"an update of node {node} is left out, and it copies a peer's state: {why}"
+                report_fault(notes, "left_out", text, why=why)
