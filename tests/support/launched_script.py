@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import torch
@@ -18,6 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import offbeat
 
 SAMPLES, BATCH = 200_000, 4
+SIMULATION = ExitStack()
 
 
 def make_data():
@@ -40,17 +42,27 @@ def read_weights(model):
     return torch.cat([one.detach().flatten()[:100] for one in tensors]).tolist()
 
 
+def simulate_gpu():
+    """Return a backend with NCCL's rules."""
+    from strict_group import simulate_cuda, use_strict_backend
+
+    SIMULATION.enter_context(simulate_cuda())
+    return SIMULATION.enter_context(use_strict_backend("cuda"))
+
+
 def main(folder, name, options):
     def report(event, **fields):
         with (folder / f"{name}.jsonl").open("a") as file:
             file.write(json.dumps({"event": event, "time_s": time.monotonic(), **fields}) + "\n")
 
     def is_ordered(order):
-        path = folder / f"{name}.{order}"
-        return not dist.get_rank() and path.exists() and path.unlink() is None
+        with suppress(FileNotFoundError):
+            return not dist.get_rank() and (folder / f"{name}.{order}").unlink() is None
+        return False
 
-    dist.init_process_group("gloo")
-    model = make_model(options.get("seed", 0), options.get("width", 7))
+    device = options.get("device", "cpu")
+    dist.init_process_group("gloo" if device == "cpu" else simulate_gpu())
+    model = make_model(options.get("seed", 0), options.get("width", 7)).to(device)
     if options.get("wrap") == "ddp":
         model = nn.parallel.DistributedDataParallel(model)
     elif options.get("wrap") == "shard":
@@ -84,7 +96,7 @@ def main(folder, name, options):
             if is_ordered("corrupt"):
                 next(model.parameters()).data[0, 0] += 50
             optimizer.zero_grad()
-            loss = (model(inputs) - targets).square().mean()
+            loss = (model(inputs.to(device)) - targets.to(device)).square().mean()
             (loss * float("nan") if is_ordered("nan") else loss).backward()
             optimizer.step()
             optimizer.record(loss=loss)
@@ -111,10 +123,11 @@ def main(folder, name, options):
         optimizer.close()
     with torch.no_grad():
         weights = read_weights(model)
-        loss = float((model(data[-500:][0]) - data[-500:][1]).square().mean())
+        loss = float((model(data[-500:][0].to(device)).cpu() - data[-500:][1]).square().mean())
     report("end", weights=weights, loss=loss, steps=optimizer.stats().steps)
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3]))
+    with SIMULATION:
+        main(Path(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3]))

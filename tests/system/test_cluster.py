@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 import task_files
 from cluster import wait_for
+from machines import OFFBEAT, SCRIPT, Machines
 
 import offbeat
 from offbeat.runtime.api import api
@@ -254,3 +256,40 @@ def test_a_task_file_over_ssh_matches_the_simulator(cluster, tmp_path):
     simulated = offbeat.run(task, "minibatch(lr=0.5)", 2, stop={"steps": 10})
     deployed = api.read_checkpoint(tmp_path / "remote" / "run")
     np.testing.assert_allclose(deployed["x"], simulated.x, atol=1e-6, err_msg=launch("logs"))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("recipe", ["slurm", "ssh"])
+def test_a_deployed_script_survives_the_kill_of_a_machine(recipe, cluster, tmp_path):
+    machines, out = Machines(tmp_path), tmp_path / "out"
+    machines.configure("abc")
+    options = ["--nodes=3"]
+    if recipe == "ssh":
+        options = ["--nodes", machines.hosts, "--dir", tmp_path / "remote"]
+        options += ["--offbeat", cluster.folder / "bin" / "offbeat"]
+    options += ["--out", out, "--script-args", f"{tmp_path} x {{}}"]  # all report as "x"
+    subprocess.run([*OFFBEAT, "deploy", recipe, SCRIPT, *options], check=True)
+    if recipe == "slurm":
+        job = cluster.submit(out)
+    else:
+        for command in ("keys", "push", "start"):
+            cluster.run(out / "launch.sh", command)
+
+    def read_log():
+        return job.read_log() if recipe == "slurm" else cluster.run(out / "launch.sh", "logs")
+
+    def wait_for_events(event, count):
+        wait_for(lambda: len(machines.read("x", event)) >= count, read_log)
+        return machines.read("x", event)
+
+    wait_for_events("start", 3)
+    wait_for_events("batch", 300)
+    cluster.find_processes("launch")[0].kill()
+    assert wait_for_events("start", 4)[-1]["step"] > 100
+    machines.order("x", "stop")
+    assert len({str(end["weights"]) for end in wait_for_events("end", 3)}) == 1
+    assert len(machines.read("x", "start")) == 4
+    wait_for(lambda: not cluster.find_processes(), read_log)
+    if recipe == "slurm":
+        assert job.wait() == "COMPLETED", read_log()
+        assert_nothing_is_left(cluster, job)

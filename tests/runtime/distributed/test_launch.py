@@ -6,6 +6,8 @@ import shutil
 import signal
 import subprocess
 from collections import Counter
+from pathlib import Path
+from urllib.request import urlopen
 
 import launched_script as script
 import namespaces
@@ -82,6 +84,23 @@ def test_machines_with_different_numbers_of_processes_do_so_too(machines, wrap):
     (machines.folder / "b.pt").unlink()
     machines.start("ab", steps=14)
     assert machines.finish("ab")["weights"] == train_plainly(14, ranks=3)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("method", [*METHODS, "async-allreduce(compressor=int8, overlap=true)"])
+def test_machines_with_a_simulated_gpu_heal_each_other_and_serve_metrics(machines, method):
+    machines.configure("ab", method=method, device="cuda", saves_every=20)
+    (port,) = find_free_ports(1)
+    machines.start("a", f"--metrics={port}")
+    machines.start("b", seed=1)
+    machines.wait_for_batches("ab")
+    machines.order("b", "nan")
+    machines.wait_for_log("a", "its values are not finite")
+    machines.wait_for_batches("ab", 200)
+    with urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+        assert 'offbeat_events_total{event="rejected"} 1.0' in response.read().decode()
+    assert machines.finish("ab")["loss"] < 0.08
+    assert len(machines.read("ab", "start")) == 2, machines.describe()
 
 
 @pytest.mark.soak
@@ -282,3 +301,20 @@ def test_a_mistake_is_explained_and_not_restarted(machines, options, message):
     machines.wait_for_exit("a", 2)
     assert message in machines.read_log("a")
     assert "again" not in machines.read_log("a")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_a_trainer_is_sent_to_torchrun(machines, library, monkeypatch):
+    pytest.importorskip(library)
+    name = "trainer" if library == "transformers" else library
+    text = (Path(__file__).parents[3] / "examples" / f"{name}_gossip.py").read_text()
+    text = text.replace("GossipStrategy()", 'GossipStrategy("dsgd")')
+    monkeypatch.chdir(machines.folder)
+    Path("train.py").write_text(
+        text.replace("dsgd", "async-diloco").replace('topology="ring",', "")
+    )
+    machines.configure("ab")
+    machines.spawn("a", [*OFFBEAT, "launch", machines.hosts, "--name=a", "--script=train.py"])
+    machines.wait_for_exit("a", 2)
+    assert "start the script with torchrun" in machines.read_log("a")
