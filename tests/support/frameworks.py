@@ -38,7 +38,7 @@ def straggle():
     time.sleep(0.25 if dist.get_rank() == 0 else 0.005)
 
 
-def run_example(name, ranks, folder, *arguments):
+def run_example(name, ranks, folder, *arguments, timeout_s=300):
     """Return what the example prints."""
     script = Path(__file__).parents[2] / "examples" / name
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
@@ -48,7 +48,7 @@ def run_example(name, ranks, folder, *arguments):
         env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""},
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=timeout_s,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

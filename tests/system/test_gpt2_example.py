@@ -10,8 +10,9 @@ pytestmark = pytest.mark.soak
 
 def train(folder, method, *arguments, ranks=2):
     pytest.importorskip("transformers")
-    arguments = "--steps=48", *arguments
-    text = run_example("finetune_gpt2.py", ranks, folder, "--method", method, *arguments)
+    arguments = "--method", method, *arguments
+    text = run_example("finetune_gpt2.py", ranks, folder, *arguments, timeout_s=1200)
+    print(*arguments, text)
     return text, [float(loss) for loss in re.findall(r"held-out loss (\S+)", text)]
 
 
