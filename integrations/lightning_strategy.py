@@ -18,6 +18,7 @@ from offbeat.integrations.lightning_loop import install_lightning_loop
 from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, show_mean
 from offbeat.integrations.shared_steps import move_clipping_to_mean
 from offbeat.runtime.distributed.groups import open_host_group
+from offbeat.runtime.distributed.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.parameters import sample_entries
 
@@ -55,6 +56,12 @@ class GossipStrategy(DDPStrategy):
 
     def __init__(self, *, lock_step: bool = False, **options: Any) -> None:
         import_optional("lightning", "lightning", "a Lightning Trainer's strategy")
+        if read_launch_settings() is not None:  # before Lightning waits for ranks that never come
+            raise ConfigError(
+                "GossipStrategy: under offbeat launch, machines come and go, which a Trainer "
+                "cannot follow. Write the loop with optimizer.batches, or start the script with "
+                "torchrun."
+            )
         super().__init__(**options)
         if self._ddp_kwargs:
             raise ConfigError(

@@ -130,4 +130,4 @@ def main(folder, name, options):
 
 if __name__ == "__main__":
     with SIMULATION:
-        main(Path(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3]))
+        main(Path(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3]) if sys.argv[3:] else {})

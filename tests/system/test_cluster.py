@@ -263,11 +263,11 @@ def test_a_task_file_over_ssh_matches_the_simulator(cluster, tmp_path):
 def test_a_deployed_script_survives_the_kill_of_a_machine(recipe, cluster, tmp_path):
     machines, out = Machines(tmp_path), tmp_path / "out"
     machines.configure("abc")
-    options = ["--nodes=3"]
+    options = ["--nodes=3", "--per-machine=3"]  # this cluster's nodes share their ports
     if recipe == "ssh":
         options = ["--nodes", machines.hosts, "--dir", tmp_path / "remote"]
         options += ["--offbeat", cluster.folder / "bin" / "offbeat"]
-    options += ["--out", out, "--script-args", f"{tmp_path} x {{}}"]  # all report as "x"
+    options += ["--out", out, "--script-args", f"{tmp_path} x"]  # all report as "x"
     subprocess.run([*OFFBEAT, "deploy", recipe, SCRIPT, *options], check=True)
     if recipe == "slurm":
         job = cluster.submit(out)

@@ -309,10 +309,9 @@ def test_a_trainer_is_sent_to_torchrun(machines, library, monkeypatch):
     pytest.importorskip(library)
     name = "trainer" if library == "transformers" else library
     text = (Path(__file__).parents[3] / "examples" / f"{name}_gossip.py").read_text()
-    text = text.replace("GossipStrategy()", 'GossipStrategy("dsgd")')
     monkeypatch.chdir(machines.folder)
     Path("train.py").write_text(
-        text.replace("dsgd", "async-diloco").replace('topology="ring",', "")
+        text.replace("dsgd", "async-diloco").replace('topology="ring",', "").replace(', "ring"', "")
     )
     machines.configure("ab")
     machines.spawn("a", [*OFFBEAT, "launch", machines.hosts, "--name=a", "--script=train.py"])
