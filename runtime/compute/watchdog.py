@@ -138,6 +138,11 @@ class Watchdog:
         known = self._durations.values() if own is None else [own]
         return max(map(statistics.median_high, known), default=None)
 
+    def record_progress(self, *processes: int) -> None:
+        """Note that these are past their first job. ``check`` misses jobs between two calls."""
+        for process in processes:
+            self._longest_s.setdefault(process, 0.0)
+
     def forget(self, process: int) -> None:
         """Discard what was seen of a process that has ended."""
         self._jobs.pop(process, None)

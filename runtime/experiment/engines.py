@@ -103,8 +103,8 @@ class Ray(BuiltinEngine):
             torch.distributed instead of through Ray: by NCCL if each actor has its own GPU, else by
             gloo. Nothing is emulated, and after a failure all actors return to a checkpoint.
         job_timeout_s: Replace a process whose job, or whose step of a gossip method, takes longer
-            than this. None only reports jobs that take far longer than usual, unless the run
-            all-reduces without its lost nodes.
+            than this. None only reports jobs that take far longer than usual. A run that survives
+            lost nodes then waits ten times the longest job, and at least 300 s.
     """
 
     clocks = "real", "virtual"
@@ -139,8 +139,8 @@ class Zmq(BuiltinEngine):
             the task is. "cuda" gives process i the GPU i modulo the number of visible GPUs.
         server_device: Where a server evaluates a torch task; by default where the task is.
         job_timeout_s: Replace a process whose job, or whose step of a gossip method, takes longer
-            than this. None only reports jobs that take far longer than usual, unless the run
-            all-reduces without its lost nodes.
+            than this. None only reports jobs that take far longer than usual. A run that survives
+            lost nodes then waits ten times the longest job, and at least 300 s.
     """
 
     clocks = "real", "virtual"

@@ -420,7 +420,9 @@ class GossipDriver(RecoveringLoop):
         report_rejections(self.notes, slot.report.counts, report.counts)
         slot.report = report
         slot.complete_s = report.now_s
-        slot.has_progressed |= bool(report.rows)
+        if report.rows:
+            slot.has_progressed = True
+            self._watchdog.record_progress(slot.process, ~slot.process)
         slot.answers |= report.answers
         for loss in report.losses:
             self.experiment.task.report(loss)

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 
 import numpy as np
 
@@ -34,6 +35,9 @@ def make_task(folder):
                 if (poison := folder / f"poison{worker[0]}").exists():
                     poison.unlink()
                     x = np.nan * x
+                if (hang := folder / f"hang{worker[0]}").exists():
+                    hang.unlink()
+                    time.sleep(3600)
             return np.zeros(len(x)), 0.01 * (x - 1)
 
         def evaluate(self, x):
@@ -69,6 +73,8 @@ class Fault:
             pid = read_jobs(self.folder, i)[-1]
             if fault == "nan":
                 (self.folder / f"poison{i}").touch()
+            elif fault == "hung":
+                (self.folder / f"hang{i}").touch()
             else:
                 os.kill(pid, signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
         if fault == "thawed":
@@ -102,7 +108,7 @@ def assert_others_go_on(method, fault, engine, folder, victims=(0,)):
     result = train_with_fault(method, fault, engine, folder, victims)
     for i in range(N):
         pids = read_jobs(folder, i)
-        assert len(set(pids)) == 1 + (i in victims and fault in ("killed", "frozen"))
+        assert len(set(pids)) == 1 + (i in victims and fault in ("killed", "frozen", "hung"))
         if i not in victims:  # its last job may be unfinished
             assert 0 <= len(pids) - (result.trace[:, 1] == i).sum() <= 1
     assert result.facts["joined"] == len(victims)

@@ -32,6 +32,12 @@ def test_one_survivor_pauses_and_then_heals_all_others(method, tmp_path):
 
 
 @pytest.mark.parametrize("method", METHODS)
+def test_a_hung_job_is_replaced_without_a_setting(method, tmp_path, monkeypatch):
+    monkeypatch.setattr("offbeat.runtime.compute.watchdog.HANG_S", 4.0)
+    assert_others_go_on(method, "hung", "zmq", tmp_path)
+
+
+@pytest.mark.parametrize("method", METHODS)
 def test_a_rate_that_is_too_high_ends_the_run_as_diverged(method):
     options = {"optimizer": "SGD(lr=1e30)", "min_replicas": 3, "stop": {"steps": 1000}}
     with pytest.raises(offbeat.Diverged, match="smaller learning rate"):

@@ -9,7 +9,7 @@ import msgspec
 from offbeat.runtime.distributed.data.sampler import Ranges, merge_ranges
 from offbeat.runtime.distributed.late_gradients.notes import BatchInfo
 from offbeat.runtime.distributed.status import Status
-from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, count_votes, find_largest_group
+from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, count_votes, find_winning_group
 
 COMPARED_VERSIONS = 64  # of the model, whose fingerprints are remembered for stragglers
 OUTLIER_FACTOR = 10  # times the longest of the others, from which a long update is corrupt
@@ -82,7 +82,7 @@ class Ledger(msgspec.Struct):
         for version in {one.version for one in new.values()}:
             fresh = {node: one for node, one in new.items() if one.version == version}
             votes = self.fingerprints.get(version, {}) | fresh
-            best = find_largest_group(votes)
+            best = find_winning_group(votes)
             have_all_voted = all(node in votes for node, note in notes.items() if note.has_model)
             support = count_votes(votes[node] for node in best)
             if 2 * support > count_votes(votes.values()) or have_all_voted:

@@ -261,6 +261,8 @@ class StandalonePolicy(DrivenPolicy):
         if report.error is not None and report.has_process_failed and self._jobs_done:
             why = f"its job failed:\n{report.error[1]}"
         elif self._watchdog.is_due():
+            if self._jobs_done:
+                self._watchdog.record_progress(0, 1)
             busy = {0: report.job} if report.job else {1: report.event} if report.event else {}
             why = "".join(self._watchdog.check(busy, {}).values())
         if why and not self.peer.leaving:

@@ -22,7 +22,7 @@ def count_votes(fingerprints: Iterable[Fingerprint]) -> int:
     return sum(not one.is_new_copy for one in fingerprints)
 
 
-def find_largest_group(fingerprints: Mapping[int, Fingerprint]) -> set[int]:
+def find_winning_group(fingerprints: Mapping[int, Fingerprint]) -> set[int]:
     """Return the nodes whose model has most votes; in a tie, the larger group, then the first."""
     groups = [
         {node for node, other in fingerprints.items() if _is_close(one, other)}

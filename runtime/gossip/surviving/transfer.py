@@ -21,7 +21,7 @@ from offbeat.runtime.gossip.node.items import Item, decode_items
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node.outer_round import Result, Update
 from offbeat.runtime.gossip.quorum import snapshots
-from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, find_largest_group
+from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, find_winning_group
 from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, RoundResult, decode_item
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange
 from offbeat.runtime.gossip.quorum.views import Position, choose_source
@@ -205,7 +205,7 @@ class QuorumTransfer(Stateful):
             if not (0 <= j < self._node.n and is_complete and np.isfinite(note.report).all()):
                 raise PeerError(f"the report of node {j} is invalid")
         fingerprints = {j: one.fingerprint for j, one in notes.items() if one.fingerprint}
-        return {j: notes[j] for j in sorted(find_largest_group(fingerprints))}
+        return {j: notes[j] for j in sorted(find_winning_group(fingerprints))}
 
     def take_result(self) -> Result:
         node, network = self._node, self._node.network
