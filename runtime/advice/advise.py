@@ -14,7 +14,7 @@ from offbeat.runtime.advice.page import render_page
 from offbeat.runtime.advice.recipe import format_command, format_loop, make_relative
 from offbeat.runtime.advice.result import Advice, choose_for_loop, describe_memory, describe_verdict
 from offbeat.runtime.advice.search import Search
-from offbeat.runtime.advice.timing import complete_fleet
+from offbeat.runtime.advice.timing import complete_fleet, correct_step_time
 from offbeat.runtime.advice.trials import Trials
 from offbeat.runtime.advice.workload import Workload
 from offbeat.runtime.api.shown import ProgressBar, open_progress
@@ -63,7 +63,7 @@ def advise(
         progress: Whether to show a progress bar, or a function of the share of the budget spent.
         device: What the advised command trains on, such as "cuda". By default it is the task's
             GPU, or CUDA if this machine has it, or else the CPU.
-        on_safe_answer: Called with the answer of the clock, before anything is trained.
+        on_safe_answer: Called with the answer of the clock, before the model is checked.
         **settings: Keys of an experiment: ``optimizer``, ``scheduler``, ``weight_decay``, ``seed``,
             the ``topology`` of gossip, and the ``stop`` of an all-reduce run. Of ``work``, only the
             clipping is used.
@@ -98,6 +98,12 @@ def advise(
             advice = _write_advice(search, workload, folder / SAFE, device)
             if on_safe_answer is not None:
                 on_safe_answer(advice)
+            if minutes and workload.can_run_model:
+                show(0.0, "checking the model")
+                workload.check_model()
+                if correct_step_time(trials):
+                    search = Search(trials)
+                    _write_advice(search, workload, folder / SAFE, device)
             if minutes:
                 search.run()
     advice = _write_advice(search, workload, folder / WINNER, device)

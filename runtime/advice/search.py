@@ -24,14 +24,13 @@ from offbeat.runtime.advice.cluster import merge_regions
 from offbeat.runtime.advice.comparison import Comparison
 from offbeat.runtime.advice.timing import complete_fixed_cost, time_step
 from offbeat.runtime.advice.trials import OutOfTime, Trials
-from offbeat.runtime.advice.workload import REFERENCE
+from offbeat.runtime.advice.workload import REFERENCE, WORKER_BYTES
 
 MIN_STEPS = 32
 MIN_TRIALS = 8  # of one length, if the first rival wins at once
 TRIALS_PER_RIVAL = 4  # that are added if none does
 GROWTH = 2.5  # of the cost from one length to the next, with a margin
 KEPT_RIVALS = 3  # of those that were trained at a length
-WORKER_BYTES = 80  # per parameter in the simulator: about twenty copies, for motef with Adam
 
 
 class Search:

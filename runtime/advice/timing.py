@@ -8,7 +8,7 @@ import numpy as np
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice.cluster import adapt_fleet, sample_steps
 from offbeat.runtime.advice.trials import Trials
-from offbeat.runtime.advice.workload import Setting
+from offbeat.runtime.advice.workload import Setting, Workload
 from offbeat.runtime.api import api
 from offbeat.runtime.calibration.fixed_cost import measure_fixed_cost
 from offbeat.runtime.calibration.measure import measure_mean_step
@@ -20,6 +20,8 @@ from offbeat.runtime.studies.stand_in import build_stand_in
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks.torch.device import get_task_device
 
+ASSUMED_STEP_S = 1.0
+MAX_TIMED_PARAMETERS = 20e6  # a larger model is timed only after the safe answer
 TIMED_GRADIENTS = 1000
 MIN_ROUNDS = 12
 EQUAL_ROUNDS = 2  # of an all-reduce whose rounds all take the same time
@@ -36,14 +38,8 @@ def complete_fleet(trials: Trials) -> None:
     fleet = workload.fleet
     notes = workload.notes
     if not workload.has_speeds:
-        step_s = time_step(trials) if workload.has_model else 1.0
-        workload.fleet = replace(fleet, speeds=step_s)
-        device = get_task_device(workload.reference.task)
-        source = f", as on this machine's {device}" if workload.has_model else ""
-        notes.append(
-            f"Assuming steps of {step_s:.3g} s{source}. The advice depends on that: put your "
-            f'cluster\'s time after the number of workers, as in "{fleet.workers} 50ms".'
-        )
+        is_small = workload.has_model and workload.parameters < MAX_TIMED_PARAMETERS
+        _set_step_time(workload, time_step(trials) if is_small else None)
     if fleet.bandwidth is None and fleet.links is None:
         notes.append("The fleet has no bandwidth, so a message's size costs no time.")
     if fleet.unsteady:
@@ -62,8 +58,34 @@ def complete_fleet(trials: Trials) -> None:
         )
 
 
+def correct_step_time(trials: Trials) -> bool:
+    """Replace an assumed step time by a measured one, and return whether there was one."""
+    workload = trials.workload
+    if workload.has_speeds or workload.parameters < MAX_TIMED_PARAMETERS:
+        return False
+    workload.notes.remove(_describe_step_time(workload, None))
+    _set_step_time(workload, time_step(trials))
+    return True
+
+
+def _set_step_time(workload: Workload, measured_s: float | None) -> None:
+    workload.fleet = replace(workload.fleet, speeds=measured_s or ASSUMED_STEP_S)
+    workload.notes.append(_describe_step_time(workload, measured_s))
+
+
+def _describe_step_time(workload: Workload, measured_s: float | None) -> str:
+    device = get_task_device(workload.reference.task)
+    source = f", as on this machine's {device}" if measured_s else ""
+    return (
+        f"Assuming steps of {measured_s or ASSUMED_STEP_S:.3g} s{source}. The advice depends on "
+        "that: put your cluster's time after the number of workers, as in "
+        f'"{workload.fleet.workers} 50ms".'
+    )
+
+
 def time_step(trials: Trials) -> float:
     """Return the seconds of one gradient and one step of the optimiser on this machine."""
+    trials.workload.check_model()
     reference = trials.workload.reference
 
     def measure() -> Line:
@@ -76,7 +98,7 @@ def time_step(trials: Trials) -> float:
 def complete_fixed_cost(trials: Trials) -> None:
     """Give the fleet this machine's ``fixed_cost``, unless it has one."""
     workload = trials.workload
-    if workload.fleet.fixed_cost is None and workload.has_model:
+    if workload.fleet.fixed_cost is None and workload.can_run_model:
         found = trials.measure(
             "timing small batches",
             {"measure": "fixed cost"},

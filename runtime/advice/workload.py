@@ -11,6 +11,7 @@ import numpy as np
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
+from offbeat.core.limits import find_memory_limit
 from offbeat.runtime.advice.cluster import adapt_fleet
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.components import (
@@ -34,6 +35,8 @@ from offbeat.workers.fleet.fleet_file import expand_file
 from offbeat.workers.schedules import SCHEDULES
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.isolation import guarded
+from offbeat.workers.tasks.torch.deferred_checks import defer_model_checks
+from offbeat.workers.tasks.torch.task_file import OWN_FILE
 from offbeat.workers.work.contract import WORK, iter_layers
 from offbeat.workers.work.optimizers.factories import find_class
 
@@ -43,6 +46,7 @@ DEFAULT_STEPS = 1024
 WARMUP_SHARE = 0.05  # of the default schedule
 PARAMETER_COUNT = re.compile(r"(\d[\d_]*(?:\.\d+)?(?:e\+?\d\d?)?) ?([kmbt]?)", re.IGNORECASE)
 MAX_PARAMETERS = 1e14
+WORKER_BYTES = 80  # per parameter in the simulator: about twenty copies, for motef with Adam
 USED_KEYS = "task", "optimizer", "scheduler", "weight_decay", "stop", "seed", "topology"
 RATE_OPTIONS = "lr", "max_lr", "base_lr", "eta_min"
 BUILT_IN_LENGTHS = "warmup", "total", "milestones"
@@ -79,6 +83,7 @@ class Workload:
             may be a count of parameters.
 
     Attributes:
+        reference: The user's all-reduce run. Call ``check_model`` before computing with it.
         steps: The steps of the user's all-reduce run, to which the schedule refers.
         parameters: The size of the model.
         has_model: Whether there is a task to train, and not only a size.
@@ -108,14 +113,17 @@ class Workload:
         given = files.rewrite_paths(given, files.make_absolute)
         # All-reduce may be impossible on the real fleet, which is reported later.
         plain = {"algorithm": "allreduce", "fleet": self.fleet.workers}
-        self.reference, *others = from_table(given | plain)
+        self._reference_table = given | plain
+        self._is_checked = False
+        with defer_model_checks():  # choosing an interval of evaluation would run the model too
+            self.reference, *others = from_table(self._reference_table | {"evaluate": {"steps": 1}})
         self.topology = given.get("topology", DEFAULT_TOPOLOGY)
         if others or not isinstance(self.topology, str | Mapping):
             raise ConfigError("topology: advise takes one graph, by its name or its file.")
         self.task = given["task"]
         self.parameters = count or self.reference.task.dim
         self.seed = self.reference.seed
-        self._tasks: dict[int, Task] = {self.seed: self.reference.task}
+        self._tasks: dict[int, Task] = {}
         self.steps = self._count_steps()
         self.optimizer = _read_optimizer(self.reference)
         self.scheduler = self.reference.scheduler.table() if self.reference.scheduler else None
@@ -129,6 +137,23 @@ class Workload:
             self.notes.append(f"Assuming a warm-up of {WARMUP_SHARE:.0%} and a cosine schedule.")
         *_, rule = iter_layers(make_part(WORK, table.get("work", "gradient"), seed=self.seed))
         self.clip: float | None = getattr(rule, "clip", None)
+
+    @property
+    def can_run_model(self) -> bool:
+        """Whether there is a model, and this machine has the memory to train one copy of it."""
+        return self.has_model and WORKER_BYTES * self.parameters <= find_memory_limit()
+
+    def check_model(self) -> None:
+        """Try the model and the optimiser on a few samples, unless that has been done."""
+        if self._is_checked:
+            return
+        task = self.reference.task
+        # A model's file is not loaded again. Other tasks may be built on an unchecked one.
+        is_from_file = component_to_table(task).get("name") == OWN_FILE
+        loaded = {"task": task} if is_from_file else {}
+        (self.reference,) = from_table(self._reference_table | loaded)
+        self._tasks = {self.seed: self.reference.task}
+        self._is_checked = True
 
     @property
     def has_shuffled_data(self) -> bool:
@@ -147,6 +172,7 @@ class Workload:
 
     def describe_identity(self) -> Table:
         """Return what stored trials depend on besides their settings: files, model and data."""
+        self.check_model()
         task = guarded(self.reference.task)
         first = np.zeros(1, np.int64)
         losses, _ = task.gradient(np.array(task.initial(self.seed))[None], first, first)
@@ -196,6 +222,7 @@ class Workload:
 
     def build_experiment(self, table: Table) -> Experiment:
         """Build what ``describe_run`` returned. Runs in a row with one seed share their task."""
+        self.check_model()
         task = self._tasks.get(table["seed"], self.task)
         (experiment,) = from_table(table | {"task": task, "record": {"trace": False}})
         self._tasks = {self.seed: self.reference.task, table["seed"]: experiment.task}

@@ -30,6 +30,7 @@ from offbeat.workers.schedules import LRSchedule, ScheduledRates, TorchScheduler
 from offbeat.workers.tasks.contract import ON_DEVICE, Task
 from offbeat.workers.tasks.isolation import Guarded
 from offbeat.workers.tasks.locking import synchronized
+from offbeat.workers.tasks.torch.deferred_checks import DEFERS_CHECKS
 from offbeat.workers.tasks.torch.execution import POOL
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch.model import TorchModel
@@ -120,7 +121,7 @@ class TorchSteps(LocalSteps):
             self._leave_rates_to_optimizer(type(template).__name__)
         self._layout: StateLayout | None = None
         self._layout_device = self._model.device  # where the model was when it was measured
-        if not self.fresh:
+        if not (self.fresh or DEFERS_CHECKS.get()):
             self._measure_state(torch.tensor(task.initial(0), device=self._model.device))
 
     def __getstate__(self) -> dict[str, Any]:

@@ -40,6 +40,7 @@ from offbeat.workers.tasks.torch.custom_metrics import (
     GivenMetrics,
     MetricFunction,
 )
+from offbeat.workers.tasks.torch.deferred_checks import DEFERS_CHECKS
 from offbeat.workers.tasks.torch.division import Division, DivisionOptions
 from offbeat.workers.tasks.torch.execution import VMAP_FROM, Execution
 from offbeat.workers.tasks.torch.features import find_main_input
@@ -162,6 +163,7 @@ class TorchTask(Task):
     """Whether ``evaluate`` follows the run's ``evaluate.samples``."""
     site_names: Sequence[str] | None = None
     """The keys of a dict of data sets, by which workers are matched with named nodes and traces."""
+    _pending_checks: tuple[MetricFunction | None, Sequence[str]] | None = None
 
     @validated("TorchTask")
     def __init__(
@@ -250,15 +252,29 @@ class TorchTask(Task):
         self.tensors = model.sizes
         self.dim = model.dim
         self.matrices = self._find_matrices()
-        self._initial = model.read_parameters().cpu().numpy()
         self._findings = trials.BatchFindings()
         if workers is not None:
             self.data_division  # noqa: B018 - a partition that cannot be made is reported now
+        self._pending_checks = accuracy, stateful_buffers or ()
+        if not DEFERS_CHECKS.get():
+            self._check_model()
+
+    def _check_model(self) -> None:
+        """Check the model, unless that has been done."""
+        if self._pending_checks is None:
+            return
+        self._initial  # noqa: B018 - read before anything can change the module
         if not self._is_trusted:
-            self._run_trials(accuracy, stateful_buffers or ())
+            self._run_trials(*self._pending_checks)
             self._give_advice()
-        if compile and not (self.shortcuts.vmap and (workers or VMAP_FROM) >= VMAP_FROM):
+        del self._pending_checks
+        has_few_workers = self.has_own_workers and self.workers < VMAP_FROM
+        if self._compiles and (has_few_workers or not self.shortcuts.vmap):
             raise ConfigError(UNCOMPILED)
+
+    @cached_property
+    def _initial(self) -> NDArray:
+        return self._torch_model.read_parameters().cpu().numpy()
 
     def _run_trials(self, accuracy: MetricFunction | None, stateful_buffers: Sequence[str]) -> None:
         """Validate the model, loss and data on a few samples, and find the stateful buffers."""
@@ -330,6 +346,8 @@ class TorchTask(Task):
                 "TorchTask: parameters were frozen, unfrozen or added after the task was made. "
                 "Make a new TorchTask from the model as it is now."
             )
+        if not DEFERS_CHECKS.get():
+            self._check_model()
         if self.has_own_workers:
             workers = self.workers
         if seed is None or self.has_own_seed:
@@ -367,6 +385,8 @@ class TorchTask(Task):
             cores: The cores that the computing process may use.
             batched: Whether the run asks for the gradients of several workers in one call.
         """
+        if DEFERS_CHECKS.get():  # the choice rests on trial gradients
+            return self
         if self._compiles and given.path is None:
             given = Execution(path="vmap", channels_last=given.channels_last, threads=given.threads)
         batch = int(self.sizes.max()) if self.batch == "full" else self.batch
@@ -384,6 +404,7 @@ class TorchTask(Task):
         Raises:
             ConfigError: The task has an objective already, or this one fails on a few samples.
         """
+        self._check_model()
         other = self._torch_model.objective
         if other is not None:
             raise ConfigError(
@@ -445,6 +466,7 @@ class TorchTask(Task):
         """The faster execution paths that give this model's true gradient."""
         from offbeat.workers.tasks.torch.shortcuts import Shortcuts
 
+        self._check_model()
         stacks = (
             self.task_data.train.stacks and self.batch != "full" and self.task_data.accumulate == 1
         )
@@ -776,6 +798,7 @@ class TorchTask(Task):
     @property
     def has_accuracy(self) -> bool:
         """Whether it is known which predictions are correct."""
+        self._check_model()
         return self._findings.hits is not None
 
     @property
