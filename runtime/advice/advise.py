@@ -63,7 +63,7 @@ def advise(
         progress: Whether to show a progress bar, or a function of the share of the budget spent.
         device: What the advised command trains on, such as "cuda". By default it is the task's
             GPU, or CUDA if this machine has it, or else the CPU.
-        on_safe_answer: Called with the answer of the clock, before the model is checked.
+        on_safe_answer: Called with the answer of the clock, before anything is trained.
         **settings: Keys of an experiment: ``optimizer``, ``scheduler``, ``weight_decay``, ``seed``,
             the ``topology`` of gossip, and the ``stop`` of an all-reduce run. Of ``work``, only the
             clipping is used.

@@ -64,13 +64,13 @@ def test_a_large_model_is_timed_after_the_answer(monkeypatch):
     monkeypatch.setattr("offbeat.runtime.advice.timing.MAX_TIMED_PARAMETERS", 10)
     monkeypatch.setattr("offbeat.runtime.advice.timing.measure_task", lambda task: (0, 3))
     monkeypatch.setattr("offbeat.runtime.advice.timing.measure_mean_step", lambda run: 1)
-    answers = []
-    answers.append(advise(2, on_safe_answer=answers.append))
-    for advice, step_s in zip(answers, (1, 4), strict=True):
+    results = []
+    results.append(advise(2, on_safe_answer=results.append))
+    for advice, step_s in zip(results, (1, 4), strict=True):
         assert advice.winner.batch_s == pytest.approx(step_s)
         (note,) = (one for one in advice.notes if "steps of" in one)
         assert note.startswith(f"Assuming steps of {step_s} s")
-    assert tomllib.loads(answers[0].experiment.read_text())["fleet"]["speeds"] == 4
+    assert tomllib.loads(results[0].experiment.read_text())["fleet"]["speeds"] == 4
 
 
 def test_a_faulty_model_is_still_reported():
