@@ -16,13 +16,13 @@ from offbeat.runtime.distributed.exchange_tracker import ADVICE, START
 from offbeat.runtime.distributed.groups import find_shortest_pause_s
 from offbeat.runtime.distributed.monitor import ScriptMonitor
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.status import MIN_REFRESH_S
 from offbeat.runtime.distributed.steppers.async_diloco import AsyncDiLoCoStepper
 from offbeat.runtime.distributed.steppers.base import RoundStepper, Stepper
 
 log = logging.getLogger("offbeat")
 
 REQUEST_POLL_S = 0.005, 0.1  # the shortest and the longest pause between two looks for requests
-NOTICE_POLL_S = 0.1
 STALL_POLL_S = 0.5
 WARN_AFTER_S = 60.0
 JOIN_S = 5.0  # how long stopping waits for an exchange of the thread
@@ -64,10 +64,11 @@ class BackgroundThread:
 
     def poll(self) -> float:
         """Do what is due, and return the pause until the next call."""
+        board = self._connection.board
         try:
             if self._monitor.loop:
-                if self._is_due("notices", NOTICE_POLL_S):
-                    self._connection.board.fetch_notices(self._connection.thread_store)
+                if self._is_due("notices", board.refresh_interval_s):
+                    board.refresh(self._connection.thread_store)
                     self._monitor.check_batch()
             elif self._is_due("stalls", STALL_POLL_S):
                 self._relay_skipped_steps()
@@ -75,20 +76,22 @@ class BackgroundThread:
                 self._warn_of_long_wait()
             return self._relay_requested_moves()
         except ConfigError as error:  # other ranks may need further rounds to get to it
-            self._connection.board.failure = error
+            board.failure = error
         except Exception as error:  # the script raises it at its next step or wait
             log.info("the background thread of rank %d has failed", self._rank, exc_info=True)
             wrapped = ComputeError(f"the background thread has failed: {error!r}")
-            board = self._connection.board
             board.failure = board.failure or (error if isinstance(error, OffbeatError) else wrapped)
             self._stopped.set()
-        return NOTICE_POLL_S
+        return MIN_REFRESH_S
 
     def _relay_requested_moves(self) -> float:
         stepper, lock = self._stepper, self._connection.lock
         if not (isinstance(stepper, AsyncDiLoCoStepper) and self._setup.transfers_on_host):
             return STALL_POLL_S
-        requested = stepper.read_request() if self._monitor.loop else 0
+        requested = 0
+        if self._monitor.loop and lock.acquire(blocking=False):
+            lock.release()  # the script must not wait for the store's reply
+            requested = stepper.read_request()
         if lock.acquire(blocking=False):  # else the script is at a step or in a meeting
             try:
                 stepper.relay_moves(requested)

@@ -148,7 +148,7 @@ class BatchLoop:
         self.position.is_in_step = False
         self.position.step += 1
         self.position.should_stop |= self.is_last_turn
-        self.publish()
+        self.publish(may_wait=True)
 
     def check_may_continue(self, call: LoopName) -> None:
         """Raise ConfigError after a stop, or in the middle of a step."""
@@ -333,7 +333,7 @@ class BatchLoop:
         if not (self.position.counts_calls or self._monitor.loop):
             self.position.step += 1
         if time.monotonic() - self._published_s > PUBLISH_S:
-            self.publish()
+            self.publish(may_wait=True)
 
     # -- Statistics ------------------------------------------------------------------------------
 
@@ -341,15 +341,18 @@ class BatchLoop:
         """Add numbers to this rank's status."""
         self._recorder.record(self.position.step, values)
         if not self.position.is_in_step:  # else the end of the step publishes them
-            self.publish()
+            self.publish(may_wait=True)
 
-    def publish(self) -> None:
-        """Show the other ranks how far this one is."""
+    def publish(self, may_wait: bool = False) -> None:
+        """Show the other ranks how far this one is. Routine news ``may_wait`` for a slow store."""
         self._recorder.read_due_values(self.position.step)
         self._status.run_step = self.position.step
         self._status.seconds_waited = self._connection.transport.waited_s
         self._status.bytes_sent = int(self._connection.counts["bytes"])
-        self._connection.board.publish()
+        if may_wait and self._monitor.loop:  # the background thread refreshes the board
+            self._connection.board.publish_soon()
+        else:
+            self._connection.board.publish()
         self._published_s = time.monotonic()
 
     def _publish_all(self) -> None:

@@ -1,6 +1,10 @@
 """What each rank's script publishes about itself, and any rank can read without a collective."""
 
+import threading
+import time
+from collections import deque
 from collections.abc import Iterable, Sequence
+from statistics import fmean
 from typing import NoReturn
 
 import msgspec
@@ -17,6 +21,10 @@ from offbeat.runtime.distributed.groups import (
 
 FAILURE_KEY = "failure"
 BREAK_KEY = "break"
+MIN_REFRESH_S = 0.1
+MAX_REFRESH_S = 2.0
+REFRESH_SHARE = 0.1  # of the time that a rank may spend on asking for notices
+TIMED_REFRESHES = 4
 
 
 class Call(msgspec.Struct):
@@ -51,10 +59,14 @@ def _decode(value: bytes) -> Status:
 class StatusBoard:
     """The statuses of ``ranks``, and two notices that any of them can post.
 
+    The store's host has one link for all ranks' requests and for its own part of each exchange. So
+    while the store replies slowly, routine requests become rarer.
+
     Attributes:
         own: This rank's status, which the others see after ``publish``.
         failure: An error for the script to raise: of another rank, or of the background thread.
         last_break: The counters of the latest rank that has left an epoch early.
+        refresh_interval_s: The time between two calls of ``refresh`` that the store can afford.
     """
 
     def __init__(self, store: dist.Store, ranks: Sequence[int]) -> None:
@@ -63,6 +75,10 @@ class StatusBoard:
         self._keys = {rank: f"status/{rank}" for rank in ranks}
         self._watched = [ranks[i] for i in choose_watched(ranks.index(self._rank), len(ranks))]
         self._has_store = True
+        self._lock = threading.RLock()  # so that an older status cannot overwrite a newer one
+        self._is_outdated = False
+        self._refreshes_s: deque[float] = deque(maxlen=TIMED_REFRESHES)
+        self.refresh_interval_s = MIN_REFRESH_S
         self.own = Status()
         self.failure: OffbeatError | None = None
         self.last_break: list[int] = []
@@ -74,7 +90,26 @@ class StatusBoard:
 
     def publish(self) -> None:
         """Write ``own`` to the store, which takes no reply."""
-        self._write(self._keys[self._rank], self.own)
+        with self._lock:
+            self._is_outdated = False
+            self._write(self._keys[self._rank], self.own)
+
+    def publish_soon(self) -> None:
+        """Like ``publish``, but leave it to the next ``refresh`` if the store is slow."""
+        if self.refresh_interval_s > MIN_REFRESH_S:
+            self._is_outdated = True
+        else:
+            self.publish()
+
+    def refresh(self, store: dist.Store) -> None:
+        """Publish a postponed status, and fetch the notices through the thread's ``store``."""
+        if self._is_outdated:
+            self.publish()
+        began_s = time.monotonic()
+        self.fetch_notices(store)
+        self._refreshes_s.append(time.monotonic() - began_s)
+        interval_s = fmean(self._refreshes_s) / REFRESH_SHARE
+        self.refresh_interval_s = min(max(interval_s, MIN_REFRESH_S), MAX_REFRESH_S)
 
     def read_all(self) -> dict[int, Status]:
         """Return the latest status of each rank."""

@@ -303,8 +303,8 @@ class PeerLoop(BatchLoop):
 
     # -- Statistics ------------------------------------------------------------------------------
 
-    def publish(self) -> None:
-        super().publish()
+    def publish(self, may_wait: bool = False) -> None:
+        super().publish()  # the store is on this machine
         session = self._session
         if session.has_started and not session.island.rank:
             board = self._connection.board
