@@ -79,7 +79,7 @@ class Comparison:
                 best_s = min(best_s, found[-1].seconds)
         best_s = safe_s
         for index in sorted(range(len(found)), key=lambda at: found[at].seconds)[:FINALISTS]:
-            if MIN_GAIN * found[index].seconds < best_s:
+            if found[index].seconds < best_s:  # one seed cannot tell a small lead from a clear one
                 found[index] = finalist = self.confirm(found[index], best_s)
                 best_s = min(best_s, finalist.seconds if finalist.is_confirmed else math.inf)
         return found
@@ -107,12 +107,13 @@ class Comparison:
         setting = candidate.settings[0]
         targets = [get_loss(line) for line in self.train_fresh(REFERENCE, self.steps)]
         stretch = candidate.steps / self._job_steps
+        longest = self._find_longest_winning_run(candidate, best_s)
         steps = 0
         last_excess = math.inf
         reason = "missed the target on fresh seeds"
         for _ in range(MAX_LENGTHS):
             wanted = max(min(stretch, MAX_STRETCH) * self.steps, steps + 1)
-            steps = _round_steps(setting, wanted)
+            steps = _round_steps(setting, min(wanted, longest))
             lines = self.train_fresh(setting, steps)
             excesses = [get_loss(line) - one for line, one in zip(lines, targets, strict=True)]
             if not all(map(math.isfinite, excesses)):
@@ -128,10 +129,17 @@ class Comparison:
                 error = stdev(excesses) / math.sqrt(len(excesses))
                 uncertainty = self._estimate_stretch(excess + error) - 1
                 return replace(candidate, is_confirmed=True, uncertainty=uncertainty, reason="")
-            if MIN_GAIN * candidate.seconds > best_s or stretch > MAX_STRETCH:
+            if steps >= longest or candidate.seconds > best_s or stretch > MAX_STRETCH:
                 break
             stretch *= math.sqrt(MIN_GAIN)  # further steps gain less than the earlier ones
         return candidate
+
+    def _find_longest_winning_run(self, candidate: Candidate, best_s: float) -> int:
+        """Return the most steps of a trial with which the job is clearly sooner than ``best_s``."""
+        local_steps = candidate.settings[0].local_steps
+        job_steps = min(best_s / MIN_GAIN / candidate.batch_s, MAX_STRETCH * self._job_steps)
+        rounds = int(job_steps / local_steps) * self.steps // self._job_steps
+        return max(rounds * local_steps, self.steps)
 
     def train_fresh(self, setting: Setting, steps: int) -> list[Line]:
         """Return the runs on the seeds that nothing was tuned on."""

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import math
 import os
 import re
 import shlex
@@ -200,6 +201,25 @@ def test_a_run_is_lengthened_only_while_it_improves(losses, reason):
     found = Comparison(trials, 32).confirm(rival, best_s=1e9)
     assert (len(lengths), found.reason) == (len(losses), reason)
     assert found.steps == (0 if reason else 100 * max(lengths))
+
+
+@pytest.mark.parametrize(("fresh_stretch", "winner"), [(1.2, "pure"), (1.45, "safe")])
+def test_a_small_lead_on_one_seed_is_decided_on_fresh_seeds(monkeypatch, fresh_stretch, winner):
+    fresh_lengths = set()
+
+    def train(setting, steps, seed_offset=0):
+        stretch = 1 if setting.name == "allreduce" else fresh_stretch if seed_offset else 1.45
+        if seed_offset and setting.name == "pure":
+            fresh_lengths.add(steps)
+        return {"final": {"loss": 10 - math.log2(steps / stretch)}}
+
+    monkeypatch.setattr("offbeat.runtime.advice.comparison.time_batch", lambda *_: 1.0)
+    trials = SimpleNamespace(train=train, workload=SimpleNamespace(steps=100))
+    safe = Candidate([Setting("safe", "async-allreduce")], batch_s=1.5, steps=100)
+    rival = Candidate([Setting("pure", "pure")], batch_s=1.0)
+    found = Comparison(trials, 100).rank([rival], safe.seconds)
+    assert fresh_lengths == {136}  # one step more would tie with the safe method
+    assert choose_candidate([safe, *(one for one in found if one.is_confirmed)]).name == winner
 
 
 @pytest.mark.wide
