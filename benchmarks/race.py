@@ -96,7 +96,9 @@ class Race:
         return fmean(self.measure(run._replace(seed=seed)).loss for seed in self.seeds)
 
     def measure_point(self, run: Run) -> Point:
-        if CONTENDERS[run.contender].depends_on_time:
+        contender = CONTENDERS[run.contender]
+        # Gossip starts slowly, so a short run would overstate its time.
+        if contender.depends_on_time or contender.topology:
             seconds = fmean(self.measure(run._replace(seed=seed)).seconds for seed in self.seeds)
         else:
             case = CASES[run.case]
