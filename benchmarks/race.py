@@ -97,7 +97,7 @@ class Race:
 
     def measure_point(self, run: Run) -> Point:
         contender = CONTENDERS[run.contender]
-        # Gossip starts slowly, so a short run would overstate its time.
+        # A short run overstates the time of a gossip step.
         if contender.depends_on_time or contender.topology:
             seconds = fmean(self.measure(run._replace(seed=seed)).seconds for seed in self.seeds)
         else:
