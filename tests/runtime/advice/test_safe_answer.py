@@ -89,8 +89,10 @@ def test_a_trial_equals_the_run_of_a_task_that_was_checked_at_once():
     torch.testing.assert_close(*states, rtol=0, atol=0)
 
 
-def test_a_run_checks_a_task_whose_checks_were_deferred():
-    data = torch.utils.data.TensorDataset(torch.randn(32, 2), torch.arange(32.0))
+@pytest.mark.parametrize("offset", [0, 200])  # large targets almost hide the broadcast
+def test_a_run_checks_a_task_whose_checks_were_deferred(offset):
+    torch.manual_seed(0)
+    data = torch.utils.data.TensorDataset(torch.randn(32, 2), offset + torch.arange(32.0))
     with defer_model_checks():
         task = offbeat.TorchTask(torch.nn.Linear(2, 1), torch.nn.MSELoss(), data)
     with pytest.raises(offbeat.ConfigError, match="shape"):

@@ -472,7 +472,10 @@ def _check_mean_reduction(loss: Hits, outputs: Tensor, targets: Tensor, value: f
     all_pairs = pairwise.mean()
     matched_pairs = pairwise.diagonal().mean()
     actual = try_loss(outputs, targets)
-    if abs(actual - all_pairs) <= CLOSE * abs(all_pairs) < abs(actual - matched_pairs):
+    # With large targets the two means are close, and only full precision tells them apart.
+    is_precise = outputs.dtype in (torch.float32, torch.float64)
+    margins = [share * abs(all_pairs) for share in ((CLOSE, 1e-5) if is_precise else (CLOSE,))]
+    if any(abs(actual - all_pairs) <= one < abs(actual - matched_pairs) for one in margins):
         raise ConfigError(
             f"TorchTask: outputs {list(outputs.shape)} and targets {list(targets.shape)} differ in "
             "shape, and the loss compares each output to every target. Give them the same shape."
