@@ -3,11 +3,25 @@
 import difflib
 import errno
 import re
+import sys
+import traceback
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pydantic import ValidationError
+
+
+def is_raised_by_script(error: BaseException) -> bool:
+    """Return whether other code than offbeat's or torch's has raised an error in a collective.
+
+    A signal handler can do so in the middle of any call, as that for a DataLoader's workers does.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    modules = [frame.f_globals.get("__name__", "") for frame in frames]
+    libraries = {"offbeat", "torch", *sys.stdlib_module_names}
+    has_handler = any(name.startswith("torch.utils.data.") for name in modules)
+    return has_handler or not all(name.partition(".")[0] in libraries for name in modules)
 
 
 class OffbeatError(Exception):

@@ -11,6 +11,7 @@ import multiprocessing
 import os
 import platform
 import re
+import select
 import signal
 import socket
 import stat
@@ -24,7 +25,7 @@ from contextlib import ExitStack, suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 from offbeat.core.errors import ConfigError
 
@@ -55,6 +56,7 @@ MAX_THRESHOLD = 2**31 - 1
 TOP_PAD = -2
 ARENA_MAX = -8
 THREAD_HEAP_BYTES = 2**26
+FD_SETSIZE = 1024  # ``select`` takes only descriptors below this
 _TCP_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in Linux's TCP_INFO
 _TCP_SENT = struct.Struct("=200xQQ")  # tcpi_bytes_sent and tcpi_bytes_retrans
 
@@ -165,6 +167,18 @@ def escape_unencodable_output() -> None:
 def is_own_file(path: Path) -> bool:
     """Return whether ``path``, or the link if it is one, belongs to this user. Not on Windows."""
     return path.lstat().st_uid == os.getuid()
+
+
+def open_anonymous_file() -> IO[bytes]:
+    """Return a file in memory, or else a temporary one. ``find_file_path`` has its path."""
+    if hasattr(os, "memfd_create"):
+        return os.fdopen(os.memfd_create("offbeat"), "r+b")
+    return tempfile.NamedTemporaryFile(prefix="offbeat-")
+
+
+def find_file_path(file: IO[bytes]) -> str:
+    """Return the path by which this user's other processes can open a file, while it is open."""
+    return file.name if isinstance(file.name, str) else f"/proc/{os.getpid()}/fd/{file.fileno()}"
 
 
 def make_socket_folder() -> str:
@@ -387,6 +401,16 @@ class Wakeup:
         """Release the descriptors."""
         self._writer.close()
         self._reader.close()
+
+
+def wait_until_readable(descriptors: Sequence[int], seconds: float) -> list[int]:
+    """Wait at most that long, and return the descriptors that can be read."""
+    if max(descriptors) < FD_SETSIZE or not IS_POSIX:  # unlike poll, it can wait less than 1 ms
+        return select.select(descriptors, [], [], seconds)[0]
+    poller = select.poll()
+    for descriptor in descriptors:
+        poller.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poller.poll(1000 * seconds)]
 
 
 def open_unix_socket() -> socket.socket:

@@ -20,6 +20,7 @@ SETTINGS = {
     "min_replicas": r"[1-9]\d*",
     "timeout_s": SECONDS,
     "hang_timeout_s": SECONDS,
+    "save_every_s": SECONDS,
     "max_restarts": r"\d+",
     "metrics": r"([\w.-]+:)?\d+",
 }

@@ -14,6 +14,7 @@ from offbeat.runtime.cli.options import Keys
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.distributed.peers.launch_settings import (
     HANG_TIMEOUT_S,
+    SAVE_EVERY_S,
     TIMEOUT_S,
     LaunchSettings,
 )
@@ -73,9 +74,17 @@ def launch(
         float | None,
         _for_host_file(f"Restart a script whose batch takes longer ({HANG_TIMEOUT_S:g}).", 1),
     ] = None,
+    save_every_s: Annotated[
+        float | None,
+        _for_host_file(
+            f"Save the state in the run folder so often ({SAVE_EVERY_S:g}); 0 never.", 0
+        ),
+    ] = None,
     max_restarts: Annotated[
         int | None,
-        _for_host_file(f"Restarts of a script that keeps failing at once ({MAX_RESTARTS}).", 0),
+        _for_host_file(
+            f"Restarts in a row after which the run has not advanced ({MAX_RESTARTS}).", 0
+        ),
     ] = None,
     bind: Annotated[
         str | None, _for_host_file("Where to listen, if not at the port in the host file.")
@@ -94,6 +103,7 @@ def launch(
         "run": run,
         "timeout_s": timeout_s,
         "hang_timeout_s": hang_timeout_s,
+        "save_every_s": save_every_s,
         "bind": bind,
         "metrics": metrics,
     }
@@ -104,11 +114,10 @@ def launch(
         given |= {"keys": paths[0], "folder": paths[2]}
         settings = make_launch_settings(listed, name, nproc_per_node, **given)
         processes, node = settings.processes[settings.index], listed.node(name)
-        os.environ |= settings.to_environment()
         _show_gpus(node.device if device == "cpu" else device, processes)
         words = [str(script), *map(_expand_home, arguments or ())]
         restarts = MAX_RESTARTS if max_restarts is None else max_restarts
-        raise typer.Exit(Supervisor(words, processes, restarts).run())
+        raise typer.Exit(Supervisor(words, settings, restarts).run())
     if given or max_restarts is not None:
         option = next(iter(given), "max_restarts").replace("_", "-")
         raise ConfigError(
@@ -156,7 +165,7 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
     node = hosts.node(name)
     is_open = given.get("keys") and not hosts.through
     defaults: dict[str, Any] = {
-        "bind": f"tcp://*:{node.port}" if is_open else node.endpoint,
+        "bind": keys.choose_bind(node.endpoint) if is_open else node.endpoint,
         "min_replicas": len(nodes) // 2 + 1,
     }
     counts = [host.nproc_per_node or processes for host in hosts.hosts for _ in range(host.slots)]

@@ -244,7 +244,7 @@ def peer(
             usual = Liveness.suspect_after_s
             suspect_after_s = getattr(experiment.engine, "suspect_after_s", usual)
         if not bind and folder is not None and not listed.through:
-            bind = f"tcp://*:{this_node.port}"
+            bind = keys.choose_bind(this_node.endpoint)
         target = _read_device(device or this_node.device)
         unused = getattr(experiment.engine, "device", None)
         if target is None and unused not in (None, "cpu"):

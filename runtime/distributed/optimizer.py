@@ -255,8 +255,7 @@ class DistributedOptimizer(Optimizer):
         Raises:
             ConfigError: A state holds more than tensors and plain values, or the loop has begun.
         """
-        from offbeat.runtime.distributed.state.shards import gather_tensors
-        from offbeat.runtime.distributed.state.state_codec import encode_state
+        from offbeat.runtime.distributed.state.state_codec import StateLayout
 
         loop = self._get_open_replica("register_state()").loop
         loop.check_not_started("register_state()")
@@ -268,7 +267,7 @@ class DistributedOptimizer(Optimizer):
                 )
             if any(one is own for own in (self, self._inner, self._replica.parameters.module)):
                 raise ConfigError(f"register_state(): {name} is always copied. Leave it out.")
-            encode_state(gather_tensors(one.state_dict()), f"register_state(): {name}")
+            StateLayout(one.state_dict(), f"register_state(): {name}.state_dict()")
         loop.position.objects.update(objects)
 
     def log_to(
@@ -370,6 +369,13 @@ class DistributedOptimizer(Optimizer):
                 "add_param_group: the method has one learning rate. Pass an optimizer."
             )
         self._replica.finish_pending_steps()
+        if copied := self._replica.optimizers.copied_groups:  # a peer's state has brought some
+            given = param_group["params"]
+            members = [given] if isinstance(given, torch.Tensor) else list(given)
+            param_group["params"] = members
+            if (ids := {id(p[1] if isinstance(p, tuple) else p) for p in members}) in copied:
+                copied.remove(ids)
+                return
         self.optimizer.add_param_group(param_group)
         try:
             check_optimized_parameters(self.optimizer, self._replica.parameters)

@@ -18,6 +18,7 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import return_group
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import Transport
+from offbeat.runtime.distributed.data.workers import protect_loader_workers
 from offbeat.runtime.distributed.loop.backend import Backend
 from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.loop.batch_loop import BatchLoop
@@ -95,6 +96,7 @@ class Replica:
         earlier: Sequence["Replica"],
         backend_class: BackendClass,
     ) -> None:
+        protect_loader_workers()
         self.setup = setup
         self.parameters = parameters = setup.parameters
         self.connection = connection = GroupConnection(ranks, parameters)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -9,8 +10,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.utils._pytree import tree_map_only
+from torch.utils.data._utils import signal_handling, worker
 
 T = TypeVar("T")
+
+_set_worker_signal_handlers = signal_handling._set_worker_signal_handlers
+_worker_loop = worker._worker_loop
 
 
 def get_group_store(group: Any) -> dist.Store:
@@ -64,6 +69,25 @@ def get_buffer_table(module: nn.Module) -> dict[str, Tensor | None]:
 def get_forward_pre_hooks(module: nn.Module) -> Iterable[Callable[..., Any]]:
     """Return the hooks that run before a module's forward pass."""
     return module._forward_pre_hooks.values()
+
+
+def call_in_loader_workers(function: Callable[[], None]) -> None:
+    """Have each new worker of a DataLoader call ``function`` after it has set its signal handlers.
+
+    A forked worker inherits that. A spawned one gets the function with its loop, as a pickle.
+    """
+
+    def set_handlers() -> None:
+        _set_worker_signal_handlers()
+        function()
+
+    signal_handling._set_worker_signal_handlers = set_handlers
+    worker._worker_loop = partial(_run_loader_worker, function)
+
+
+def _run_loader_worker(function: Callable[[], None], *arguments: Any) -> None:
+    call_in_loader_workers(function)
+    _worker_loop(*arguments)
 
 
 def map_leaves(kind: type, function: Callable[[Any], object], tree: T) -> T:

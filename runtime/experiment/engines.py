@@ -31,6 +31,8 @@ class Liveness:
         heartbeat_s: Time between a node's heartbeats.
         down_after_s: Silence after which a node counts as failed and loses its jobs.
         resend_s: Time after which an unacknowledged message is retransmitted.
+        stall_s: Time after which a link that carries heartbeats but no data is down, in addition
+            to the time that the data should take.
         tick_s: Time between checks of these timeouts.
     """
 
@@ -43,6 +45,7 @@ class Liveness:
         self.heartbeat_s = suspect_after_s / 4
         self.down_after_s = 1.5 * suspect_after_s
         self.resend_s = suspect_after_s / 2
+        self.stall_s = max(self.down_after_s, 5.0)  # TCP needs seconds to repeat a lost segment
         self.tick_s = suspect_after_s / 10
 
 

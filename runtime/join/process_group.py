@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from offbeat.core.errors import ComputeError, OffbeatError
+from offbeat.core.errors import ComputeError, OffbeatError, is_raised_by_script
 from offbeat.runtime.compute.source import log
 
 if TYPE_CHECKING:
@@ -106,6 +106,8 @@ class ProcessGroupMonitor:
         try:
             operation(*args, **options)
         except RuntimeError as error:  # a connection was closed
+            if is_raised_by_script(error):
+                raise
             raise self.failure or self._make_error("a process has died") from error
 
     def broadcast(self, value: object = None) -> object:

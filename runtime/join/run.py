@@ -412,6 +412,7 @@ def _prepare_peer(
     from offbeat.runtime.engines.zmq.hosts import read_hosts
     from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
     from offbeat.runtime.engines.zmq.routes.direct import is_direct
+    from offbeat.runtime.engines.zmq.transport.keys import choose_bind
     from offbeat.runtime.experiment.loading import read
     from offbeat.runtime.join.peering import LoopSource
 
@@ -420,7 +421,7 @@ def _prepare_peer(
     if name not in hosts:
         raise ConfigError(f'no node is called "{name}"{suggest_name(name, hosts)}')
     if options["keys_folder"] is not None and not options["bind"] and is_direct(hosts[name]):
-        options |= {"bind": f"tcp://*:{hosts[name].rpartition(':')[2]}"}
+        options |= {"bind": choose_bind(hosts[name])}
     run_folder = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
     experiments = read(file, {"engine": "zmq", "clock": "real", **read_original_rules(run_folder)})
     if len(experiments) > 1:

@@ -10,12 +10,17 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from types import FrameType
 
 import psutil
+from msgspec.structs import replace
 
+from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, read_line
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
 
 log = logging.getLogger("offbeat")
@@ -24,16 +29,16 @@ RUNNER = "offbeat.runtime.join.rank"
 LOOPBACK = "127.0.0.1"
 INTERRUPTED = 130
 POLL_S = 0.05
-STABLE_S = 60.0  # of running, after which earlier failures no longer count
-MAX_RESTARTS = 10  # in a row
+MAX_RESTARTS = 10  # in a row, without a batch of a later step than before
 
 
 class Supervisor:
-    """Runs ``processes`` copies of a script, which is the first of the ``arguments``."""
+    """Runs the processes of a machine. Their script is the first of the ``arguments``."""
 
-    def __init__(self, arguments: Sequence[str], processes: int, max_restarts: int) -> None:
+    def __init__(self, arguments: Sequence[str], launch: LaunchSettings, max_restarts: int) -> None:
         self._arguments = arguments
-        self._count = processes
+        self._launch = launch
+        self._count = launch.processes[launch.index]
         self._max_restarts = max_restarts
         self._children: list[subprocess.Popen[bytes]] = []
         self._is_stopping = False
@@ -42,16 +47,27 @@ class Supervisor:
         """Return the exit code, once the script has finished, was stopped, or cannot succeed."""
         for number in signal.SIGTERM, signal.SIGINT:
             signal.signal(number, self._on_signal)
+        with tempfile.TemporaryDirectory(prefix="offbeat-") as scratch:
+            self._launch = replace(self._launch, scratch=scratch)
+            return self._run_until_done(Path(scratch) / ATTEMPT)
+
+    def _run_until_done(self, attempt_path: Path) -> int:
         restarts = failures = 0
+        furthest = 0, -1  # the stage and the step of a finished batch
         while True:
-            began_s = time.monotonic()
             code = self._run_once(restarts)
             if self._is_stopping:
                 return INTERRUPTED
             if code in (0, INTERRUPTED, *FINAL_CODES):
                 return code
-            failures = 1 if time.monotonic() - began_s > STABLE_S else failures + 1
+            attempt = read_line(attempt_path, Attempt)
             why = f"signal {-code}" if code < 0 else f"exit code {code}"
+            if attempt.has_ended:
+                text = "the script has ended with %s after its training, so it is not restarted"
+                log.error(text, why)
+                return max(code, 1)
+            failures = 1 if (attempt.stage, attempt.step) > furthest else failures + 1
+            furthest = max(furthest, (attempt.stage, attempt.step))
             if failures > self._max_restarts:
                 log.error("the script has ended with %s, and --max-restarts is used up", why)
                 return max(code, 1)
@@ -95,6 +111,7 @@ class Supervisor:
             variables = {
                 **({"OMP_NUM_THREADS": "1"} if self._count > 1 else {}),  # as under torchrun
                 **os.environ,
+                **self._launch.to_environment(),
                 "GLOO_SOCKET_IFNAME": interface,
                 "NCCL_SOCKET_IFNAME": interface,
                 "MASTER_ADDR": LOOPBACK,

@@ -60,12 +60,12 @@ def commit(file: CheckpointFile) -> None:
         system.remove_file(old)
 
 
-def write_atomically(path: Path, data: bytes) -> None:
+def write_atomically(path: Path, *parts: bytes | memoryview) -> None:
     """Write a file atomically and durably: a crash leaves either the old or the new contents."""
     temporary = path.with_name(path.name + PARTIAL)
     try:
         with temporary.open("wb") as file:
-            file.write(data)
+            file.writelines(parts)
             file.flush()
             system.sync_file(file.fileno())
         system.replace_file(temporary, path)

@@ -30,6 +30,7 @@ class Machines:
         self.folder = folder
         self.hosts = folder / "hosts.toml"
         self.processes, self.namespaces = {}, {}
+        self.script = SCRIPT
 
     def configure(self, names, *flags, sizes=None, through="", **options):
         self.flags, self.options = flags, options
@@ -67,7 +68,7 @@ class Machines:
 
     def start(self, names, *flags, **options):
         for name in names:
-            command = [*OFFBEAT, "launch", self.hosts, "--name", name, "--script", SCRIPT]
+            command = [*OFFBEAT, "launch", self.hosts, "--name", name, "--script", self.script]
             arguments = [self.folder, name, json.dumps(self.options | options)]
             self.spawn(name, [*command, *self.flags, *flags, "--", *arguments])
 

@@ -31,7 +31,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from offbeat.core.array_types import Array, ArrayT
-from offbeat.core.errors import ComputeError
+from offbeat.core.errors import ComputeError, is_raised_by_script
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
 from offbeat.runtime.distributed.comm.groups import connect_by_gloo, disconnect, get_group_store
 
@@ -407,6 +407,8 @@ class Transport:
             if self.counts_stream_waits:
                 wait_for_stream(self.device)
         except RuntimeError as error:  # gloo's errors have no class of their own
+            if is_raised_by_script(error):
+                raise
             if self.device.type != "cpu" and not isinstance(error, dist.DistError):
                 raise  # a GPU reports the error of an earlier kernel at any later call
             raise ComputeError(

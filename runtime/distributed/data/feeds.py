@@ -36,12 +36,13 @@ class LoaderFeed:
     Attributes:
         name: Identifies it in a state dict.
         sets_epoch: Whether a new pass advances the epoch of a ``DistributedSampler``.
+        is_restored: Whether a loader with ``load_state_dict`` is at the position of this feed.
     """
 
     def __init__(self, loader: Iterable[Any]) -> None:
         self.loader: Any = loader
         self.name = "a loader"
-        self.sets_epoch = True
+        self.sets_epoch = self.is_restored = True
         outer = getattr(loader, "batch_sampler", None)
         self.sampler: Any = getattr(loader if outer is None else outer, "sampler", None)
         self._length = find_length(loader)
@@ -137,8 +138,7 @@ class LoaderFeed:
     def _resume_pass(self) -> Iterator[Any]:
         """Begin the first pass, at the saved position unless the script restores that itself."""
         batches = self._begin_pass(self._epoch)
-        has_state = hasattr(self.loader, "load_state_dict")
-        if not self._taken or (has_state and getattr(self.loader, "use_stateful_dataloader", True)):
+        if not self._taken or (self.has_loader_state and self.is_restored):
             return batches
         if self._is_stream:
             self._warn(
@@ -147,7 +147,41 @@ class LoaderFeed:
                 "or restores a StatefulDataLoader."
             )
             return batches
-        return iter(()) if self._taken == self._length else islice(batches, self._taken, None)
+        if self._taken == self._length:
+            return iter(())
+        for _ in range(self._taken):
+            self._discard_batch(batches)
+        return batches
+
+    def _discard_batch(self, batches: Iterator[Any]) -> None:
+        try:
+            next(batches, None)
+        except Exception as error:  # nobody needs that batch
+            self._warn(f"a batch that is skipped could not be loaded: {error!r}")
+
+    def skip_batch(self) -> None:
+        """Pass over the next batch, also if it cannot be loaded."""
+        try:
+            self.fetch(0)
+        except Exception as error:
+            self._taken += 1
+            self._warn(f"a batch that is skipped could not be loaded: {error!r}")
+
+    def describe_place(self) -> str:
+        """Return which batch is next."""
+        return f"batch {self._taken} of {self.name}" + (
+            f" in epoch {self._epoch}" if self._epoch else ""
+        )
+
+    @property
+    def has_loader_state(self) -> bool:
+        """Whether the loader can save and load its own place, as a StatefulDataLoader can."""
+        has_state = hasattr(self.loader, "load_state_dict")
+        return has_state and getattr(self.loader, "use_stateful_dataloader", True)
+
+    def read_loader_state(self) -> Any:
+        """Return that place; None if it has none."""
+        return self.loader.state_dict() if self.has_loader_state else None
 
     def _warn(self, text: str) -> None:
         if text not in self._warnings:

@@ -198,6 +198,12 @@ class BatchPlan:
             return index * size
         return whole * size + (index - whole) * (epoch.samples - whole * size) // (count - whole)
 
+    def find_place(self, batch: int) -> int:
+        """Return the place of a batch's first sample, which is the same in any plan."""
+        epoch = self.find_epoch(batch)
+        start = self._find_start(epoch, batch)
+        return _slice_ranges(epoch.places, start, start + 1)[0][0]
+
     def count_samples(self, batch: int) -> int:
         """Return the size of a batch."""
         epoch = self.find_epoch(batch)

@@ -80,7 +80,8 @@ class MeanSteps:
                 set_gradient(p, piece.to(p.dtype), layout)
         if self.max_grad_norm is not None:
             self._clip_gradients(self.max_grad_norm)
-        with self._using_settings(info.settings), parameters.ignoring_writes():
+        stepping = self._optimizers.stepping()
+        with self._using_settings(info.settings), parameters.ignoring_writes(), stepping:
             for optimizer in self._optimizers.in_use.values():
                 groups = optimizer.param_groups
                 if any(p.grad is not None for group in groups for p in group["params"]):

@@ -1,6 +1,7 @@
 """The optimisers that train one model, such as Muon and AdamW, whose calls make up one step."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from statistics import fmean
 from weakref import WeakValueDictionary
 
@@ -9,6 +10,7 @@ from torch.optim import Optimizer
 
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 
 
 def list_parameter_ids(optimizer: Optimizer) -> set[int]:
@@ -39,6 +41,10 @@ class OptimizerSet:
         steps: The steps of the model. They are the same on all ranks after a meeting.
         after_step: Functions to call after each step, by their purpose.
         find_weight: Returns the weight of the current step, if ranks are weighted by samples.
+        randomness: The streams that their steps draw from, if machines come and go.
+        is_stepping: Whether a step on a mean is under way, or has failed halfway.
+        copied_groups: The ids of the parameters in each group that has come with a peer's state,
+            and that the script has yet to add itself.
     """
 
     def __init__(self, parameters: LoopParameters) -> None:
@@ -52,6 +58,21 @@ class OptimizerSet:
         self.after_step: dict[str, Callable[[], None]] = {}
         self.find_weight: Callable[[], float] | None = None
         self._weights: list[float] = []  # of this round's steps
+        self.randomness: StepRandomness | None = None
+        self.is_stepping = False
+        self.copied_groups: list[set[int]] = []
+
+    @contextmanager
+    def stepping(self, is_stepping: bool = True) -> Iterator[None]:
+        """Mark the block as a step that all replicas take alike, or as a closure within one."""
+        self._set_stepping(is_stepping)
+        yield
+        self._set_stepping(not is_stepping)
+
+    def _set_stepping(self, is_stepping: bool) -> None:
+        self.is_stepping = is_stepping
+        if self.randomness is not None:
+            (self.randomness.begin_step if is_stepping else self.randomness.end_step)()
 
     @property
     def lr(self) -> float | Tensor | None:

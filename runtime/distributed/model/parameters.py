@@ -1,6 +1,6 @@
 """Tracks the tensors of a training loop's model, and restores them after temporary changes."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial, reduce
 from itertools import accumulate, pairwise, starmap
@@ -105,6 +105,27 @@ class LoopParameters(ParameterVector):
         buffers = dict(self.module.named_buffers())
         names = unwrap_names(self.module, buffers)
         return [(name, get_local(buffers[full])) for name, full in names.items()]
+
+    @torch.no_grad()
+    def load_buffers(self, saved: Mapping[str, Tensor], persistent: Collection[str]) -> None:
+        """Load the buffers. The ``persistent`` ones may have been resized or added since.
+
+        The others are caches, which their modules resize themselves.
+        """
+        own = dict(self.name_buffers())
+        modules = dict(self.module.named_modules(remove_duplicate=False))
+        paths = unwrap_names(self.module, modules)
+        for name, value in saved.items():
+            buffer = own.get(name)
+            if buffer is not None and buffer.shape == value.shape:
+                buffer.copy_(value)
+            elif name in persistent:
+                path, _, key = name.rpartition(".")
+                module = modules[paths[path]]
+                if key in vars(module):  # a placeholder, until it registers the buffer
+                    delattr(module, key)
+                device = self.device if buffer is None else buffer.device
+                module.register_buffer(key, value.to(device, copy=True))
 
     def copy_own(self, tensor: Tensor) -> Tensor:
         """Return a copy of a buffer or a frozen parameter, as it is outside of ``preserved``."""

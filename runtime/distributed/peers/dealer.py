@@ -5,6 +5,8 @@ step. It knows that count from the last round, and estimates the rest. So the ot
 lost machine by themselves. With a synchronous method, each live machine takes one batch per step.
 """
 
+import itertools
+import logging
 import math
 import time
 from collections.abc import Iterable, Sequence
@@ -16,7 +18,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.data.dealers import Dealer
-from offbeat.runtime.distributed.data.feeds import Feed, SamplerFeed, make_feed
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.loop.run_position import MAX_LOADERS, RunPosition
@@ -25,6 +27,8 @@ from offbeat.runtime.distributed.peers.member import TakenBatch
 from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.base import Stepper
+
+log = logging.getLogger("offbeat")
 
 LOOKAHEAD_ROUNDS = 3  # for which a machine has batches reserved
 ROUNDING = 1e-4  # of a count of batches, in which ``balance`` leaves fractions
@@ -77,6 +81,11 @@ class DealtFeed(SamplerFeed):
         self._list.upcoming = upcoming
         self._own.clear()  # the ledger has them
 
+    def name_batch(self, number: int) -> str:
+        """Return a name of a batch that outlasts a restart of all machines."""
+        self._update_plan()
+        return f"place {self.plan.find_place(number)} of {self.key}"
+
     def state(self) -> dict[str, Any]:
         self._update_plan()
         return {"used": self.plan.find_used(self._session.applied.used.get(self.key, []))}
@@ -108,6 +117,8 @@ class LedgerDealer:
         self._monitor = monitor
         self.position = position
         self._session = session
+        self._state = session.state
+        self._has_had_batch = False
         position.release_sampler_feeds()  # those of an earlier stage
 
     @property
@@ -120,26 +131,54 @@ class LedgerDealer:
             self._stepper.follow_clock(True)
         self._monitor.loop = "batches()"
         self._monitor.is_out_of_step = True
+        self._session.has_dealt = True
+        self._session.script.note_step()
         with self._session.requesting() as requests:
             requests.place = self._session.pass_place(is_last=True)
         feed = self.position.find_feed(request.loader) or self._add_loader(request.loader)
         return Deal(feed, self._iterate_shares(feed, request), self.is_lock_step)
 
     def _iterate_shares(self, feed: Feed, request: StepRequest) -> Shares:
-        session, transport = self._session, self._connection.transport
+        session, state, transport = self._session, self._state, self._connection.transport
+        step = self.position.step
+        if not self._has_had_batch and self._has_missed_step():
+            yield from self._give_void_batch(feed, request.size)
         while (numbers := self._take_batch(feed, request)) is not None:
-            began_s = time.monotonic() - transport.waited_s
-            session.turn_step = self.position.step
+            began_s, version = time.monotonic() - transport.waited_s, session.version
+            self._has_had_batch, state.turn_step = True, step
             self._stepper.expect_step(True)
             try:
                 yield numbers
             except GeneratorExit:
                 if self.is_lock_step:
                     self._stepper.expect_step(False)
+                    if session.version == version:
+                        state.turn_step, state.unfinished_step = step - 1, step
                 raise
             self._stepper.expect_step(False)
+            state.finish_batch()
             with session.requesting() as requests:
                 requests.durations_s.append(time.monotonic() - transport.waited_s - began_s)
+
+    def _has_missed_step(self) -> bool:
+        """Return whether the model that the machine has copied is beyond the script's step."""
+        script = self._session.script
+        is_taken = self.is_lock_step and self._state.turn_step >= self.position.step
+        return self._session.is_skipped or script.is_behind or bool(script.pending and is_taken)
+
+    def _give_void_batch(self, feed: Feed, count: int) -> Shares:
+        """Yield a batch whose result is undone, since a script may need one in its first step."""
+        island, files, numbers = self._session.island, self._state.files, [0] * count
+        if isinstance(feed, DealtFeed):
+            sound = (n for n in itertools.count() if feed.name_batch(n) not in files.fatal_batches)
+            numbers = list(itertools.islice(sound, count * island.size))
+            files.note_batches(list(map(feed.name_batch, numbers)))
+            feed.expect(numbers := numbers[island.rank :: island.size])
+        self._has_had_batch = True
+        self._stepper.expect_step(True)
+        yield numbers
+        self._stepper.expect_step(False)
+        files.note_batches(())
 
     def _take_batch(self, feed: Feed, request: StepRequest) -> list[int] | None:
         """Return the numbers of this process's next batches; None if the step is over."""
@@ -152,7 +191,8 @@ class LedgerDealer:
         elif wants_stop:
             with session.requesting() as requests:
                 requests.wants_stop = True
-        turn = session.wait(lambda: self._find_turn(feed, request.size))
+        session.is_lock_step = self.is_lock_step
+        turn = session.wait(lambda: self._find_turn(feed, request.size), is_turn=True)
         count = request.size
         if turn is not None and turn.is_due:
             if request.is_divided:
@@ -165,27 +205,57 @@ class LedgerDealer:
                 with session.requesting() as requests:
                     requests.needs = key, needed
             batch = TakenBatch(position.step, key, [], count / request.size)
-            turn = session.wait(lambda: self._claim_turn(feed, count, batch, needed), True)
-        session.script.load_if_due()
+            turn = session.wait(lambda: self._claim_turn(feed, count, batch, needed), True, True)
         if turn is None:
             position.should_stop = is_terminated > 0 or not session.is_skipped
             return None
         position.should_stop = position.step + 1 >= turn.stop_step
         if not turn.is_due:
             return None
-        if not isinstance(feed, DealtFeed):
+        if isinstance(feed, LoaderFeed):
+            self._begin_own_batches(feed, count)
             return [0] * count
+        assert isinstance(feed, DealtFeed)
+        self._state.files.note_batches(
+            list(map(feed.name_batch, turn.reserved[: count * island.size]))
+        )
         upcoming = turn.reserved[island.rank :: island.size]
         feed.expect(upcoming)
         return upcoming[:count]
+
+    def _begin_own_batches(self, feed: LoaderFeed, count: int) -> None:
+        files = self._state.files
+        if (place := feed.describe_place()) in files.fatal_batches:
+            self._connection.warn_on_first_rank(
+                f"the script has died twice in {place}, which is skipped."
+            )
+            for _ in range(count):
+                feed.skip_batch()
+        self._state.write_loader_positions()
+        files.note_batches([feed.describe_place()])
+
+    def _skip_fatal_batches(self, feed: DealtFeed) -> None:
+        """Count the reserved batches as used in which this machine's script has died too often."""
+        member, fatal = self._session.member, self._state.files.fatal_batches
+        for number in member.list_reserved(feed.key) if fatal else ():
+            if feed.name_batch(number) in fatal:
+                member.requests.batches.append(
+                    TakenBatch(self.position.step, feed.key, [number], 0)
+                )
+                text = "the script has died twice in a batch, which is skipped. Its samples are %s."
+                log.warning(text, feed.plan.list_samples(number))
 
     def _is_due(self, run_batches: float | None) -> bool:
         """Return whether the machine takes a batch. The run takes so many during one of its own."""
         session, step = self._session, self.position.step
         ledger = session.member.ledger
+        if session.script.pending is not None:
+            return False
         if self.is_lock_step:
-            return session.turn_step < step < ledger.stop_step
-        uncounted = len(session.member.requests.batches)
+            return self._state.turn_step < step < ledger.stop_step
+        if not self._has_had_batch:  # a script may need one in its first step
+            return True
+        uncounted = sum(one.share > 0 for one in session.member.requests.batches)
         estimate = ledger.batches + uncounted * (run_batches or session.round_batches)
         is_short = estimate + ROUNDING < (step + 1) * session.launch.world_size
         return is_short and ledger.met <= step and ledger.stop_step == NEVER
@@ -213,6 +283,7 @@ class LedgerDealer:
                 count = max(count, divider.taken)
             batches = count * LOOKAHEAD_ROUNDS * round_steps + feed.fetches_ahead
             member.requests.wants[feed.key] = batches * session.island.size
+            self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
         return Turn(self._is_due(run_batches) and not ledger.has_ended, reserved, ledger.stop_step)
 
@@ -246,7 +317,23 @@ class LedgerDealer:
         if isinstance(feed, SamplerFeed):
             feed = DealtFeed(loader, sampler, self._session)
         self.position.add_feed(feed, MAX_LOADERS)
+        if isinstance(feed, LoaderFeed) and self._state.has_loaded:
+            self._restore_own_loader(feed)
         return feed
+
+    def _restore_own_loader(self, feed: LoaderFeed) -> None:
+        """Move it to where this machine was. A peer's state has only the peer's count."""
+        state = self._state
+        if any(one is feed.loader for one in self.position.objects.values()):
+            return
+        if state.files.loaders.restore(feed, state.applied.position.run, state.script.step):
+            return
+        feed.is_restored = state.has_checkpoint
+        if feed.has_loader_state and state.has_checkpoint:
+            self._connection.warn_on_first_rank(
+                "loader: it continues from the script's checkpoint, which is older than the model, "
+                "so it repeats batches. To keep its place, pass a run folder as --out."
+            )
 
     def move_feed(self, loader: Iterable[Any], samples: int, keeps_saved: bool) -> None:
         """Move it only before the machine has joined. From then on, the rounds deal the batches."""
@@ -269,4 +356,4 @@ class LedgerDealer:
         session.terminated_s = min(session.terminated_s, time.monotonic())
         session.flush()
         session.wait(lambda: not session.mailbox.handovers or None)
-        session.leave("it has received SIGTERM")
+        session.leave_for_sigterm()

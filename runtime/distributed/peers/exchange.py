@@ -13,10 +13,12 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
-from offbeat.core.errors import ComputeError, Refused
-from offbeat.core.logs import Reminder
+from offbeat.core.errors import ComputeError, PeerError, Refused
+from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder
+from offbeat.runtime.distributed.peers.fetching import StateFetcher
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.member import RunMember
 from offbeat.runtime.distributed.peers.stages import StageIsOver, StageLinks
@@ -24,18 +26,19 @@ from offbeat.runtime.distributed.reporting.records import summarize_statuses
 from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
-from offbeat.runtime.engines.zmq.links import LinkEvent
+from offbeat.runtime.engines.zmq.links import CLOSED, LinkEvent
+from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum import snapshots
-from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, decode_item
+from offbeat.runtime.gossip.quorum.rounds import InvalidMessage, QuorumRounds, decode_item
 
 log = logging.getLogger("offbeat")
 
-LEAVE = "leave"  # a message with the reason, after which its sender needs nothing more
+LEAVE = "leave"  # with the reason and whether that is a crash; its sender needs nothing more
 IDLE_S = 0.1
 POLL_S = 0.05  # between the empty rounds that a waiting script begins
-ASK_S = 2.0  # after which one more peer is asked for a snapshot
 START_TIMEOUTS = 3  # for which a run's start waits for all machines
+MODELLESS_S = 3.0  # for a copy that has just arrived, before the model counts as lost
 MAX_START_S = 1800.0
 AWAY_FACTOR = 12  # times the limit of a batch, for an evaluation or a save
 
@@ -44,29 +47,49 @@ LinkOpener = Callable[[Callable[[], None], Callable[[], dict[str, Any]]], StageL
 
 
 class PeerExchange:
-    """The ``RoundExchange`` of a ``member``, whose values have this ``dtype``."""
+    """The ``RoundExchange`` of a ``member``, whose values are like these ``zeros``.
+
+    Args:
+        launch: The machines.
+        member: This one.
+        zeros: A vector of the model's size and type.
+        open_links: Connects it with the others.
+        is_checkpoint: Whether its script has loaded its model, which may be of another run.
+        may_restart: Returns whether a restart would bring it a model from its disk.
+    """
 
     joins_early = False
 
     def __init__(
-        self, launch: LaunchSettings, member: RunMember, dtype: np.dtype, open_links: LinkOpener
+        self,
+        launch: LaunchSettings,
+        member: RunMember,
+        zeros: NDArray,
+        open_links: LinkOpener,
+        *,
+        is_checkpoint: bool = False,
+        may_restart: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._may_restart = may_restart
+        self._fetcher = StateFetcher(launch, member, zeros.nbytes)
         self._launch = launch
         self._member = member
         self._mailbox = member.mailbox
         self._snapshots = member.healer.snapshots
         place = launch.index, len(launch.names), launch.min_replicas, member.position
-        layouts = member.updates.layouts, dtype, member.updates.choose_layout
-        self._rounds = QuorumRounds(member, *place, secrets.randbits(62), *layouts)
+        layouts = member.updates.layouts, zeros.dtype, member.updates.choose_layout
+        self._rounds = QuorumRounds(member, *place, secrets.randbits(62), *layouts, is_checkpoint)
         self._woken = threading.Event()
         self._began_s = member.mailbox.ended_s
         self._requested_s = math.inf
-        self._asked_s = -math.inf
+        self._sent_s = self._began_s  # its part of the last round
+        self._modelless_s = math.inf  # since when no machine that it reaches has had the model
+        self._reported_s = -math.inf  # when it has last said whom the script waits for
         self._last_wait: object = None  # what the script was waiting for in the last update
         self._reminder = Reminder()
         self._pause = ""  # why there are no rounds
         self._why_leaving = ""
-        self._is_hanging = False
+        self._is_hanging = self._has_crashed = False
         self._leavers: set[int] = set()
         self.links = open_links(self.wake, self.describe)
 
@@ -84,8 +107,9 @@ class PeerExchange:
 
     # -- The end ---------------------------------------------------------------------------------
 
-    def leave(self, why: str) -> None:
+    def leave(self, why: str, has_crashed: bool) -> None:
         """Have the thread tell the others, and end."""
+        self._has_crashed = has_crashed
         self._why_leaving = self._why_leaving or why
         self.wake()
 
@@ -119,7 +143,9 @@ class PeerExchange:
     def _say_goodbye(self) -> None:
         """At the run's end, stay until all have its last round, which a leaver would cancel."""
         views = self._rounds.views
-        why = msgspec.msgpack.encode(self._why_leaving or "the run has ended")
+        why = msgspec.msgpack.encode(
+            (self._why_leaving or "the run has ended", self._has_crashed or self._is_hanging)
+        )
         self.links.is_leaving = True
         self.links.send(Send(node, LEAVE, 0, (why,)) for node in views.own.links)
         end_s = time.monotonic() + self._launch.timeout_s
@@ -138,55 +164,78 @@ class PeerExchange:
         self._read_messages(now_s)
         is_starting = now_s < self._began_s + START_TIMEOUTS * self._launch.timeout_s
         rounds.wait_for_all(is_starting and self.links.expects_all(now_s))
-        self.links.send(rounds.advance())
+        self._advance_rounds(now_s)
         is_requested = rounds.is_ready and rounds.is_requested
         self._requested_s = min(self._requested_s, now_s) if is_requested else math.inf
         with self._mailbox.changed:
             self._report_pause(now_s)
-            if self._member.requests.is_healing:
-                self._ask_for_snapshot(now_s)
+            self._report_wait(now_s)
+            self._fetcher.advance(now_s, rounds.members, rounds.last_source)
             self.links.send(self._snapshots.outbox)
             self._snapshots.outbox.clear()
         return self._member.has_result
 
+    def _advance_rounds(self, now_s: float) -> None:
+        while True:
+            try:
+                return self.links.send(self._rounds.advance())
+            except InvalidMessage as error:
+                self._reject(error.node, error, now_s)
+
     def _read_messages(self, now_s: float) -> None:
-        reasons = self._member.reasons
         for item in self.links.receive(now_s):
             if isinstance(item, LinkEvent):
-                self._rounds.set_link(item.node, item.is_up)
-                with self._mailbox.changed:
-                    self._snapshots.remove_link(item.node)
-                if item.is_up:
-                    self._leavers.discard(item.node)
-                    reasons.pop(item.node, None)
-                else:
-                    reasons.setdefault(item.node, item.why)
-            elif item.kind == LEAVE:
-                reasons[item.frm] = decode_item(item.items[0], str)
-                self._leavers.add(item.frm)
-            elif item.kind in snapshots.KINDS:
-                with self._mailbox.changed:
-                    self._snapshots.receive(item.frm, item.kind, item.number, item.items)
-                    self._mailbox.changed.notify_all()
-            else:
-                self._rounds.receive(item.frm, item.kind, item.number, item.items)
+                self._change_link(item, now_s)
+                continue
+            try:
+                self._read_message(item, now_s)
+            except PeerError as error:
+                self._reject(item.frm, error, now_s)
 
-    def _ask_for_snapshot(self, now_s: float) -> None:
-        sources, me = self._member.ledger.sources, self._launch.index
-        if self._snapshots.asked and sources and now_s < self._asked_s + ASK_S:
-            return
-        # Each prefers its successor, so that several joiners do not ask the same machine.
-        others = set(self._rounds.members) - {me}
-        ordered = sorted(others, key=lambda node: (node not in sources, node < me, node))
-        if self._member.healer.ask_for_snapshot(ordered):
-            self._asked_s = now_s
+    def _read_message(self, message: Envelope, now_s: float) -> None:
+        node, fields = message.frm, (message.kind, message.number, message.items)
+        if message.kind == LEAVE:
+            why, has_crashed = decode_item(next(iter(message.items), None), tuple[str, bool])
+            self._leavers.add(node)
+            self._note_departure(node, why, has_crashed, now_s)
+        elif message.kind in snapshots.KINDS:
+            with self._mailbox.changed:
+                self._fetcher.receive(node, *fields, now_s)
+                self._mailbox.changed.notify_all()
+        else:
+            self._rounds.receive(node, *fields)
+
+    def _reject(self, node: int, error: PeerError, now_s: float) -> None:
+        self.links.reject(node, error)
+        self._change_link(
+            LinkEvent(node, False, f"it has sent an invalid message ({error})"), now_s
+        )
+        with self._mailbox.changed:
+            self._snapshots.forget(node)
+
+    def _change_link(self, event: LinkEvent, now_s: float) -> None:
+        node, reasons = event.node, self._member.reasons
+        self._rounds.set_link(node, event.is_up)
+        with self._mailbox.changed:
+            self._fetcher.set_link(node, event.is_up, now_s)
+        if event.is_up:
+            self._leavers.discard(node)
+            reasons.pop(node, None)
+        elif node not in reasons:
+            self._note_departure(node, event.why, event.why == CLOSED, now_s)
+
+    def _note_departure(self, node: int, why: str, has_crashed: bool, now_s: float) -> None:
+        with self._mailbox.changed:
+            self._member.reasons[node] = why
+            end_s = now_s + self._launch.hang_timeout_s if has_crashed else now_s
+            self._member.restarting[node] = end_s
 
     # -- A round ---------------------------------------------------------------------------------
 
     @property
     def is_ready(self) -> bool:
         requests = self._member.requests
-        if self._mailbox.is_full and (requests.is_healing or requests.is_loading):
+        if self._mailbox.is_full and (requests.snapshot is not None or requests.is_loading):
             return False  # else it would have to begin again, for ever
         return self._rounds.is_ready and not self._member.ledger.has_ended
 
@@ -220,11 +269,15 @@ class PeerExchange:
         with self._mailbox.changed:
             whole_note = self._member.make_note(now_s, handovers, note)
             self._last_wait = self._describe_wait()
+        self._sent_s = now_s
         array = None if values is None else np.asarray(values)
         self._rounds.contribute(array, msgspec.msgpack.encode(whole_note))
 
     def take_round(self, now_s: float) -> FinishedRound:
-        return self._member.take_round()
+        finished = self._member.take_round(now_s)
+        if self._member.has_lost_all_models and not self._member.ledger.has_ended:
+            self._rounds.end_view()
+        return finished
 
     def store_step(self, step: Step | None) -> None:
         self._member.store_step(step)
@@ -248,11 +301,48 @@ class PeerExchange:
                 member.add_event("paused", launch.index, self._pause)
             else:
                 log.warning("%s waits: %s", launch.name, self._pause)
+        member.is_paused = bool(self._pause)
+        self._check_model_exists(now_s)
+
+    def _check_model_exists(self, now_s: float) -> None:
+        """Raise an error if waiting cannot bring the model back."""
+        launch, modelless = self._launch, self._rounds.modelless
+        self._modelless_s = min(self._modelless_s, now_s) if modelless else math.inf
+        if now_s - self._modelless_s < min(launch.timeout_s, MODELLESS_S):
+            return
+        if self._may_restart():
+            raise ComputeError(
+                "no machine has the model in memory, so this one loads its saved state."
+            )
+        if len(modelless) == len(launch.names):
+            raise Refused(
+                "the run had trained, but all machines have lost the model, and none has a saved "
+                "state. To begin at step 0, launch it once more on all machines. To keep the state "
+                "on disk, give each a run folder with --out."
+            )
+
+    def _report_wait(self, now_s: float) -> None:
+        """Say whom the script waits for, if that takes long although enough machines are there."""
+        launch, member = self._launch, self._member
+        since_s = member.requests.waiting_s
+        is_due = now_s - since_s > launch.timeout_s and self._rounds.members
+        if not is_due or since_s < self._reported_s > now_s - REMINDER_INTERVAL_S:
+            return
+        self._reported_s = now_s
+        if not member.has_model:
+            whom = self._fetcher.describe_wait()
+        elif (nodes := self._rounds.list_awaited()) and now_s - self._sent_s > launch.timeout_s / 2:
+            whom = ", ".join(launch.names[node] for node in nodes) + " to take part in the round"
+        else:
+            whom = member.describe_wait()
+        log.warning("%s has waited %.0f s for %s", launch.name, now_s - since_s, whom)
 
     def _explain_pause(self) -> str:
         launch, views = self._launch, self._rounds.views
         reached = views.own.links | {launch.index}
         missing = ", ".join(name for node, name in enumerate(launch.names) if node not in reached)
+        if self._rounds.modelless:
+            return f"no machine that it reaches has the model. It lacks {missing or 'none'}."
         if len(reached) < launch.min_replicas:
             return (
                 f"it reaches {len(reached)} of {len(launch.names)} machines, but min_replicas is "

@@ -29,6 +29,7 @@ class MachineProcesses:
     """Converts between this process's part of the ``parameters`` and the whole.
 
     Attributes:
+        is_sharded: Whether a process has only a part of the model.
         shapes: Those of the whole tensors.
         sizes: Their lengths.
         zeros: A whole vector that takes no memory.
@@ -38,7 +39,7 @@ class MachineProcesses:
     def __init__(self, parameters: LoopParameters) -> None:
         self._parameters = parameters
         self._tensors: list[Any] = parameters.parameters()
-        self._is_sharded = any(map(is_sharded, self._tensors))
+        self.is_sharded = any(map(is_sharded, self._tensors))
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self._group = open_host_group() if self.size > 1 else None
         self.shapes = [tuple(p.shape) for p in self._tensors]
@@ -78,7 +79,7 @@ class MachineProcesses:
     def gather_vector(self, local: Tensor | NDArray) -> NDArray:
         """Return the whole vector in the first process, and ``zeros`` in the others."""
         local = torch.as_tensor(local)
-        if not self._is_sharded:
+        if not self.is_sharded:
             return self.zeros if self.rank else local.cpu().numpy()
         from torch.distributed.tensor import DTensor
 
@@ -97,7 +98,7 @@ class MachineProcesses:
         vector = torch.from_numpy(np.array(self.zeros[:size] if whole is None else whole))
         if self._group is not None:
             dist.broadcast(vector, 0, self._group)
-        if not self._is_sharded:
+        if not self.is_sharded:
             return vector
         pairs = zip(vector.split(self.sizes), self._tensors, strict=True)
         shards = (get_local(shard_like(piece.view(p.shape), p)) for piece, p in pairs)
@@ -105,7 +106,7 @@ class MachineProcesses:
 
     def _add_by_tensor(self, numbers: Sequence[Tensor]) -> NDArray:
         own = torch.stack(list(numbers)).cpu().double().numpy()
-        return self._add(own) / np.maximum(self._copies, 1) if self._is_sharded else own
+        return self._add(own) / np.maximum(self._copies, 1) if self.is_sharded else own
 
     def measure_norm(self, pieces: Sequence[Tensor]) -> float:
         """Return the norm of a whole vector. If it is sharded, there is one piece per tensor."""
@@ -127,4 +128,4 @@ class MachineProcesses:
     def split(self, local: NDArray) -> list[Tensor]:
         """Return this process's part of a vector as the pieces that ``measure_norm`` takes."""
         tensor = torch.from_numpy(local)
-        return list(tensor.split(self._parameters.sizes)) if self._is_sharded else [tensor]
+        return list(tensor.split(self._parameters.sizes)) if self.is_sharded else [tensor]

@@ -6,16 +6,17 @@ import secrets
 from collections.abc import Callable, Mapping
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.distributed.loop.run_position import RunPosition
+from offbeat.runtime.distributed.peers.attempts import Attempt
 from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.ledger import Ledger
 from offbeat.runtime.distributed.peers.member import RunMember
-from offbeat.runtime.distributed.peers.stages import StageInfo, StageLinks, history
+from offbeat.runtime.distributed.peers.stages import StageInfo, StageLinks
 from offbeat.runtime.distributed.rounds.mailbox import RoundMailbox
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
@@ -25,24 +26,43 @@ from offbeat.runtime.gossip.quorum.views import Position
 
 FROM_TORCHRUN = "torchrun"  # the run of a checkpoint that names none
 COMPARED = "optimizer", "algorithm", "local_steps", "seed", "the dtype of the parameters"
-SPARE_BYTES = 2**22  # of a message, beside its values
+SPARE_BYTES = 2**25  # of a message, beside its values; a chunk of a state is shorter
+SAVED = "model", "optimizer", "algorithm", "fragments", "register_state"  # must fit a saved state
+
+
+class Start(NamedTuple):
+    """What a machine brings to the run.
+
+    Attributes:
+        step: That of its state.
+        position: ``RunPosition.state`` of that.
+        digest: Is equal on machines with equal states.
+        is_saved: Whether the state is one that ``offbeat launch`` has saved, and not the script.
+        lost: If it has no model, what its earlier processes have known of the run.
+    """
+
+    step: int
+    position: str
+    digest: bytes
+    is_saved: bool
+    lost: Attempt | None
 
 
 def connect_machine(
     launch: LaunchSettings,
-    setup: Setup,
-    position: RunPosition,
+    stage: StageInfo,
     island: MachineProcesses,
     mailbox: RoundMailbox,
     updates: Updates,
-    state: bytes,
+    start: Start,
+    may_restart: Callable[[], bool],
 ) -> tuple[RunMember, PeerExchange]:
-    """Return the parts that the round thread needs. ``state`` is what a peer would copy."""
-    max_bytes = 2 * island.zeros.nbytes + SPARE_BYTES
-    ledger, start = _find_start(launch, position, state)
-    member = RunMember(launch, mailbox, updates, ledger, start, max_bytes)
-    member.healer.has_model = not history.lacks_model
-    stage = StageInfo(position.stage or 0, _describe_stage(setup, position), dict(history.ends))
+    """Return the parts that the round thread needs. ``PeerExchange`` describes ``may_restart``."""
+    # The result of a round with sparse updates has each machine's values and their indices.
+    max_bytes = 2 * len(launch.names) * island.zeros.nbytes + SPARE_BYTES
+    member = RunMember(launch, mailbox, updates, *_find_place(launch, start))
+    if start.lost is not None:
+        member.healer.has_model, member.model_round = False, None
 
     def open_links(wake: Callable[[], None], describe: Callable[[], dict[str, Any]]) -> StageLinks:
         links = PeerLinks(
@@ -59,26 +79,29 @@ def connect_machine(
         return StageLinks(links, stage, launch.names, launch.timeout_s)
 
     retain_memory_of_threads()  # every round frees and allocates whole models
-    return member, PeerExchange(launch, member, island.zeros.dtype, open_links)
+    is_checkpoint = bool(member.position.progress and member.has_model and not start.is_saved)
+    parts = launch, member, island.zeros, open_links
+    return member, PeerExchange(*parts, is_checkpoint=is_checkpoint, may_restart=may_restart)
 
 
-def _find_start(
-    launch: LaunchSettings, position: RunPosition, state: bytes
-) -> tuple[Ledger, Position]:
+def _find_place(launch: LaunchSettings, start: Start) -> tuple[Ledger, Position]:
     """Return what the run is, if it continues from this machine."""
-    batches: float = position.step * launch.world_size
+    saved = json.loads(start.position)
+    batches: float = start.step * launch.world_size
     # A restarted machine may load this again, and must not seem to be ahead of the others.
     run, progress = FROM_TORCHRUN if batches else secrets.token_hex(8), int(batches)
-    if history.lacks_model:
-        run, progress, state = secrets.token_hex(8), 0, secrets.token_bytes(16)
-    elif position.history is not None:
-        run, saved_progress, saved_batches, size = position.history
+    digest = start.digest
+    if start.lost is not None:
+        run, progress = start.lost.run or secrets.token_hex(8), start.lost.batches
+        digest = secrets.token_bytes(16)
+    elif saved.get("history") is not None:
+        run, saved_progress, saved_batches, size = saved["history"]
         if size == launch.world_size:
             progress, batches = saved_progress, saved_batches
-    feeds = json.loads(position.state())["feeds"]
-    starts = {name: one["used"] for name, one in feeds.items() if "used" in one}
-    digest = hashlib.blake2b(state, digest_size=16).digest()
-    return Ledger(batches, position.step, starts), Position(run, digest, progress)
+    if start.is_saved:  # also after only one round, it has trained
+        progress = max(progress, 1)
+    starts = {name: one["used"] for name, one in saved["feeds"].items() if "used" in one}
+    return Ledger(batches, start.step, starts), Position(run, digest, progress)
 
 
 def _describe_run(launch: LaunchSettings) -> str:
@@ -88,10 +111,11 @@ def _describe_run(launch: LaunchSettings) -> str:
         "nproc_per_node of the host file's machines": launch.processes,
         "--min-replicas": launch.min_replicas,
     }
-    return f"offbeat {version('offbeat')}\n{_join_lines(settings)}"
+    return f"offbeat {version('offbeat')}\n{join_lines(settings)}"
 
 
-def _describe_stage(setup: Setup, position: RunPosition) -> str:
+def describe_stage(setup: Setup, position: RunPosition) -> dict[str, str]:
+    """Return the settings in which the machines of a stage must agree."""
     parameters = setup.parameters
     tensors = parameters.trainable | parameters.frozen
     shapes = repr([(name, tuple(p.shape)) for name, p in tensors.items()]).encode()
@@ -104,8 +128,9 @@ def _describe_stage(setup: Setup, position: RunPosition) -> str:
         "balance": setup.is_balanced,
         **{key: setup.settings[key] for key in COMPARED},
     }
-    return _join_lines(settings)
+    return {key: str(value) for key, value in settings.items()}
 
 
-def _join_lines(settings: Mapping[str, object]) -> str:
+def join_lines(settings: Mapping[str, object]) -> str:
+    """Return settings as the text that peers compare."""
     return "\n".join(f"{key} = {value}" for key, value in settings.items())

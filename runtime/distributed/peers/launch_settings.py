@@ -7,6 +7,7 @@ import msgspec
 VARIABLE = "OFFBEAT_LAUNCH"
 TIMEOUT_S = 10.0
 HANG_TIMEOUT_S = 300.0
+SAVE_EVERY_S = 300.0
 
 
 class LaunchSettings(msgspec.Struct, frozen=True):
@@ -24,6 +25,8 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     metrics: str = ""
     timeout_s: float = TIMEOUT_S
     hang_timeout_s: float = HANG_TIMEOUT_S
+    save_every_s: float = SAVE_EVERY_S
+    scratch: str = ""  # a folder that lasts as long as the supervisor
 
     @property
     def name(self) -> str:

@@ -60,10 +60,13 @@ class MemberNote(msgspec.Struct, array_like=True):
     wants: dict[str, int]  # how many batches of each sampler to reserve for it
     place: Place = (0, 0)
     posting: Posting | None = None
+    restarting: list[int] = []  # the absent machines whose scripts it takes to have crashed
+    has_spare: bool = False  # a sound model, also if it has given that up or is rejected now
     # Of its update:
     batches: float = 0  # of all its processes; with ``balance``, a share may be a part of one
     used: dict[str, list[int]] = {}
-    fault: str = ""
+    fault: str = ""  # why it must give up its model
+    is_left_out: bool = False  # whether a gradient was not finite, and is not in the update
     fingerprint: Fingerprint | None = None
     distance: Distance | None = None
     update: RoundNote = msgspec.field(default_factory=RoundNote)
@@ -81,7 +84,8 @@ class Ledger(msgspec.Struct):
     fingerprints: dict[int, dict[int, Fingerprint]] = {}  # by version and machine
     statuses: dict[int, RankStatus] = {}  # the last of each machine that has ever been a member
     members: list[int] = []
-    sources: list[int] = []  # those of them that could send a snapshot soon
+    holders: list[int] = []  # those of them that have the model
+    sources: list[int] = []  # those holders that could send a snapshot soon
     postings: dict[int, Posting] = {}  # that wait for other machines
     gathered: list[Gathered] = []
     stop_step: int = NEVER
@@ -121,6 +125,7 @@ class Ledger(msgspec.Struct):
         holders = {
             node: one for node, one in notes.items() if one.has_model and node not in rejected
         }
+        self.holders = list(holders)
         self.sources = [node for node, one in holders.items() if not one.is_overdue]
         for node, note in notes.items():
             self.statuses[node] = note.status
@@ -143,7 +148,7 @@ class Ledger(msgspec.Struct):
         is_closed = any(note.is_closed for note in notes.values())
         self.has_ended |= is_closed and (
             all((one.is_closed and one.has_model) or one.is_overdue for one in notes.values())
-            or all(note.has_exited for note in holders.values())
+            or all(note.has_exited for note in holders.values() or notes.values())
         )
 
     def find_gathered(self, posting: Posting) -> Gathered | None:
@@ -178,13 +183,18 @@ class Ledger(msgspec.Struct):
     def _deal_batches(
         self, name: str, notes: Mapping[int, MemberNote], processes: Sequence[int]
     ) -> None:
-        """Reserve the lowest free numbers in turn. Those of a lost machine are free again."""
+        """Reserve the lowest free numbers in turn. Those of a lost machine are free again.
+
+        But a machine that has crashed keeps its batches, since one of them may be the cause.
+        """
         done = {batch for note in notes.values() for batch in note.used.get(name, ())}
         used = merge_ranges([*self.used.get(name, ()), *((batch, batch + 1) for batch in done)])
         self.used = self.used | {name: used}  # a script may still read the earlier one
         before = self.reserved.get(name, {})
+        owners = {*notes, *(node for note in notes.values() for node in note.restarting)}
         reserved = self.reserved[name] = {
-            node: [batch for batch in before.get(node, ()) if batch not in done] for node in notes
+            node: [batch for batch in before.get(node, ()) if batch not in done]
+            for node in sorted(owners)
         }
         taken = {batch for own in reserved.values() for batch in own}
         free = (batch for batch in _iterate_gaps(used) if batch not in taken)

@@ -4,18 +4,23 @@ It has no model and no socket. The script and the thread hold the mailbox's lock
 """
 
 import logging
+import math
+import secrets
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from statistics import median_high
 from typing import Any, NamedTuple
 
 import msgspec
+import numpy as np
+from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
-from offbeat.core.errors import ComputeError, Diverged
+from offbeat.core import system
+from offbeat.core.errors import Diverged, PeerError
 from offbeat.core.tensors import is_finite
-from offbeat.runtime.distributed.data.sampler import Ranges
+from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, unpack_rounds
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.ledger import (
     NEVER,
@@ -30,10 +35,11 @@ from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import Updates
+from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state, map_file
 from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint
 from offbeat.runtime.gossip.quorum.healing import Healer
 from offbeat.runtime.gossip.quorum.rounds import RoundResult, decode_item
-from offbeat.runtime.gossip.quorum.snapshots import Snapshot
+from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange, SnapshotRequest
 from offbeat.runtime.gossip.quorum.views import Position
 
 log = logging.getLogger("offbeat")
@@ -41,6 +47,9 @@ log = logging.getLogger("offbeat")
 SLOW_FACTOR = 10  # times its usual batch, within which a machine is only slow
 TIMED_BATCHES = 5
 MAX_EVENTS = 1000  # that wait for a log which may never come
+MAX_CHUNK_BYTES = 2**24
+MAX_WANTED_BATCHES = 2**20
+NOT_FINITE = "its values are not finite"
 
 
 class TakenBatch(NamedTuple):
@@ -52,26 +61,23 @@ class TakenBatch(NamedTuple):
     share: float  # its micro-batches, as a multiple of those without ``balance``
 
 
+class Damage(IntEnum):
+    """What a fault has made useless."""
+
+    NOTHING = 0
+    GRADIENT = 1
+    LOCAL_STEPS = 2  # with the optimiser's state, but the shared model is sound
+    MODEL = 3
+
+
 class HandoverLabel(NamedTuple):
     """What the other machines learn about a handover."""
 
     fingerprint: Fingerprint | None = None
     distance: Distance | None = None
     fault: str = ""
+    damage: Damage = Damage.NOTHING
     batches: int = 0  # the taken ones that it accounts for
-
-
-class AppliedRound(NamedTuple):
-    """A round as the script applies it, with those fields of the ledger that belong to a model."""
-
-    position: Position
-    batches: float
-    met: int
-    version: int
-    starts: dict[str, Ranges]
-    used: dict[str, Ranges]
-    mean: Array | None = None
-    detail: Any = None
 
 
 @dataclass
@@ -87,7 +93,8 @@ class ScriptRequests:
         meeting: The last step at which it has waited for all batches before it.
         place: Where it is.
         posting: What it wants to gather there.
-        is_healing: Whether it is waiting for a peer's model.
+        waiting_s: Since when it has been waiting for the rounds; inf if it is not.
+        snapshot: What it asks a peer for, while it is waiting for that peer's model.
         is_loading: Whether it is loading that.
     """
 
@@ -100,7 +107,8 @@ class ScriptRequests:
     meeting: int = 0
     place: Place = (0, 0)
     posting: Posting | None = None
-    is_healing: bool = False
+    waiting_s: float = math.inf
+    snapshot: SnapshotRequest | None = None
     is_loading: bool = False
     is_closed: bool = False
     has_exited: bool = False
@@ -108,12 +116,18 @@ class ScriptRequests:
 
 
 class RunMember:
-    """The ``Participant`` of a training loop. No snapshot's chunk is longer than ``max_bytes``.
+    """The ``Participant`` of a training loop. It starts at ``position``, with this ``ledger``.
 
     Attributes:
         healer: Knows whether the machine has a model. Its results are the mailbox's outcomes.
         requests: What its script asks for.
+        model_round: The last round that its own model has; None if it has no sound model.
+        notes: Those of the last round.
+        round_s: The time between the last two rounds.
         reasons: Why machines have left.
+        restarting: Until when those that have crashed keep their batches.
+        is_restoring: Whether the run has gone back to its model, and its script has yet to see it.
+        is_paused: Whether there have been no rounds for a while, for want of machines.
         events: For the run's log: what happened, to whom, why, and at which step.
     """
 
@@ -124,7 +138,6 @@ class RunMember:
         updates: Updates,
         ledger: Ledger,
         position: Position,
-        max_bytes: int,
     ) -> None:
         self._launch = launch
         self._me = launch.index
@@ -133,12 +146,19 @@ class RunMember:
         self.ledger = ledger
         self.position = position
         self.requests = ScriptRequests(RankStatus(run_step=ledger.met), mailbox.ended_s)
-        self.healer: Healer[AppliedRound] = Healer(mailbox.outcomes, position, max_bytes)
+        self.max_chunk_bytes = MAX_CHUNK_BYTES
+        snapshots = SnapshotExchange(MAX_CHUNK_BYTES, system.open_anonymous_file)
+        self.healer = Healer[AppliedRound](mailbox.outcomes, position, snapshots, mailbox.max_means)
+        self.model_round: AppliedRound | None = self.describe_round()
+        self.notes: dict[int, MemberNote] = {}
+        self.round_s = 0.0
+        self.restarting: dict[int, float] = {}
+        self.is_paused = False
+        self.is_restoring = False
         self.reasons: dict[int, str] = {}
         self.events: deque[tuple[str, str, str, int]] = deque(maxlen=MAX_EVENTS)
         self._result: RoundResult | None = None
         self._is_rejected = False  # in that round
-        self._healing_start = self.describe_round()
         self._earlier: list[RankStatus] | None = None  # of this machine's last process, if any
 
     @property
@@ -190,25 +210,42 @@ class RunMember:
         handovers = self.mailbox.handovers
         count = len(self.requests.batches) - _count_batches(handovers)
         count = max(count - is_partial, 0)
-        if self.has_model and (count or handover.payload is not None or label.fault):
+        is_void = self.is_restoring or not self.has_model
+        if not is_void and (count or handover.payload is not None or label.fault):
             handovers.append(handover._replace(label=label._replace(batches=count)))
 
-    def take_snapshot(self) -> tuple[Snapshot, AppliedRound] | None:
-        """Ask for a peer's model. Once it is there, return it with the last round that it has."""
+    def take_outcome(self) -> AppliedRound:
+        """Return the oldest round that the model lacks, which the script applies now."""
+        outcome = self.healer.take_result()
+        self.is_restoring &= not outcome.is_restored
+        if self.model_round is not None:
+            self.model_round = outcome._replace(mean=None, detail=None)
+        return outcome
+
+    def take_snapshot(self, request: SnapshotRequest) -> Snapshot | None:
+        """Ask for a peer's state, and return it once it is there. Call ``finish_loading`` then."""
         requests = self.requests
-        if not requests.is_healing:  # only from now on does it store the rounds
-            requests.is_healing = True
+        if requests.snapshot is None:  # only from now on does it store the rounds
+            requests.snapshot = request
             self.healer.drop_model(self.position)
-            self._healing_start = self.describe_round()
         if (taken := self.healer.take_snapshot()) is None:
             return None
-        requests.is_healing, requests.is_loading = False, True
-        snapshot, replaced = taken
-        return snapshot, [self._healing_start, *replaced][-1]._replace(mean=None, detail=None)
+        requests.snapshot, requests.is_loading, self.model_round = None, True, None
+        backlog = [
+            one
+            for part in taken[1:]
+            for one in unpack_rounds(map_file(system.find_file_path(part.data)))
+        ]
+        self.mailbox.outcomes.extendleft(reversed(backlog))
+        return taken[0]
+
+    def finish_loading(self, outcome: AppliedRound) -> None:
+        """Note that the script has loaded a peer's model, whose last round is ``outcome``."""
+        self.requests.is_loading, self.model_round = False, outcome
 
     def _drop_model(self) -> None:
         self.healer.drop_model(self.position)
-        self.requests.is_healing = False
+        self.requests.snapshot, self.is_restoring = None, False
         self.requests.batches.clear()
         self.mailbox.handovers.clear()
         self.mailbox.sent, self.mailbox.is_sending = 0, False
@@ -263,6 +300,8 @@ class RunMember:
             dict(requests.wants),
             requests.place,
             None if posting == ledger.postings.get(self._me) else posting,
+            [node for node, end_s in sorted(self.restarting.items()) if now_s < end_s],
+            self.model_round is not None,
             batches=shares * self._launch.processes[self._me],
             update=update,
         )
@@ -271,7 +310,9 @@ class RunMember:
         for label in (handover.label for handover in handovers):
             note.fingerprint = label.fingerprint or note.fingerprint
             note.distance = label.distance or note.distance
-            note.fault = label.fault or note.fault
+            note.is_left_out |= label.damage is Damage.GRADIENT
+            note.fault = label.fault if label.damage > Damage.GRADIENT else note.fault
+            note.has_spare &= label.damage is not Damage.MODEL
         if note.fingerprint and self.healer.is_new_copy:
             note.fingerprint = msgspec.structs.replace(note.fingerprint, is_new_copy=True)
         return note
@@ -283,6 +324,16 @@ class RunMember:
     def count_work(self) -> int:
         """Return the batches that the run has trained on."""
         return int(self.ledger.batches)
+
+    def check_note(self, note: bytes) -> None:
+        """Raise PeerError if another machine's note cannot be used."""
+        one, size = decode_item(note, MemberNote), len(self._launch.names)
+        report = one.update.report
+        has_report = not report or len(report) in self.updates.report_lengths
+        has_counts = 0 <= one.batches < NEVER and sum(one.wants.values()) <= MAX_WANTED_BATCHES
+        has_nodes = all(0 <= node < size for node in one.restarting)
+        if not (has_report and has_counts and has_nodes) or any(map(math.isnan, report)):
+            raise PeerError("a note has numbers that no script can have sent")
 
     def find_rejected(self, notes: Mapping[int, bytes]) -> Collection[int]:
         """Return the machines whose values are left out."""
@@ -299,7 +350,7 @@ class RunMember:
         """Whether ``take_round`` has one."""
         return self._result is not None
 
-    def take_round(self) -> FinishedRound:
+    def take_round(self, now_s: float) -> FinishedRound:
         """Add the round that has ended to the ledger, and return it."""
         result, self._result = self._result, None
         assert result is not None
@@ -313,7 +364,10 @@ class RunMember:
         ledger.add_postings(notes, result.position.digest)
         self._report_changes(members, notes, rejected)
         del self.requests.batches[: _count_batches(self.mailbox.handovers[: self.mailbox.sent])]
-        self._is_rejected = self._me in rejected
+        self.notes, self._is_rejected = notes, self._me in rejected
+        if self._is_rejected and not (notes[self._me].fault and notes[self._me].has_spare):
+            self.model_round = None
+        self.round_s = now_s - self.mailbox.ended_s
         self.healer.is_new_copy &= notes[self._me].fingerprint is None
         active = {node for node, note in notes.items() if not note.is_closed} - rejected.keys()
         return FinishedRound(
@@ -330,8 +384,10 @@ class RunMember:
         mean, detail = step or (None, None)
         if self._is_rejected or (self.has_model and mean is not None and self.mailbox.is_full):
             self._drop_model()  # far behind, it is faster to copy a model than to catch up
-        if self.has_model or self.requests.is_healing:
-            self.mailbox.outcomes.append(self.describe_round()._replace(mean=mean, detail=detail))
+        if self.has_model or self.requests.snapshot is not None:
+            is_left_out = self.notes[self._me].is_left_out
+            outcome = self.describe_round()._replace(is_left_out=is_left_out)
+            self.mailbox.outcomes.append(outcome._replace(mean=mean, detail=detail))
 
     def _report_changes(
         self, before: list[int], notes: Mapping[int, MemberNote], rejected: Mapping[int, str]
@@ -339,29 +395,91 @@ class RunMember:
         for node in sorted(set(before) - notes.keys()):
             self.add_event("left", node, self.reasons.get(node, "it cannot reach all others"))
         for node in sorted(notes.keys() - set(before)):
+            self.restarting.pop(node, None)
             self.add_event("joined", node, "" if notes[node].has_model else "it copies the model")
-        for node, why in rejected.items():
-            self.add_event("rejected", node, f"{why}. It continues from a peer's model.")
-        if any(note.has_model and node not in rejected for node, note in notes.items()):
-            return
-        if not rejected:
-            raise ComputeError("no machine has the model. Start all again from a checkpoint.")
-        raise Diverged(
-            f"at step {self.run_step}, every machine was rejected: {min(rejected.values())}. "
-            "Correct the script or lower its learning rate, and resume from a checkpoint."
-        )
-
-    def dump_shared_state(self) -> bytes:
-        """Return the ledger, and the method's part."""
-        return msgspec.msgpack.encode((self.position, self.ledger, self.updates.dump_state()))
-
-    def load_shared_state(self, state: bytes) -> None:
-        """Continue another machine's history, without a model."""
-        with self.mailbox.changed:
-            self.position, self.ledger, of_method = decode_item(
-                state, tuple[Position, Ledger, bytes]
+        for node, note in notes.items():
+            if node in rejected:
+                self.add_event(
+                    "rejected", node, f"{rejected[node]}. It continues from a peer's model."
+                )
+            elif note.is_left_out:
+                self.add_event("rejected", node, f"{NOT_FINITE}. That gradient is left out.")
+        others = [note for node, note in notes.items() if node not in rejected or note.fault]
+        if rejected and not any(
+            note.has_spare or (note.has_model and not note.fault) for note in others
+        ):
+            raise Diverged(
+                f"at step {self.run_step}, every machine was rejected: {min(rejected.values())}. "
+                "Correct the script or lower its learning rate, and resume from a checkpoint."
             )
-            self.updates.load_state(of_method)
+
+    @property
+    def has_lost_all_models(self) -> bool:
+        """Whether no member of the last round can go on without copying a model."""
+        return not self.ledger.holders
+
+    @property
+    def spare(self) -> Position | None:
+        """While it has no model, the position of the one that it has given up."""
+        return None if self.has_model or self.model_round is None else self.model_round.position
+
+    def restore_spare(self) -> Position:
+        """Take the run back to this machine's model, and return a new position for that."""
+        with self.mailbox.changed:
+            own, ledger = self.model_round, self.ledger
+            assert own is not None
+            ledger.batches, ledger.met, ledger.starts, ledger.used = (
+                own.batches,
+                own.met,
+                own.starts,
+                own.used,
+            )
+            ledger.reserved, ledger.fingerprints = {}, {}
+            digest = secrets.token_bytes(16)
+            self.position = Position(
+                own.position.run, digest, own.position.progress, self.position.rounds + 1
+            )
+            self._drop_model()
+            self.healer.adopt_model(self.position)
+            self.is_restoring, self.mailbox.rounds = True, self.position.rounds
+            self.mailbox.outcomes.append(self.describe_round()._replace(is_restored=True))
+            self.mailbox.changed.notify_all()
+            text = "no machine has a later model, so the run continues from that of %s at step %d"
+            log.warning(text, self._launch.name, own.batches // self._launch.world_size)
+        return self.position
+
+    def describe_wait(self) -> str:
+        """Return the machines for which the script waits while the rounds go on, and why."""
+        requests, notes = self.requests, self.notes
+        if requests.meeting > self.ledger.met:
+            nodes = [node for node, one in notes.items() if one.next_step < requests.meeting]
+            what = f"finish the batches before step {requests.meeting}"
+        elif posting := self._find_open_posting():
+            nodes = [node for node, one in notes.items() if one.place < posting.place]
+            what = "reach this place of the script"
+        elif requests.is_closed:
+            nodes = [node for node, one in notes.items() if not (one.is_closed and one.has_model)]
+            what = "end the run"
+        else:
+            nodes = self.updates.list_missing([node for node in notes if not notes[node].is_closed])
+            what = "send a gradient or an update"
+        names = ", ".join(self._launch.names[node] for node in nodes if node != self._me)
+        return f"{names or 'the others'} to {what}"
+
+    def dump_shared_state(self) -> NDArray[np.uint8]:
+        """Return the ledger, and the method's part."""
+        own = msgspec.msgpack.encode((self.position, self.ledger))
+        return encode_state((own, self.updates.dump_state()))
+
+    def load_shared_state(self, state: Any) -> None:
+        """Continue another machine's history, without a model."""
+        parts = decode_state(state)
+        if not (isinstance(parts, tuple) and len(parts) == 2):
+            raise PeerError("the shared state is incomplete")
+        with self.mailbox.changed:
+            position, ledger = decode_item(parts[0], tuple[Position, Ledger])
+            self.updates.load_state(parts[1])
+            self.position, self.ledger = position, ledger
             self._drop_model()
             self.mailbox.rounds = self.position.rounds
             self.mailbox.changed.notify_all()

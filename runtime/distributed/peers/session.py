@@ -1,4 +1,4 @@
-"""The script's side of a machine: it joins, applies the rounds, gives and takes models, and leaves.
+"""The script's side of a machine: it joins, applies the rounds, serves its peers, and leaves.
 
 Only the machine's first process has the ``RunMember`` and the thread. It decides, and all act.
 """
@@ -11,38 +11,43 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from torch import Tensor
 
+from offbeat.core import system
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round
 from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
-from offbeat.runtime.distributed.peers.joining import connect_machine
+from offbeat.runtime.distributed.peers.joining import Start, connect_machine, join_lines
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.ledger import NEVER, Distance, Gathered, Posting
+from offbeat.runtime.distributed.peers.machine_files import CopyFailed, pack_state
+from offbeat.runtime.distributed.peers.machine_state import MachineState
 from offbeat.runtime.distributed.peers.member import (
-    AppliedRound,
+    NOT_FINITE,
+    Damage,
     HandoverLabel,
     RunMember,
     ScriptRequests,
 )
-from offbeat.runtime.distributed.peers.stages import StageIsOver, history
+from offbeat.runtime.distributed.peers.stages import StageInfo, StageIsOver, history
 from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, choose_queue_limit
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.script_state import ScriptState
-from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
-from offbeat.runtime.gossip.quorum.snapshots import Snapshot
+from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
+from offbeat.runtime.gossip.quorum.healing import OpenRequest
+from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest
 
 log = logging.getLogger("offbeat")
 
@@ -52,7 +57,7 @@ INTERRUPTED = 130
 PAUSE_S = 0.1  # after which a waiting process looks at signals, and tells the others
 LEAVE_S = 10.0  # from SIGTERM until it leaves also with an update that no round has
 LONG_SHARE = 0.1  # of the model's norm, from which on an update may be corrupt
-NOT_FINITE = "its values are not finite"
+MAX_BAD_UPDATES = 5  # that are not finite, in a row, before the model counts as their cause
 EDITED = "its weights were changed outside the optimiser's step"
 
 
@@ -62,18 +67,30 @@ class Duty(Enum):
     APPLY = auto()
     SERVE = auto()
     LOAD = auto()
+    RESUME = auto()
+    SAVE = auto()
     WAIT = auto()
     RETURN = auto()
     SKIP = auto()
     LEAVE = auto()
 
 
+class Wait(NamedTuple):
+    """One call of ``PeerSession.wait``. The model stops at a meeting from step ``limit`` on."""
+
+    decide: Callable[[], Any]
+    limit: int
+    is_turn: bool
+    began_s: float
+
+
 class PeerSession:
     """The ``Rounds`` of one machine in one stage. All its processes must make each call.
 
     Attributes:
-        applied: The last round that the model has.
-        turn_step: The last step of the run in which the model has had a batch.
+        state: What it copies, saves and loads.
+        has_dealt: Whether the script has begun a step of the run.
+        is_lock_step: Whether its steps wait for every live machine.
         terminated_s: When SIGTERM came; inf if it has not.
         is_over: Whether the machine has left.
         is_skipped: Whether that is because the others are in a later stage.
@@ -82,7 +99,6 @@ class PeerSession:
 
     carries_edits = False
     member: RunMember
-    applied: AppliedRound
     _exchange: PeerExchange
     _updates: Updates
 
@@ -97,29 +113,37 @@ class PeerSession:
     ) -> None:
         self.launch = launch
         self.method = method
-        self._setup = setup
         self._connection = connection
         self._position = position
         self.island = island = MachineProcesses(setup.parameters)
-        self.script = ScriptState(setup.parameters, optimizers, position)
+        self.state = MachineState(launch, setup, island, optimizers, position, method)
+        self.script = self.state.script
         self.replicas, self.index, self.weight = len(launch.names), launch.index, island.size
         self.shapes = island.shapes
         self.zeros: Array = island.zeros
         limit = choose_queue_limit(island.zeros.nbytes // setup.fragments)
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
         self.free_s = time.monotonic()
-        self.has_started = self.is_over = self.is_skipped = self.is_in_batch = False
+        self.has_started = self.is_over = self.is_skipped = False
+        self.has_dealt = self.is_lock_step = False
         self.knows_rank = False  # whether the script has asked for it
-        self.turn_step = -1
         self.round_batches: float = launch.world_size  # of all machines, in the last step
         self.terminated_s = math.inf
         self.on_leave: list[Callable[[bool], None]] = []
         self._is_outside_loop = False
         self._place = 0, 0
         self._mean: Any = None  # of the round that the first process has just taken
+        self._snapshot: Snapshot | None = None  # likewise
+        self._served: list[OpenRequest] = []  # the requests that it is about to answer
+        self._bad_updates = 0  # in a row
 
     def use_updates(self, updates: Updates) -> None:
         self._updates = updates
+
+    @property
+    def applied(self) -> AppliedRound:
+        """The last round that the model has."""
+        return self.state.applied
 
     @property
     def version(self) -> int:
@@ -135,35 +159,28 @@ class PeerSession:
         position.stage = history.count
         history.count += 1
         self._is_outside_loop = True
-        self.turn_step = position.step - 1
-        self.method.load_shared(None)
-        state = self._read_state()
-        self.applied = self.island.share(lambda: self._connect(state))
-        state.clear()
+        start, later_ends = self.state.prepare_start()
+        self.state.set_applied(self.island.share(lambda: self._connect(start)), is_start=True)
         self.has_started = True
+        if later_ends is not None:
+            self._skip_stage(later_ends)
         self.wait(lambda: self._exchange.has_joined or None)
         history.lacks_model = self.is_skipped
         self._is_outside_loop = False
 
-    def _connect(self, state: dict[str, Any]) -> AppliedRound:
+    def _connect(self, start: Start) -> AppliedRound:
         self.mailbox.ended_s = time.monotonic()
-        parts = self._setup, self._position, self.island, self.mailbox, self._updates
-        self.member, self._exchange = connect_machine(self.launch, *parts, encode_state(state))
+        settings, files = join_lines(self.state.settings), self.state.files
+        stage = StageInfo(self._position.stage or 0, settings, dict(history.ends))
+        parts = stage, self.island, self.mailbox, self._updates, start
+        self.member, self._exchange = connect_machine(
+            self.launch, *parts, lambda: files.has_own_state
+        )
         first_round = self.member.describe_round()
         self._thread = RoundThread(self.mailbox, self._updates, self._exchange)
         self._thread.start()
         atexit.register(self._leave_at_exit)
         return first_round
-
-    @property
-    def _knows_step(self) -> bool:
-        return self._is_outside_loop or self._position.is_in_step
-
-    def _read_state(self) -> dict[str, Any]:
-        # In a batch, it serves a copy only before the batch has changed the model.
-        turn_step = self.turn_step - self.is_in_batch
-        method = {"method": self.method.read_shared(), "keys": sorted(self.method.state_keys)}
-        return self.script.read(self._knows_step) | method | {"turn": turn_step}
 
     # -- Handing over ----------------------------------------------------------------------------
 
@@ -191,7 +208,7 @@ class PeerSession:
         return own * self.island.size
 
     def expect_batch(self, has_batch: bool) -> None:
-        self.is_in_batch, self.free_s = has_batch, time.monotonic()
+        self.state.is_in_batch, self.free_s = has_batch, time.monotonic()
         self.mailbox.batch_began_s = self.free_s if has_batch else None
 
     def collect(self, vector: Array) -> Array:
@@ -203,16 +220,17 @@ class PeerSession:
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         label = HandoverLabel() if source is None else self._examine(source)
-        handover = Handover() if label.fault else handover
+        if source is not None and label.fault:
+            handover = Handover(source.replacement if label.damage is Damage.GRADIENT else None)
         return self._add_handover(handover, label, source is not None and source.is_partial)
 
     def report_edit(self) -> None:
-        self._add_handover(Handover(), HandoverLabel(fault=EDITED))
+        self._add_handover(Handover(), HandoverLabel(fault=EDITED, damage=Damage.MODEL))
 
     def _add_handover(
         self, handover: Handover, label: HandoverLabel, is_partial: bool = False
     ) -> int:
-        if self.island.rank or self.is_over:
+        if self.island.rank or self.is_over or self.script.pending is not None:
             return 0
         with self.mailbox.changed:
             self.member.hand_over(handover, label, is_partial)
@@ -230,8 +248,12 @@ class PeerSession:
             has_finite_values = math.isfinite(norm)
         else:
             has_finite_values = values is None or bool(island.rank) or is_finite(values)
-        if not (has_finite_values and math.isfinite(fingerprint.total)):
-            return HandoverLabel(fault=NOT_FINITE)
+        self._bad_updates = 0 if has_finite_values else self._bad_updates + 1
+        if self._bad_updates >= MAX_BAD_UPDATES or not math.isfinite(fingerprint.total):
+            return HandoverLabel(fault=NOT_FINITE, damage=Damage.MODEL)
+        if not has_finite_values:
+            damage = Damage.LOCAL_STEPS if source.local_steps else Damage.GRADIENT
+            return HandoverLabel(fault=NOT_FINITE, damage=damage)
         return HandoverLabel(fingerprint, distance)
 
     def hurry(self) -> None:
@@ -248,21 +270,25 @@ class PeerSession:
         self.free_s = time.monotonic()
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
-        self.wait(lambda: is_done() or None, is_for_batch=True)
+        self.wait(lambda: is_done() or self.script.pending is not None or None, is_for_batch=True)
 
     def apply_alone(self, is_done: Callable[[], bool]) -> None:
         """Do nothing, since a machine saves only after a meeting."""
 
-    def wait(self, decide: Callable[[], T | None], is_for_batch: bool = False) -> T | None:
+    def wait(
+        self, decide: Callable[[], T | None], is_for_batch: bool = False, is_turn: bool = False
+    ) -> T | None:
         """Apply rounds and serve peers, until ``decide`` returns a value in the first process.
 
         Unless that ``is_for_batch``, the model stops at a meeting which the script has yet to
-        reach, so all machines evaluate and save the same. Return None once there are no rounds.
+        reach, so all machines evaluate and save the same. It ``is_turn`` if the script is about to
+        take a batch or to end, where a pending state is loaded. Return None once it has left.
         """
         position = self._position
         limit = NEVER if is_for_batch else position.step + position.is_in_step
+        wait = Wait(decide, limit, is_turn, time.monotonic())
         while self.has_started and not self.is_over:
-            duty, value = self.island.share(lambda: self._choose_duty(decide, limit))
+            duty, value = self.island.share(lambda: self._choose_duty(wait))
             if duty is Duty.APPLY:
                 self._apply(*value)
                 continue
@@ -270,76 +296,159 @@ class PeerSession:
             if duty is Duty.RETURN:
                 return value
             if duty is Duty.SERVE:
-                self._serve()
+                self._serve(value)
             elif duty is Duty.LOAD:
-                self._load(*value)
+                self._load(value, is_turn)
+            elif duty is Duty.RESUME:
+                self.state.resume()
+            elif duty is Duty.SAVE:
+                self.state.save(in_background=True)
             elif duty is Duty.SKIP:
                 self._skip_stage(value)
             elif duty is Duty.LEAVE:
-                self.leave("it has received SIGTERM")
+                self.leave_for_sigterm()
         return None
 
-    def _choose_duty(self, decide: Callable[[], Any], limit: int) -> tuple[Duty, Any]:
-        member, mailbox = self.member, self.mailbox
+    def _choose_duty(self, wait: Wait) -> tuple[Duty, Any]:
+        member, mailbox, script = self.member, self.mailbox, self.script
         with mailbox.changed:
             member.requests.seen_s = now_s = time.monotonic()
-            member.requests.is_loading = False
-            # A snapshot from a meeting has no step to jump to, so it is the last resort.
-            may_serve = self._knows_step or now_s > mailbox.ended_s + self.launch.timeout_s
+            member.requests.waiting_s = math.inf
             self._connection.counts["bytes"] = self._exchange.links.bytes_sent
             if isinstance(mailbox.failure, StageIsOver):
                 return Duty.SKIP, mailbox.failure.later.ends
             if mailbox.failure is not None:
                 raise mailbox.failure
             if not member.has_model:
-                if (taken := member.take_snapshot()) is not None:
-                    return Duty.LOAD, (taken[0].data, taken[1])
-                if member.ledger.has_ended:
-                    raise ComputeError("the run has ended before this machine had its model.")
-                if self.terminated_s < math.inf:
-                    raise SystemExit(INTERRUPTED)  # it has nothing to save
-                self._exchange.wake()
-            elif mailbox.outcomes and self.applied.met < limit:
-                outcome = member.healer.take_result()
+                if (path := self._fetch_snapshot()) is not None:
+                    return Duty.LOAD, path
+            elif (
+                script.pending and wait.is_turn and (self._is_outside_loop or not script.is_behind)
+            ):
+                return Duty.RESUME, None
+            elif mailbox.outcomes and not script.pending and self.applied.met < wait.limit:
+                outcome = member.take_outcome()
                 self._mean, size = outcome.mean, 0 if outcome.mean is None else len(outcome.mean)
                 return Duty.APPLY, (outcome._replace(mean=None), size)
-            elif may_serve and member.healer.is_snapshot_wanted and self.method.can_be_copied:
-                return Duty.SERVE, None
-            elif (value := decide()) is not None or member.ledger.has_ended:
+            elif served := self._choose_requests(now_s, wait.began_s):
+                self._served = served
+                return Duty.SERVE, None if served[0].results is not None else served[
+                    0
+                ].request.frozen
+            elif self._is_save_due(now_s, wait.is_turn):
+                return Duty.SAVE, None
+            elif (value := wait.decide()) is not None or member.ledger.has_ended:
                 return Duty.RETURN, value
             if now_s > self.terminated_s + LEAVE_S:
                 return Duty.LEAVE, None
+            member.requests.waiting_s = wait.began_s
             mailbox.changed.wait(PAUSE_S)
             self._connection.transport.waited_s += time.monotonic() - now_s
         return Duty.WAIT, None
 
     def _apply(self, outcome: AppliedRound, size: int) -> None:
-        if outcome.version != self.applied.version:
-            mean = self.island.scatter_vector(self._mean, size) if size else None
-            self._mean = None
-            self.method.apply_mean(mean, outcome.detail)
-            self.round_batches = outcome.batches - self.applied.batches or self.round_batches
-        self._set_applied(outcome)
+        before, mean = self.applied, None
+        if size and outcome.version != before.version:
+            mean = self.island.scatter_vector(self._mean, size)
+        self._mean = None
+        if outcome.version != before.version and not outcome.is_restored:
+            self.round_batches = outcome.batches - before.batches or self.round_batches
+            if not (self.island.rank or self.method.applies_means_later):
+                with self.mailbox.changed:
+                    self.member.healer.clear_backlog()
+        self.state.apply(outcome, mean)
 
-    def _set_applied(self, outcome: AppliedRound) -> None:
-        self.applied = outcome
-        place = outcome.position
-        self._position.history = place.run, place.progress, outcome.batches, self.launch.world_size
+    # -- Copies of the state -----------------------------------------------------------------------
 
-    def _serve(self) -> None:
-        state = self._read_state()
+    def _fetch_snapshot(self) -> str | None:
+        """Ask for a peer's state, and return the path of its bytes once they have arrived."""
+        step = self._position.step if self.has_dealt else 0  # else the script can still go back
+        request = SnapshotRequest(0, step=step, frozen=self.script.model.frozen_digests)
+        self._snapshot = self.member.take_snapshot(request)
+        if self._snapshot is not None:
+            return system.find_file_path(self._snapshot.data)
+        if self.member.ledger.has_ended:
+            raise ComputeError("the run has ended before this machine had its model.")
+        if self.terminated_s < math.inf:
+            raise SystemExit(INTERRUPTED)  # its script has nothing to save
+        self._exchange.wake()
+        return None
+
+    def _load(self, path: str, is_turn: bool) -> None:
+        data = map_file(path)
+        self.island.gather(None)  # all processes have opened it
+        self._snapshot = None
+        self.state.load(decode_state(data))
         if not self.island.rank:
-            snapshot = Snapshot(self.applied.position, encode_state(state))
             with self.mailbox.changed:
-                self.member.healer.snapshots.offer(snapshot)
+                self.member.finish_loading(self.applied)
+        if is_turn and not self.script.is_behind:
+            self.script.finish_load()
+
+    def _choose_requests(self, now_s: float, began_s: float) -> list[OpenRequest]:
+        """Return requests of peers that one copy can answer now."""
+        requests = self.member.healer.list_requests()
+        if not requests or self.member.is_restoring:
+            return []
+        if backlogs := [one for one in requests if one.results is not None]:
+            return backlogs[:1]
+        # Between two steps, the script's objects may be of either. So that is the last resort.
+        is_stuck = now_s > max(self.mailbox.ended_s, began_s) + self.launch.timeout_s
+        is_outside = self._is_outside_loop or not self.has_dealt
+        is_known = is_outside or self._position.is_in_step or self.script.pending is not None
+        if not (self.method.can_be_copied and (is_known or is_stuck)):
+            return []
+        # A script cannot go back, so it gets a later step, if this one can reach that without it.
+        step = NEVER if is_stuck or is_outside or self.is_lock_step else self.script.step
+        due = [one for one in requests if one.request.step <= step]
+        return [one for one in due if one.request.frozen == due[0].request.frozen]
+
+    def _serve(self, known: dict[str, bytes] | None) -> None:
+        """Send the state without the ``known`` frozen parameters, or else a backlog of rounds."""
+        served, self._served = self._served, []
+        if known is None and self.island.rank:
+            return
+        data, why = None, ""
+        try:
+            if known is None:
+                backlog = list(map(dump_round, served[0].results or ()))
+                data = pack_state(lambda: backlog, self.island, is_alone=True)
+            else:
+                data = self.state.pack(known)
+        except CopyFailed as error:
+            why = str(error)
+        for request in served:
+            with self.mailbox.changed:
+                if why:
+                    log.warning(
+                        "%s gets no copy of the state: %s", self.launch.names[request.node], why
+                    )
+                    self.member.healer.refuse(request, why)
+                else:
+                    self.member.healer.offer(request, self.applied.position, data)
             self._exchange.wake()
 
-    def _load(self, data: bytes, outcome: AppliedRound) -> None:
-        state = decode_state(data)
-        self.script.load(state, set(state["keys"]))
-        self.method.load_shared(state["method"])
-        self.turn_step = state["turn"]
-        self._set_applied(outcome)
+    def _is_save_due(self, now_s: float, is_turn: bool) -> bool:
+        is_paused = self.member.is_paused
+        if not ((is_turn or is_paused) and self.state.files.is_save_due(now_s, is_paused)):
+            return False
+        return self._has_sound_model() and self.state.has_unsaved_progress
+
+    def _has_sound_model(self) -> bool:
+        """Return in the first process whether the model is one from which the run could go on."""
+        has_model = self._exchange.has_joined and self.member.model_round is not None
+        return has_model and self.method.can_be_copied
+
+    def _save_last_state(self, is_alone: bool) -> None:
+        """Save after it has left. Without a run folder, only a crash is a reason to."""
+
+        def is_due() -> bool:
+            self.state.files.states.wait()
+            is_wanted = is_alone or self.state.files.keeps_state
+            return is_wanted and self._has_sound_model() and self.state.has_unsaved_progress
+
+        if is_due() if is_alone else self.island.share(is_due):
+            self.state.save(in_background=False, is_alone=is_alone)
 
     # -- Meetings --------------------------------------------------------------------------------
 
@@ -363,11 +472,13 @@ class PeerSession:
                 "batches(): averaged(), synchronize(), state_dict() and close() wait for all "
                 "batches of a step. Move them behind the loop over the batches."
             )
+        if self.script.pending is not None:  # its peer had passed this place
+            return
         step = self._position.step
         self.flush()
         with self.requesting() as requests:
             requests.meeting = step
-        self.wait(lambda: self.applied.met >= step or None)
+        self.wait(lambda: self.applied.met >= step or self.script.pending is not None or None)
 
     def pass_place(self, is_last: bool = False) -> tuple[int, int]:
         """Return the script's next place before the current step, or its last, and move there."""
@@ -413,14 +524,16 @@ class PeerSession:
         self._is_outside_loop = True
         with self.requesting() as requests:
             requests.is_closed = True
-        self.wait(lambda: None, is_for_batch=True)
+        self.wait(lambda: None, is_for_batch=True, is_turn=True)
         if not self.is_over:
             history.ends[history.count - 1] = self._position.step
             self._disconnect("the run has ended")
+            self._save_last_state(is_alone=False)
+            self.state.note_attempt(has_ended=True)
         self._position.stage = history.count
 
     def close(self) -> None:
-        self.leave("its script has left the optimiser with an exception")
+        self._leave_alone("its script has left the optimiser with an exception", has_crashed=True)
 
     def _skip_stage(self, ends: dict[int, int]) -> None:
         history.ends |= ends
@@ -432,22 +545,34 @@ class PeerSession:
             "joined them, so do not save it."
         )
 
-    def _disconnect(self, why: str) -> None:
+    def _disconnect(self, why: str, has_crashed: bool = False) -> None:
         if not self.island.rank:
             atexit.unregister(self._leave_at_exit)
-            self._exchange.leave(why)
+            self._exchange.leave(why, has_crashed)
             self._thread.join()
         self.is_over = True
 
-    def leave(self, why: str) -> None:
-        """Leave now. A single process may call this."""
+    def leave_for_sigterm(self) -> None:
+        """Leave now, and save the state."""
+        if not self.is_over:
+            self._leave("it has received SIGTERM", has_crashed=False)
+            self._save_last_state(is_alone=False)
+
+    def _leave_alone(self, why: str, has_crashed: bool) -> None:
+        """Like ``leave_for_sigterm``, in a process whose machine's others may have ended."""
         if self.has_started and not self.is_over and not self.island.rank:
-            self._disconnect(why)
+            self._leave(why, has_crashed)
+            if has_crashed or self.state.files.keeps_state:
+                self._save_last_state(is_alone=True)
+        self.is_over = True
+
+    def _leave(self, why: str, has_crashed: bool) -> None:
+        self._disconnect(why, has_crashed)
+        if not self.island.rank:
             if not self.member.ledger.has_ended:
                 self.member.add_event("left", self.launch.index, why)
             for function in self.on_leave:
                 function(self.member.ledger.has_ended)
-        self.is_over = True
 
     def _leave_at_exit(self) -> None:
         """A script that has ended without ``close`` still counts towards ``min_replicas``."""
@@ -457,6 +582,7 @@ class PeerSession:
             end_s = time.monotonic() + self.launch.hang_timeout_s
             with mailbox.changed:
                 member.requests.is_closed = member.requests.has_exited = True
+                member.requests.waiting_s = time.monotonic()
                 self._exchange.wake()
                 while not (member.ledger.has_ended or mailbox.failure):
                     member.requests.seen_s = time.monotonic()
@@ -464,4 +590,5 @@ class PeerSession:
                         break
                     mailbox.outcomes.clear()
                     mailbox.changed.wait(PAUSE_S)
-        self.leave("its script has ended" if error is None else f"its script has failed: {error!r}")
+        why = "its script has ended" if error is None else f"its script has failed: {error!r}"
+        self._leave_alone(why, has_crashed=error is not None and self.terminated_s == math.inf)

@@ -7,10 +7,11 @@ the first stage again, learns that the others have left that behind, and passes 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import msgspec
 
-from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.errors import ComputeError, ConfigError, PeerError
 from offbeat.runtime.engines.zmq.links import LinkEvent, PeerLinks
 from offbeat.runtime.engines.zmq.protocol.peer import DIFFER_S, describe_difference
 from offbeat.runtime.gossip.messages import Envelope
@@ -20,6 +21,7 @@ from offbeat.runtime.gossip.quorum.rounds import decode_item
 log = logging.getLogger("offbeat")
 
 STAGE = "stage"  # the first message on each link
+PADDING = bytes(2**15)  # of that, so that a path which drops large packets never carries a round
 
 
 @dataclass
@@ -30,11 +32,13 @@ class StageHistory:
         count: Their number.
         ends: The step of the run at which each has ended, as far as it knows.
         lacks_model: Whether it has passed through the last without training.
+        folder: The machine's run folder, if it has one.
     """
 
     count: int = 0
     ends: dict[int, int] = field(default_factory=dict)
     lacks_model: bool = False
+    folder: Path | None = None
 
 
 history = StageHistory()
@@ -106,6 +110,11 @@ class StageLinks:
         """Queue messages."""
         self._links.send(sends)
 
+    def reject(self, node: int, error: PeerError) -> None:
+        """Take a link down that has brought an invalid message. No event follows for that."""
+        self._admitted.discard(node)
+        self._links.reject(node, error)
+
     def receive(self, now_s: float) -> Iterator[LinkEvent | Envelope]:
         """Yield what has arrived from the peers of this stage.
 
@@ -117,14 +126,23 @@ class StageLinks:
             if isinstance(item, LinkEvent):
                 yield from self._change_link(item)
             elif item.kind == STAGE:
-                if self._admits(item.frm, decode_item(item.items[0], StageInfo), now_s):
-                    self._admitted.add(item.frm)
-                    yield LinkEvent(item.frm, True)
+                yield from self._read_stage(item, now_s)
             elif item.frm in self._admitted:
                 yield item
         is_alone = not (self._admitted or self.is_established)
         if self._difference is not None and is_alone and now_s > self._difference[0] + DIFFER_S:
             raise ConfigError(self._difference[1])
+
+    def _read_stage(self, message: Envelope, now_s: float) -> Iterator[LinkEvent]:
+        node = message.frm
+        try:
+            theirs = decode_item(next(iter(message.items), None), StageInfo)
+        except PeerError as error:
+            self._links.reject(node, error)
+            return
+        if node not in self._admitted and self._admits(node, theirs, now_s):
+            self._admitted.add(node)
+            yield LinkEvent(node, True)
 
     def _change_link(self, event: LinkEvent) -> Iterator[LinkEvent]:
         if event.node in self._admitted:
@@ -132,7 +150,9 @@ class StageLinks:
             yield event._replace(is_up=False)
         if event.is_up:
             self._connected.add(event.node)
-            self._links.send([Send(event.node, STAGE, 0, (msgspec.msgpack.encode(self._stage),))])
+            self._links.send(
+                [Send(event.node, STAGE, 0, (msgspec.msgpack.encode(self._stage), PADDING))]
+            )
         else:
             self._connected.discard(event.node)
 

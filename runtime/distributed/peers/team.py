@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from offbeat.core.logs import Reminder
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.loop.run_position import RunPosition
@@ -80,7 +81,7 @@ class PeerTeam:
         if end > position.step and session.script.may_jump(end):
             position.step = end
             return True
-        return session.script.jump_to_step() or not has_joined
+        return session.script.jump_to_step(may_go_back=not session.has_dealt) or not has_joined
 
     def check_present(self) -> None:
         if self._session.is_over and not self._session.is_skipped:
@@ -157,7 +158,12 @@ class PeerTeam:
             island.share(claim.complete)
         has_waited = session.gather("written", b"") is not None
         end_s = time.monotonic() + (0 if has_waited else session.launch.hang_timeout_s)
+        reminder = Reminder(session.launch.timeout_s)
         while not island.share(lambda: claim.is_complete or time.monotonic() > end_s):
+            if not island.rank and reminder.due(time.monotonic()):
+                log.warning(
+                    "%s waits for the machine that writes to %s", session.launch.name, folder
+                )
             time.sleep(PAUSE_S)
         if not island.rank and not claim.is_complete:
             log.warning("%s: the machine that was to write there has not finished", folder)
@@ -187,6 +193,7 @@ class PeerTeam:
     def place_log(self, folder: Path | None, metrics: str) -> tuple[Path | None, str]:
         launch = self._session.launch
         folder = Path(launch.folder) if launch.folder else folder and folder / launch.name
+        history.folder = folder
         return folder, launch.metrics or metrics
 
     def read_statuses(self) -> list[RankStatus]:

@@ -202,6 +202,7 @@ class RunLog:
         row, last_step = self._row, int(self._written_row["step"])
         if row["step"] < last_step:
             why = f"the run had reached step {last_step:,}"
+            log.warning("%s: the run continues at step %d, but %s.", self._folder, row["step"], why)
             event = Event(row["time_s"], int(row["step"]), "all", "restarted", why)
             self._append(loop_folder.EVENTS, msgspec.structs.asdict(event))
         self._written_row = row

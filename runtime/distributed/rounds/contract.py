@@ -23,6 +23,7 @@ class UpdateSource(NamedTuple):
         local_steps: Those that a DiLoCo's update has.
         weight: The factor of their sum in it.
         is_partial: Whether other fragments still have some of those steps.
+        replacement: The payload to hand over if the values of a gradient are not finite.
     """
 
     values: Array | None
@@ -30,6 +31,7 @@ class UpdateSource(NamedTuple):
     local_steps: int = 0
     weight: float = 1.0
     is_partial: bool = False
+    replacement: Any = None
 
 
 class RoundMethod(ABC):
@@ -48,6 +50,18 @@ class RoundMethod(ABC):
     @property
     def can_be_copied(self) -> bool:
         """Whether the model and the optimisers have all of the last mean."""
+        return True
+
+    @property
+    def applies_means_later(self) -> bool:
+        """Whether a replica can also apply the means of rounds in which it has had no batch."""
+        return True
+
+    def restore_model(self) -> bool:
+        """Undo what a batch has done to the weights, and return whether they are the model's.
+
+        They are not if the script has swapped in others, as for an evaluation.
+        """
         return True
 
     @property

@@ -2,13 +2,12 @@
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import numpy as np
 
 from offbeat.core.array_types import Array
-from offbeat.core.state import deserialize_tree, serialize_tree
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import (
     BatchInfo,
@@ -20,7 +19,7 @@ from offbeat.runtime.distributed.rounds.notes import (
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer, RoundTimes, Updates
 from offbeat.runtime.gossip.node.gradient_round import MAX_UNSENT, Gradient, GradientRound, Report
 from offbeat.runtime.gossip.node.outer_round import Result
-from offbeat.runtime.gossip.quorum.rounds import Layout
+from offbeat.runtime.gossip.quorum.rounds import Layout, decode_item
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
@@ -61,6 +60,7 @@ class GradientUpdates(Updates):
         self, method: "AsyncAllReduce", replicas: int, me: int, sizes: Sequence[int], zeros: Array
     ) -> None:
         self.layouts = [Layout(method.compressor, sizes)]
+        self.report_lengths = {len(NO_REPORT)}
         self.has_mixed_weights = False
         self._method = method
         self._me = me
@@ -138,13 +138,13 @@ class GradientUpdates(Updates):
         may_join = times.requested_s < math.inf or (times.joins_early and self._has_stepped)
         return deadline_s if may_join else math.inf
 
-    def dump_state(self) -> bytes:
+    def dump_state(self) -> Any:
         tree = self._round.state() | {"contributors": {"dict": []}}
-        return msgspec.msgpack.encode((serialize_tree(tree), self._held, self._speeds))
+        return tree, msgspec.msgpack.encode((self._held, self._speeds))
 
-    def load_state(self, state: bytes) -> None:
-        kind = tuple[bytes, list[BatchInfo], dict[int, Speed]]
-        tree, self._held, self._speeds = msgspec.msgpack.decode(state, type=kind)
-        self._round.restore(deserialize_tree(tree))
+    def load_state(self, state: Any) -> None:
+        tree, rest = state
+        self._held, self._speeds = decode_item(rest, tuple[list[BatchInfo], dict[int, Speed]])
+        self._round.restore(tree)
         self._own.was_in_time = not self._round.number
         self._own.last_round = self._round.number - 1

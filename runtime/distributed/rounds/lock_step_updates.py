@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
-import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import Compressor
@@ -25,7 +24,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     merge_batches,
 )
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.quorum.rounds import Layout
+from offbeat.runtime.gossip.quorum.rounds import Layout, decode_item
 
 
 class LockStepPayload(NamedTuple):
@@ -58,12 +57,10 @@ class PartialSum(msgspec.Struct, array_like=True):
 class LockStepUpdates(Updates):
     """The rounds of the replica ``me``, for gradients with tensors of these ``sizes``."""
 
-    def __init__(
-        self, compressor: Compressor | None, me: int, sizes: Sequence[int], dtype: np.dtype
-    ) -> None:
+    def __init__(self, compressor: Compressor | None, me: int, sizes: Sequence[int]) -> None:
+        self.report_lengths = {2}
         self.layouts = [Layout(compressor, sizes)]
         self._me = me
-        self._dtype = dtype
         self._sum = PartialSum()
         self._values: NDArray | None = None
         self._last_senders: set[int] = set()  # of the last mean
@@ -71,6 +68,9 @@ class LockStepUpdates(Updates):
     @property
     def is_waiting(self) -> bool:
         return self._me in self._sum.speeds
+
+    def list_missing(self, replicas: Sequence[int]) -> list[int]:
+        return [node for node in replicas if node not in self._sum.speeds]
 
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
@@ -107,12 +107,11 @@ class LockStepUpdates(Updates):
     def find_deadline_s(self, times: RoundTimes) -> float:
         return math.inf
 
-    def dump_state(self) -> bytes:
-        values = None if self._values is None else self._values.tobytes()
-        return msgspec.msgpack.encode((self._sum, values, self._last_senders))
+    def dump_state(self) -> Any:
+        return self._values, msgspec.msgpack.encode((self._sum, self._last_senders))
 
-    def load_state(self, state: bytes) -> None:
-        kind = tuple[PartialSum, bytes | None, set[int]]
-        self._sum, values, self._last_senders = msgspec.msgpack.decode(state, type=kind)
-        self._values = None if values is None else np.frombuffer(values, self._dtype).copy()
+    def load_state(self, state: Any) -> None:
+        values, rest = state
+        self._sum, self._last_senders = decode_item(rest, tuple[PartialSum, set[int]])
+        self._values = values
         self._sum.speeds.pop(self._me, None)  # an earlier process of this machine has sent that

@@ -94,8 +94,13 @@ class RoundMailbox:
         self.ended_s = now_s
 
 
+def find_free_memory() -> int:
+    """Return the bytes of host memory that this process can still get, at most."""
+    return min([psutil.virtual_memory().available, *read_container_memory_limits()])
+
+
 def choose_queue_limit(mean_bytes: int) -> int:
     """Return how many means a rank may store for its script."""
-    free = min([psutil.virtual_memory().available, *read_container_memory_limits()])
+    free = find_free_memory()
     share = QUEUE_SHARE / int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     return min(max(int(share * free / max(mean_bytes, 1)), MIN_QUEUE), MAX_QUEUE)

@@ -2,9 +2,8 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
@@ -19,12 +18,16 @@ from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.gossip.node.deadlines import MIN_SLACK_S
 from offbeat.runtime.gossip.node.items import add_vector, compress_message, decode_items
 from offbeat.runtime.gossip.node.outer_round import warn_of_large_frames
+from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.gossip.quorum.rounds import Layout
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
 Shapes = Sequence[tuple[int, ...]]
+
+# A report has the pacer's fields, and then these:
+FRAGMENT_STEPS, REPLICA_WEIGHT = REPORT_FIELDS, REPORT_FIELDS + 1
 
 
 class OuterPayload(NamedTuple):
@@ -90,6 +93,7 @@ class OuterUpdates(Updates):
             for sizes in self._sizes
         ]
         self.layouts += warmup.layouts if warmup else []
+        self.report_lengths = {REPLICA_WEIGHT + 1, *(warmup.report_lengths if warmup else ())}
         self._frozen: dict[int, list[int]] = {}  # by replica
         self._has_encoded = False
         self.errors: list[NDArray | None] = [None] * len(fragments)
@@ -113,6 +117,9 @@ class OuterUpdates(Updates):
     @property
     def is_waiting(self) -> bool:
         return bool((warmup := self._current_warmup) and warmup.is_waiting)
+
+    def list_missing(self, replicas: Sequence[int]) -> list[int]:
+        return warmup.list_missing(replicas) if (warmup := self._current_warmup) else []
 
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
@@ -180,12 +187,11 @@ class OuterUpdates(Updates):
             return warmup.find_deadline_s(times)
         return max(self.due_s, times.requested_s) + max(self.grace_s, MIN_SLACK_S)
 
-    def dump_state(self) -> bytes:
-        warmup = self._warmup.dump_state() if self._warmup else b""
-        return msgspec.msgpack.encode((self.warmup_left, warmup))
+    def dump_state(self) -> Any:
+        return self.warmup_left, self._warmup and self._warmup.dump_state()
 
-    def load_state(self, state: bytes) -> None:
-        self.warmup_left, warmup = msgspec.msgpack.decode(state, type=tuple[int, bytes])
+    def load_state(self, state: Any) -> None:
+        self.warmup_left, warmup = state
         if self._warmup:
             self._warmup.load_state(warmup)
         self.errors = [None] * len(self.errors)

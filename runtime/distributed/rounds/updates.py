@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,11 +28,13 @@ class Updates(ABC):
 
     Attributes:
         layouts: The forms that the values of a round can have. One without sizes has no values.
+        report_lengths: Those that the report in a note can have, unless it is empty.
         late: This replica's gradients that have joined a later step.
         dropped: Those that were too old.
     """
 
     layouts: list[Layout]
+    report_lengths: set[int]
     late = dropped = 0
 
     def choose_layout(self, number: int) -> int:
@@ -51,6 +53,10 @@ class Updates(ABC):
     def is_waiting(self) -> bool:
         """Whether the script waits for further rounds, although a round has had its update."""
         return False
+
+    def list_missing(self, replicas: Sequence[int]) -> list[int]:
+        """Return those of the ``replicas`` without whose updates the next step cannot be taken."""
+        return []
 
     @abstractmethod
     def make_values(
@@ -71,11 +77,11 @@ class Updates(ABC):
         """Return when to join the next round without an update; inf for never."""
 
     @abstractmethod
-    def dump_state(self) -> bytes:
-        """Return what is equal on all replicas."""
+    def dump_state(self) -> Any:
+        """Return what is equal on all replicas, as plain values and arrays."""
 
     @abstractmethod
-    def load_state(self, state: bytes) -> None:
+    def load_state(self, state: Any) -> None:
         """Continue with what ``dump_state`` has returned on another replica."""
 
 

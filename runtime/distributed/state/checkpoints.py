@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.modules import unwrap_names
 from offbeat.runtime.distributed.comm.groups import open_host_group
 from offbeat.runtime.distributed.comm.ranks import find_difference
 from offbeat.runtime.distributed.model.parameters import compute_checksums
@@ -125,10 +126,9 @@ def _restore_model(replica: Replica, entry: Entry) -> None:
     parameters = replica.parameters
     parameters.reshard()
     parameters.write(entry["parameters"])
-    for name, buffer in parameters.name_buffers():
-        saved = entry.get("buffers", {}).get(name)
-        if saved is not None and saved.shape == buffer.shape:  # a module resizes its own caches
-            buffer.copy_(saved)
+    if buffers := entry.get("buffers", {}):
+        module = parameters.module
+        parameters.load_buffers(buffers, unwrap_names(module, module.state_dict()))
     frozen = parameters.list_frozen()
     for index, saved in entry.get("frozen", {}).items():
         frozen[index].copy_(saved)

@@ -1,77 +1,245 @@
-"""State dicts as bytes for a peer: msgpack and raw tensors. Reading them runs no code."""
+"""State dicts as bytes for a peer or a file. Reading them runs no code.
 
-from collections import Counter, OrderedDict
+The bytes are the length of a header, that header in msgpack, and then the raw tensors. They are
+written and read tensor by tensor, so no step holds the GIL for long, and no size is limited.
+"""
+
+import hashlib
+import io
+import math
+import mmap
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterator
+from pathlib import Path, PurePath
 from typing import Any
 
 import msgspec
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core.errors import ConfigError, PeerError
+from offbeat.runtime.distributed.state.shards import is_sharded
 
 MAPPINGS = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}
-COLLECTIONS = {"list": list, "tuple": tuple, "set": set}
+COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 DTYPES = {str(one): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
+LENGTH_BYTES = 8
+ALIGNMENT = 64
+LARGE_BYTES = 2**20  # from which a decoded tensor is a view of the bytes, and not a copy
+HASHED_ENTRIES = 2**22  # at a time
+
+Place = tuple[str, list[int], int]  # a tensor's dtype, its shape, and its offset behind the header
 
 
-def encode_state(state: object, name: str = "the state") -> bytes:
-    """Return ``state`` as bytes, or raise a ConfigError that has its ``name``."""
-    return msgspec.msgpack.encode(_tag_types(state, name))
+def _align(nbytes: int) -> int:
+    return -(-nbytes // ALIGNMENT) * ALIGNMENT
 
 
-def decode_state(data: bytes | bytearray) -> Any:
+def _gather(tensor: Any) -> Tensor:
+    return tensor.detach().full_tensor() if is_sharded(tensor) else tensor.detach()
+
+
+def hash_tensor(tensor: Tensor) -> bytes:
+    """Return a digest of a tensor. If that is sharded, all its processes must call this."""
+    digest = hashlib.blake2b(f"{tensor.dtype} {list(tensor.shape)}".encode(), digest_size=16)
+    for piece in _gather(tensor).reshape(-1).split(HASHED_ENTRIES):
+        # A copy, since a tensor that NumPy has seen can never be resized again.
+        copy = torch.empty(len(piece), dtype=piece.dtype, device="cpu").copy_(piece)
+        digest.update(copy.view(torch.uint8).numpy().data)
+    return digest.digest()
+
+
+class StateLayout:
+    """Where the parts of a ``state`` go. It refers to the tensors, and copies none.
+
+    If some are sharded, all their processes must call ``write`` and ``compute_digest``.
+
+    Attributes:
+        nbytes: The length of the whole.
+
+    Raises:
+        ConfigError: A part cannot be encoded. The message names it, beginning with ``name``.
+    """
+
+    def __init__(self, state: object, name: str = "the state") -> None:
+        self._tensors: list[Tensor] = []
+        self._places: list[Place] = []
+        self._indices: dict[int, int] = {}  # by id, so that tied tensors stay tied
+        self._end = 0
+        self._header = msgspec.msgpack.encode((self._tag_types(state, name), self._places))
+        self._start = _align(LENGTH_BYTES + len(self._header))
+        self.nbytes = self._start + self._end
+
+    @property
+    def has_shards(self) -> bool:
+        """Whether one process alone cannot write it."""
+        return any(map(is_sharded, self._tensors))
+
+    def allocate(self) -> NDArray[np.uint8]:
+        """Return memory for ``write``. A large block goes back to the system once it is dropped."""
+        if self.nbytes < LARGE_BYTES:
+            return np.zeros(self.nbytes, np.uint8)
+        return np.frombuffer(mmap.mmap(-1, self.nbytes, access=mmap.ACCESS_COPY), np.uint8)
+
+    def write(self, data: NDArray[np.uint8] | None) -> None:
+        """Copy the state into ``data``. With None, only help another process to gather shards."""
+        if data is not None:
+            head = len(self._header).to_bytes(LENGTH_BYTES, "little") + self._header
+            data[: len(head)] = np.frombuffer(head, np.uint8)
+        for tensor, place in zip(self._tensors, self._places, strict=True):
+            whole = _gather(tensor)
+            if data is not None:
+                _view_tensor(data[self._start :], place).copy_(whole)
+
+    def compute_digest(self) -> bytes:
+        """Return a digest that is equal for equal states."""
+        parts = self._header, *map(hash_tensor, self._tensors)
+        return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
+
+    def _add_tensor(self, tensor: Tensor) -> list[Any]:
+        if id(tensor) not in self._indices:
+            self._indices[id(tensor)] = len(self._tensors)
+            self._tensors.append(tensor)
+            self._places.append((str(tensor.dtype), list(tensor.shape), self._end))
+            self._end += _align(tensor.numel() * tensor.itemsize)
+        return ["tensor", self._indices[id(tensor)]]
+
+    def _tag_types(self, value: Any, name: str) -> Any:
+        """Return a plain value as it is, and anything else as a list that begins with its type."""
+        if isinstance(value, np.generic):
+            value = value.item()
+        if type(value) is int and value.bit_length() > 63:  # as in a random generator
+            return ["int", str(value)]
+        if value is None or type(value) in (bool, int, float, str, bytes):
+            return value
+        if isinstance(value, Tensor) and value.is_sparse:
+            value = value.coalesce()
+            parts = self._add_tensor(value.indices()), self._add_tensor(value.values())
+            return ["sparse", *parts, list(value.shape)]
+        if _is_plain_tensor(value):
+            return self._add_tensor(value)
+        if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
+            return [
+                "array",
+                self._add_tensor(torch.from_numpy(np.require(value, None, ["C", "W"]))),
+            ]
+        if isinstance(value, torch.Generator):
+            return ["generator", str(value.device), self._add_tensor(value.get_state())]
+        if isinstance(value, deque):
+            return ["deque", self._tag_types(list(value), name), value.maxlen]
+        if (simple := _tag_simple_type(value)) is not None:
+            return simple
+        for tag, kind in (MAPPINGS | COLLECTIONS).items():
+            if isinstance(value, kind):
+                return [tag, *self._tag_items(value, name)]
+        raise ConfigError(
+            f"{name} holds a {type(value).__name__}, which cannot be sent to a peer or saved "
+            "without a pickle. Let state_dict() return only tensors, arrays, numbers, text, lists "
+            "and dictionaries, and build the object from those in load_state_dict()."
+        )
+
+    def _tag_items(self, container: Any, name: str) -> Iterator[Any]:
+        if isinstance(container, dict):
+            for key, value in container.items():
+                yield [
+                    "tuple",
+                    self._tag_types(key, name),
+                    self._tag_types(value, f"{name}[{key!r}]"),
+                ]
+        else:
+            yield from (self._tag_types(item, name) for item in container)
+
+
+def _is_plain_tensor(value: object) -> bool:
+    if not isinstance(value, Tensor) or value.is_quantized or value.layout != torch.strided:
+        return False
+    return type(value) in (Tensor, torch.nn.Parameter) or is_sharded(value)
+
+
+def _tag_simple_type(value: object) -> list[Any] | None:
+    match value:
+        case torch.dtype():
+            return ["dtype", str(value)]
+        case torch.device():
+            return ["device", str(value)]
+        case PurePath():
+            return ["path", str(value)]
+        case complex():
+            return ["complex", value.real, value.imag]
+        case range():
+            return ["range", value.start, value.stop, value.step]
+        case io.BytesIO():
+            return ["BytesIO", value.getvalue()]
+    return None
+
+
+def _view_tensor(data: NDArray[np.uint8], place: Place) -> Tensor:
+    name, shape, start = place
+    dtype = DTYPES[name]
+    if not (nbytes := math.prod(shape) * dtype.itemsize):
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    return torch.from_numpy(data[start : start + nbytes]).view(dtype).reshape(shape)
+
+
+def encode_state(state: object, name: str = "the state") -> NDArray[np.uint8]:
+    """Return a state without shards as bytes, or raise a ConfigError that has its ``name``."""
+    layout = StateLayout(state, name)
+    layout.write(data := layout.allocate())
+    return data
+
+
+def map_file(path: str | Path) -> NDArray[np.uint8]:
+    """Return a file's bytes. Processes share their memory, but none sees another's changes."""
+    return np.memmap(path, np.uint8, "c")
+
+
+def decode_state(data: Any) -> Any:
     """Invert ``encode_state``, with all tensors on the host. Raise PeerError for anything else."""
     try:
-        return _restore_types(msgspec.msgpack.decode(data))
-    except (msgspec.MsgspecError, KeyError, TypeError, ValueError, RuntimeError) as error:
-        raise PeerError(f"a peer's state cannot be read: {error!r}") from None
+        array = np.require(np.frombuffer(data, np.uint8), None, "W")
+        end = LENGTH_BYTES + int.from_bytes(array[:LENGTH_BYTES].tobytes(), "little")
+        tree, places = msgspec.msgpack.decode(
+            array[LENGTH_BYTES:end].data, type=tuple[Any, list[Place]]
+        )
+        views = [_view_tensor(array[_align(end) :], place) for place in places]
+        tensors = [one if one.nbytes >= LARGE_BYTES else one.clone() for one in views]
+        return _restore_types(tree, tensors)
+    except (msgspec.MsgspecError, LookupError, TypeError, ValueError, RuntimeError) as error:
+        raise PeerError(f"a state cannot be read: {error!r}") from None
 
 
-def _tag_types(value: Any, name: str) -> Any:
-    """Return a plain value as it is, and anything else as a list that begins with its type."""
-    if isinstance(value, np.generic):
-        value = value.item()
-    if type(value) is int and value.bit_length() > 63:  # as in a random generator
-        return ["int", str(value)]
-    if value is None or type(value) in (bool, int, float, str, bytes):
-        return value
-    if isinstance(value, torch.dtype):
-        return ["dtype", str(value)]
-    if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
-        return ["array", _tag_types(torch.from_numpy(value.copy()), name)]
-    if isinstance(value, Tensor) and value.is_sparse:
-        return ["sparse", _tag_types(value.to_dense(), name), value.sparse_dim()]
-    if type(value) in (Tensor, torch.nn.Parameter):
-        flat = value.detach().cpu().reshape(-1).contiguous()
-        data = flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data
-        return ["tensor", str(value.dtype), list(value.shape), data]
-    for tag, kind in (MAPPINGS | COLLECTIONS).items():
-        if isinstance(value, kind):
-            items: Any = value.items() if isinstance(value, dict) else value
-            return [tag, *(_tag_types(item, name) for item in items)]
-    raise ConfigError(
-        f"{name} holds a {type(value).__name__}, which cannot be sent to a peer. Let its "
-        "state_dict() return only tensors, arrays, numbers, text, lists and dictionaries."
-    )
-
-
-def _restore_types(value: Any) -> Any:
+def _restore_types(value: Any, tensors: list[Tensor]) -> Any:
     if not isinstance(value, list):
         return value
     tag, *items = value
     match tag, items:
-        case "tensor", [dtype, shape, bytes(data)]:
-            flat = torch.empty(len(data), dtype=torch.uint8, device="cpu")
-            flat.numpy()[:] = np.frombuffer(data, np.uint8)
-            return flat.view(DTYPES[dtype]).reshape(shape)
-        case "sparse", [dense, dimensions]:
-            return Tensor.to_sparse(_restore_types(dense), dimensions)
+        case "tensor", [index]:
+            return tensors[index]
+        case "sparse", [indices, values, shape]:
+            parts = _restore_types(indices, tensors), _restore_types(values, tensors)
+            return torch.sparse_coo_tensor(*parts, shape, check_invariants=True).coalesce()
         case "array", [tensor]:
-            return Tensor.numpy(_restore_types(tensor))
-        case "int", [text]:
-            return int(text)
+            return Tensor.numpy(_restore_types(tensor, tensors))
+        case "generator", [device, state]:
+            kind = torch.device(device).type  # each process has a GPU of its own
+            return torch.Generator(kind).set_state(_restore_types(state, tensors))
+        case "deque", [values, length]:
+            return deque(_restore_types(values, tensors), length)
         case "dtype", [text]:
             return DTYPES[text]
-    restored = list(map(_restore_types, items))
+    if tag in SIMPLE_TYPES:
+        return SIMPLE_TYPES[tag](*items)
+    restored = [_restore_types(item, tensors) for item in items]
     return MAPPINGS[tag](dict(restored)) if tag in MAPPINGS else COLLECTIONS[tag](restored)
+
+
+SIMPLE_TYPES: dict[str, Any] = {
+    "int": int,
+    "device": torch.device,
+    "path": Path,
+    "complex": complex,
+    "range": range,
+    "BytesIO": io.BytesIO,
+}

@@ -95,22 +95,25 @@ class AllReduceStepper(Stepper):
         """Apply the mean gradient. If ``GradScaler`` rejects any rank's, all skip the step."""
 
         def compute_means() -> Any:
-            loss = evaluate_closure(closure)
-            self._averager.finish()
-            self._drop_void_gradient()
-            return self._average_loss(loss)
+            with self._optimizers.stepping(False):
+                loss = evaluate_closure(closure)
+                self._averager.finish()
+                self._drop_void_gradient()
+                return self._average_loss(loss)
 
         optimizer = self._optimizers.in_use[number]
         self._averager.begin_step(number)
         if self._remote is not None:
             self._remote.begin_step(is_scaled=hasattr(wrapper, "found_inf"))
         if closure is not None and self._own_step is None:
-            return optimizer.step(compute_means)
+            with self._optimizers.stepping():
+                return optimizer.step(compute_means)
         loss = evaluate_closure(closure)
         if unscale_and_average(wrapper, self._parameters, self._averager):
             self._drop_void_gradient()
             if self._own_step is None:
-                optimizer.step()
+                with self._optimizers.stepping():
+                    optimizer.step()
             else:
                 self._own_step.finish_round([self._parameters.read_gradient()])
         else:  # the errors of all buckets have the scale that GradScaler now gives up

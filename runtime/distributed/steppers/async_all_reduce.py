@@ -310,6 +310,12 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self.rounds.restore_errors([state.get("errors")])
         self._sample = self._sample_model()
 
+    def restore_model(self) -> bool:
+        if self._exact is not None:
+            self._parameters.write(self._exact)
+            self._exact = None
+        return not self._is_edited()
+
     @property
     def state_keys(self) -> set[str]:
         return {name.partition(".")[2] for name in self.steps.state_names}

@@ -28,7 +28,13 @@ from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsBackend, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
-from offbeat.runtime.distributed.rounds.outer_updates import OuterDetail, OuterPayload, OuterUpdates
+from offbeat.runtime.distributed.rounds.outer_updates import (
+    FRAGMENT_STEPS,
+    REPLICA_WEIGHT,
+    OuterDetail,
+    OuterPayload,
+    OuterUpdates,
+)
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import AnchorState, Entry, convert_to_tensors
@@ -44,8 +50,6 @@ from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 REQUEST_SHARE = 0.25  # of the local steps, after which late ranks are to join without an update
 GRACE_STEPS = 2  # of the fastest rank, by which a script may miss its deadline
 SHARED_VECTORS = "anchor", "u"
-# A report has the pacer's fields, and then these:
-FRAGMENT_STEPS, REPLICA_WEIGHT = REPORT_FIELDS, REPORT_FIELDS + 1
 
 
 class Access(Enum):
@@ -417,6 +421,10 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
     @property
     def can_be_copied(self) -> bool:
         return self._remote is None or self._remote.can_be_copied
+
+    @property
+    def applies_means_later(self) -> bool:
+        return not self.pacer.is_warming_up
 
     def read_shared(self) -> dict[str, Any]:
         """Return the rounds so far, and each fragment's anchor and outer momentum."""

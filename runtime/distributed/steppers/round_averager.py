@@ -8,12 +8,13 @@ import math
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import dtype_of, is_finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
@@ -57,24 +58,26 @@ class RoundAverager(RoundMethod):
         self._is_warmup = is_warmup
         self._averagings = 0  # in the current batch
         self._is_waiting = self.is_void = False
-        self._may_overflow = True  # until a step has shown that the script has no GradScaler
 
     def connect(self, rounds: Rounds, compressor: Compressor | None) -> LockStepUpdates:
         """Send by these ``rounds`` from now on, and return its part on their thread."""
         self.rounds = rounds
         sizes = [math.prod(shape) for shape in rounds.shapes]
-        return LockStepUpdates(compressor, rounds.index, sizes, dtype_of(rounds.zeros))
+        return LockStepUpdates(compressor, rounds.index, sizes)
 
     def expect_batch(self, has_batch: bool) -> None:
         """Note whether the script begins a batch now."""
         self._averagings, self.is_void = 0, False
         self.rounds.expect_batch(has_batch)
 
-    def begin_step(self, is_scaled: bool) -> None:
-        """Note whether a ``GradScaler`` calls the optimiser."""
-        self._may_overflow = is_scaled
+    @property
+    def _has_scaler(self) -> bool:
         objects = self._position.objects.values()
-        if is_scaled and not any(isinstance(one, torch.amp.GradScaler) for one in objects):
+        return any(isinstance(one, torch.amp.GradScaler) and one.is_enabled() for one in objects)
+
+    def begin_step(self, is_scaled: bool) -> None:
+        """Check that a ``GradScaler`` which calls the optimiser is registered."""
+        if is_scaled and not self._has_scaler:
             raise ConfigError(
                 "GradScaler: all machines must scale their losses alike, also one that returns. "
                 "Call optimizer.register_state(scaler=scaler) before the loop."
@@ -98,16 +101,19 @@ class RoundAverager(RoundMethod):
         if divider is not None and divider.is_dividing:  # the script has divided by ``nominal``
             weight *= divider.scale * divider.taken / divider.nominal
         layouts = describe_layouts(trainable)
-        has_overflow = self._may_overflow and rounds.find_maxima(not is_finite(local))[0] > 0
+        has_overflow = self._has_scaler and rounds.find_maxima(not is_finite(local))[0] > 0
         if has_overflow:
             layouts = dict.fromkeys(range(len(trainable)), OVERFLOW)
         values = None if has_overflow else rounds.collect(local)
         info = BatchInfo(self._position.step, {}, layouts, counts_samples=False)
         speed = (0.0, 0.0) if divider is None else divider.own_speed
         payload = LockStepPayload(values, weight, self._averagings, info, speed)
+        no_gradients = replace(info, layouts=dict.fromkeys(range(len(trainable)), MISSING))
+        empty = payload._replace(values=None, weight=0.0, info=no_gradients)
+        source = UpdateSource(values, list(map(get_local, trainable)), replacement=empty)
         self._is_waiting = True
-        rounds.hand_over(Handover(payload), UpdateSource(values, list(map(get_local, trainable))))
-        del local, values, payload
+        rounds.hand_over(Handover(payload), source)
+        del local, values, payload, source
         rounds.wait_until(lambda: not self._is_waiting)
         self.is_void |= self._is_waiting
         self._is_waiting = False
@@ -119,7 +125,9 @@ class RoundAverager(RoundMethod):
         if mean is None or OVERFLOW in layouts.values():
             mean = parameters.allocate().fill_(math.nan)
         for index, (p, piece) in enumerate(parameters.pair_with(mean.to(parameters.device))):
-            if (layout := layouts.get(index, DENSE)) != MISSING:
+            if (layout := layouts.get(index, DENSE)) == MISSING:
+                p.grad = None  # also one that was left out
+            else:
                 set_gradient(p, piece.to(p.dtype), max(layout, DENSE))
         if self._divider is not None:
             self._divider.set_speeds(detail.speeds)
@@ -129,6 +137,10 @@ class RoundAverager(RoundMethod):
     @property
     def can_be_copied(self) -> bool:
         return not self._averagings
+
+    @property
+    def applies_means_later(self) -> bool:
+        return False
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         self.is_void |= self._is_waiting

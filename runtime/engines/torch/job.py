@@ -19,7 +19,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.errors import ComputeError, ConfigError, is_raised_by_script
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.comm.groups import (
     find_timeout,
@@ -285,4 +285,6 @@ def _transferring() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:  # gloo's errors have no class of their own
+        if is_raised_by_script(error):
+            raise
         raise RankLost(str(error)) from error

@@ -16,7 +16,7 @@ import numpy as np
 import zmq
 
 from offbeat.core import system
-from offbeat.core.errors import Refused
+from offbeat.core.errors import PeerError, Refused
 from offbeat.core.logs import Reminder, log_event
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
@@ -37,6 +37,7 @@ TICK_S = 0.1  # however long the timeout is, so that a closed connection is noti
 MAX_HEARTBEAT_S = 0.5
 FLUSH_S = 2.0  # for the last messages to be acknowledged
 LINGER_MS = 200
+CLOSED = "its connection was closed"
 
 
 class LinkEvent(NamedTuple):
@@ -128,6 +129,7 @@ class PeerLinks:
         self.is_established = False
         self._incoming: deque[LinkEvent | Envelope | Exception] = deque()
         self._outgoing: deque[tuple[Send, int]] = deque()
+        self._rejections: deque[tuple[int, PeerError, int]] = deque()
         # A message that was meant for a link is dropped if that has had an event in the meantime.
         self._events_queued: Counter[int] = Counter()
         self._events_read: Counter[int] = Counter()
@@ -146,6 +148,11 @@ class PeerLinks:
         self._outgoing.extend([(send, self._events_read[send.to]) for send in sends])
         if self._outgoing:
             self._wake.set()
+
+    def reject(self, node: int, error: PeerError) -> None:
+        """Take the link to ``node`` down, because it has brought an invalid message."""
+        self._rejections.append((node, error, self._events_read[node]))
+        self._wake.set()
 
     def receive(self) -> Iterator[LinkEvent | Envelope]:
         """Yield what has arrived, or raise the error that has ended the thread."""
@@ -192,6 +199,12 @@ class PeerLinks:
             if not protocol.has_started and (self.is_established or protocol.list_reachable(now_s)):
                 protocol.begin(StartMode.JOIN, now_s)
             self._forward_inputs(now_s)
+            while self._rejections:
+                node, error, events = self._rejections.popleft()
+                if events == self._events_queued[node]:
+                    neighbour = protocol.neighbours[node]
+                    protocol.record_offence(neighbour.address, neighbour, error)
+                    self._forward_inputs(now_s)
             while self._outgoing:
                 send, events = self._outgoing.popleft()
                 if events == self._events_queued[send.to]:
@@ -208,8 +221,10 @@ class PeerLinks:
         protocol = self._protocol
         for event, node in protocol.events:
             neighbour = protocol.neighbours[node]
-            why = "its connection was closed"
-            if not protocol.has_heard(neighbour, now_s) and neighbour.is_active:
+            why = CLOSED
+            if event == "down" and neighbour.fault:
+                why, neighbour.fault = neighbour.fault, ""
+            elif not protocol.has_heard(neighbour, now_s) and neighbour.is_active:
                 why = f"it was silent for {protocol.liveness.down_after_s:g} s"
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self._sockets.reconnect(node, False)

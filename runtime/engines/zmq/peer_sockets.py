@@ -14,6 +14,7 @@ from offbeat.runtime.engines.zmq.protocol.wire import Buffer
 from offbeat.runtime.engines.zmq.routes.direct import TransportRoute
 from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.engines.zmq.transport.host_lookup import HostLookup, find_host_name
 from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
 
@@ -51,12 +52,20 @@ class PeerSockets(Listener):
         self._retry_at_s: dict[int, float] = {}  # for neighbours that rejected the key
         self._routes: dict[int, TransportRoute] = {}
         self._broken: set[int] = set()  # neighbours whose messages in flight may have been lost
+        self.lookups: dict[int, HostLookup] = {}  # for neighbours whose endpoints have names
+        self._addresses: dict[int, str] = {}  # to which their sockets connect
 
     def open(self, protocol: PeerProtocol, bind: str, linger_ms: int) -> None:
         """Listen at ``bind`` and connect to the neighbours. Closing waits up to ``linger_ms``."""
         protocol.room = self.room
+        protocol.stall_s = self._liveness.stall_s
         for j in protocol.neighbours:
             self._routes[j] = make_outgoing_route(self._peers[j].endpoint, self._folder, self._name)
+            endpoint = self._routes[j].endpoint
+            if (name := find_host_name(endpoint)) is not None:
+                sockets.check_port(endpoint)
+                self.lookups[j] = HostLookup(name)
+                self.lookups[j].refresh(time.monotonic())
             for for_heartbeats in (False, True):
                 dealer = sockets.make_socket(self.context, zmq.DEALER, self._liveness)
                 if not for_heartbeats:
@@ -71,7 +80,7 @@ class PeerSockets(Listener):
                 events |= zmq.EVENT_CONNECTED if len(self._routes[j].streams) > 1 else 0
                 if for_heartbeats:
                     events = sockets.FAILED | zmq.EVENT_DISCONNECTED
-                self.limiter.watch(dealer, events, (j, for_heartbeats))
+                self.limiter.watch(dealer, events, (j, for_heartbeats), endpoint if name else "")
                 self._connect(j, for_heartbeats)
         self.listen(protocol, bind, 0)
 
@@ -84,6 +93,9 @@ class PeerSockets(Listener):
     def send_outbox(self) -> None:
         """Send the protocol's messages and replies."""
         protocol = self.protocol
+        for j, lookup in self.lookups.items():
+            if (address := lookup.address) and address != self._addresses.get(j):
+                self._move_to(j, address)
         while protocol.outbox or (protocol.held and protocol.feed(time.monotonic())):
             posts, protocol.outbox = protocol.outbox, []
             for j, is_heartbeat, frames in posts:
@@ -104,10 +116,20 @@ class PeerSockets(Listener):
 
     def reconnect(self, j: int, for_heartbeats: bool) -> None:
         """Replace the connection to neighbour ``j``, dropping its queued messages."""
+        self._disconnect(j, for_heartbeats)
+        self._connect(j, for_heartbeats)
+
+    def _move_to(self, j: int, address: str) -> None:
+        for for_heartbeats in (False, True):
+            self._disconnect(j, for_heartbeats)
+        self._addresses[j] = address
+        for for_heartbeats in (False, True):
+            self._connect(j, for_heartbeats)
+
+    def _disconnect(self, j: int, for_heartbeats: bool) -> None:
         for stream in self._streams(j, for_heartbeats):
             with suppress(zmq.ZMQError):  # ZeroMQ may already have dropped the endpoint
                 self._dealers[j, for_heartbeats].disconnect(stream)
-        self._connect(j, for_heartbeats)
 
     def _connect(self, j: int, for_heartbeats: bool) -> None:
         for stream in self._streams(j, for_heartbeats):
@@ -116,7 +138,11 @@ class PeerSockets(Listener):
             self._broken.add(j)
 
     def _streams(self, j: int, for_heartbeats: bool) -> list[str]:
-        return self._routes[j].streams[: 1 if for_heartbeats else None]
+        streams = self._routes[j].streams[: 1 if for_heartbeats else None]
+        if j not in self.lookups:
+            return streams
+        ports = [stream.rpartition(":")[2] for stream in streams if j in self._addresses]
+        return [f"tcp://{self._addresses[j]}:{port}" for port in ports]
 
     def check(self) -> None:
         """Raise Refused if a route to a neighbour has rejected this process."""
@@ -135,6 +161,11 @@ class PeerSockets(Listener):
 
         It calls ``on_closed`` with each neighbour whose connection for heartbeats has ended.
         """
+        for j, lookup in self.lookups.items():
+            if not lookup.address or not self.protocol.has_heard(
+                self.protocol.neighbours[j], now_s
+            ):
+                lookup.refresh(now_s)  # a machine that returns may have another address
         for j in [j for j, when_s in self._retry_at_s.items() if now_s >= when_s]:
             del self._retry_at_s[j]
             for for_heartbeats in (False, True):

@@ -6,7 +6,6 @@ queue between threads. While the run evaluates or saves, messages wait in the so
 
 import platform
 import re
-import select
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -30,6 +29,7 @@ from offbeat.core.logs import (
     log_event,
     set_log_identity,
 )
+from offbeat.core.system import wait_until_readable
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import (
     ComputeBackend,
@@ -177,6 +177,7 @@ class ZmqBackend(ComputeBackend):
             )
             self.sends_forecasts = self._protocol.sends_forecasts = _has_forecasts(experiment)
             self._protocol.unsent = self._listener.limiter.unsent
+            self._protocol.stall_s = liveness.stall_s
             self._listener.listen(self._protocol, self._route.endpoint, sockets.FAILED)
             self.endpoint = self._route.open(
                 self._listener.endpoint, self._claim, options.suspect_after_s
@@ -351,7 +352,7 @@ class ZmqBackend(ComputeBackend):
                 # ZMQ_FD is edge-triggered and sending may consume the edge, so drain again.
                 self._send()
             elif (left_s := min(end_s, self._next_tick_s) - time.monotonic()) > 0:
-                select.select(descriptor, [], [], min(left_s, FEED_S) if protocol.held else left_s)
+                wait_until_readable(descriptor, min(left_s, FEED_S) if protocol.held else left_s)
                 if protocol.held:
                     self._send()
 

@@ -430,7 +430,8 @@ class Worker:
             socket.linger = 0
             sockets.connect(socket, self._route.endpoint)
             while not self._stop.wait(self.protocol.liveness.heartbeat_s):
-                if (frames := self.protocol.heartbeat) is not None:
+                frames = self.protocol.heartbeat
+                if frames is not None and time.monotonic() > self.protocol.muted_until_s:
                     try:
                         socket.send_multipart(frames, zmq.NOBLOCK)
                     except zmq.Again:

@@ -2,13 +2,18 @@
 
 It stores the results of the rounds from some position on, and asks a member for a snapshot. Once
 one of that history has arrived, it drops the results that the snapshot has, and applies the others.
+
+A node that loses its links during the transfer misses some rounds. So the sender keeps the results
+since its snapshot as a *backlog*, and sends those afterwards.
 """
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange
+from msgspec.structs import replace
+
+from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange, SnapshotRequest
 from offbeat.runtime.gossip.quorum.views import Position
 
 
@@ -19,12 +24,26 @@ class StoredResult(Protocol):
     def position(self) -> Position:
         """The place in the history after the round."""
 
+    @property
+    def mean(self) -> Any:
+        """Its values; None if it has none."""
+
 
 Stored = TypeVar("Stored", bound=StoredResult)
 
 
+class OpenRequest(NamedTuple):
+    """The ``request`` of a ``node``. It gets these ``results``, or a model if they are None."""
+
+    node: int
+    request: SnapshotRequest
+    results: list[Any] | None
+
+
 class Healer(Generic[Stored]):
     """One node's model, as a place in the history and the ``results`` that it still lacks.
+
+    Its backlog has at most ``max_backlog`` means. With 0, a node that misses a round asks again.
 
     Attributes:
         applied: The position before those results.
@@ -33,12 +52,22 @@ class Healer(Generic[Stored]):
         snapshots: The messages of its own request, and of those of other nodes.
     """
 
-    def __init__(self, results: deque[Stored], applied: Position, max_chunk_bytes: int) -> None:
+    def __init__(
+        self,
+        results: deque[Stored],
+        applied: Position,
+        snapshots: SnapshotExchange,
+        max_backlog: int = 0,
+    ) -> None:
         self.results = results
         self.applied = applied
         self.has_model = True
         self.is_new_copy = False
-        self.snapshots = SnapshotExchange(max_chunk_bytes)
+        self.snapshots = snapshots
+        self._max_backlog = max_backlog
+        self._backlog: deque[tuple[bytes, Stored]] = deque()  # each with the digest before it
+        self._backlog_means = 0
+        self._request = SnapshotRequest(0)  # its latest
 
     @property
     def latest(self) -> Position:
@@ -48,40 +77,96 @@ class Healer(Generic[Stored]):
     def take_result(self) -> Stored:
         """Return the oldest result, which the model has from now on."""
         result = self.results.popleft()
+        if self.snapshots.served and self._max_backlog:
+            self._backlog.append((self.applied.digest, result))
+            self._backlog_means += result.mean is not None
+            while self._backlog_means > self._max_backlog:
+                self._backlog_means -= self._backlog.popleft()[1].mean is not None
+        else:
+            self.clear_backlog()
         self.applied = result.position
         return result
+
+    def clear_backlog(self) -> None:
+        """Forget the results so far, because no other node can use them."""
+        self._backlog.clear()
+        self._backlog_means = 0
 
     def drop_model(self, position: Position) -> None:
         """Give up the model, and expect the results after ``position``."""
         self.has_model = False
         self.applied = position
         self.results.clear()
-        self.snapshots.cancel()
+        self.clear_backlog()
+        if not self._max_backlog:
+            self.snapshots.cancel()
 
-    def ask_for_snapshot(self, sources: Iterable[int]) -> bool:
+    def adopt_model(self, position: Position) -> None:
+        """Continue without a snapshot, since the node's own earlier model is the run's now."""
+        self.drop_model(position)
+        self.snapshots.cancel()
+        self.has_model = True
+
+    # -- Asking ----------------------------------------------------------------------------------
+
+    def ask_for_snapshot(
+        self, sources: Iterable[int], request: SnapshotRequest | None = None
+    ) -> bool:
         """Ask the first of the ``sources`` that it has not asked, unless a node is sending one."""
         snapshots = self.snapshots
         source = next((node for node in sources if node not in snapshots.asked), None)
         if source is None or snapshots.sender is not None:
             return False
-        snapshots.ask(source, self.applied.rounds)
+        self._request = replace(request or self._request, rounds=self.applied.rounds)
+        snapshots.ask(source, self._request)
         return True
 
-    def take_snapshot(self) -> tuple[Snapshot, list[Stored]] | None:
-        """Return a snapshot that the node must load, with the results that it replaces."""
-        snapshot = self.snapshots.received
-        if snapshot is None or snapshot.position.rounds == self.latest.rounds + 1:
-            return None  # in the second case, its sender has ended the current round first
-        self.snapshots.cancel()
-        history = [self.applied.digest, *(one.position.digest for one in self.results)]
-        if snapshot.position.digest not in history:
+    def take_snapshot(self) -> list[Snapshot] | None:
+        """Return a model that the node must load, and any backlogs to apply before ``results``."""
+        snapshots = self.snapshots
+        if not snapshots.is_complete:
             return None
-        replaced = [self.results.popleft() for _ in range(history.index(snapshot.position.digest))]
-        self.applied = snapshot.position
+        received, position = snapshots.received, snapshots.received[-1].position
+        if position.rounds == self.latest.rounds + 1:
+            return None  # its sender has ended the current round first
+        has_gap = position.rounds < self.applied.rounds
+        if has_gap and self._max_backlog and snapshots.sender in snapshots.asked:
+            request = replace(self._request, rounds=self.applied.rounds, since=position.digest)
+            snapshots.ask(snapshots.sender, request)
+            return None
+        snapshots.cancel()
+        history = [self.applied.digest, *(one.position.digest for one in self.results)]
+        if position.digest not in history:
+            return None
+        for _ in range(history.index(position.digest)):
+            self.results.popleft()
+        self.applied = received[0].position
         self.has_model = self.is_new_copy = True
-        return snapshot, replaced
+        return received
 
-    @property
-    def is_snapshot_wanted(self) -> bool:
-        """Whether another node waits for a snapshot, and this one's model would do."""
-        return self.has_model and self.snapshots.is_wanted(self.applied.rounds)
+    # -- Serving ---------------------------------------------------------------------------------
+
+    def list_requests(self) -> list[OpenRequest]:
+        """Return those of other nodes for which this one's model is new enough."""
+        return [
+            OpenRequest(node, request, self._find_backlog(request.since))
+            for node, request in self.snapshots.wanted.items()
+            if self.has_model and request.rounds <= self.applied.rounds
+        ]
+
+    def _find_backlog(self, since: bytes) -> list[Stored] | None:
+        digests = [digest for digest, _ in self._backlog] if since else []
+        if since not in digests:
+            return None
+        return [result for _, result in self._backlog][digests.index(since) :]
+
+    def offer(self, wanted: OpenRequest, position: Position, data: Any) -> None:
+        """Send the ``data`` for a request, which lead to ``position``, unless it was withdrawn."""
+        if self.snapshots.wanted.get(wanted.node) is wanted.request:
+            since = b"" if wanted.results is None else wanted.request.since
+            self.snapshots.offer(wanted.node, Snapshot(position, data, since))
+
+    def refuse(self, wanted: OpenRequest, why: str) -> None:
+        """Tell the node of a request why it gets nothing, unless it has withdrawn that."""
+        if self.snapshots.wanted.get(wanted.node) is wanted.request:
+            self.snapshots.refuse(wanted.node, why)

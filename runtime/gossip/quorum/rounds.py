@@ -8,7 +8,9 @@ Instead, when the next view begins, its furthest member is the *source* for the 
     its pending update is in the source's result   gets that result
     anywhere else                                  drops its update, and gets the shared state
 
-The last kind is a member at once, with empty updates, while it copies the model (``snapshots``).
+The last kind is a member at once, with empty updates, while it copies the model (``healing``).
+Until the copy is complete, its own model is a *spare*. If no member has a better one, as after the
+source was lost, the run continues from that.
 
 Invariants, which ``tests/runtime/gossip/test_quorum.py`` checks on random schedules:
 
@@ -16,12 +18,14 @@ Invariants, which ``tests/runtime/gossip/test_quorum.py`` checks on random sched
 2. No history has an update twice.
 3. A node that has a model and is in every view loses no update, if views need a majority.
 4. Once links stop changing, enough nodes that all reach each other finish every round.
+5. A view continues the model that has trained the most among its members.
 
 Links must be reliable and ordered while they are up, and both ends must learn if one goes down.
 """
 
 import hashlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -30,7 +34,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import Compressor
-from offbeat.core.errors import ComputeError, PeerError, Refused
+from offbeat.core.errors import PeerError, Refused
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.quorum.views import Position, Presence, Standing, Views, choose_source
@@ -41,6 +45,23 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PRESENCE, PART, MEAN, RESULT, STATE = KINDS = "presence", "part", "mean", "result", "state"
+MAX_UNREAD = 8  # messages of one node; a correct one is at most a round ahead
+
+
+class InvalidMessage(PeerError):
+    """A message of this ``node`` cannot be used. The rounds go on once its link is down."""
+
+    def __init__(self, node: int, error: PeerError) -> None:
+        super().__init__(str(error))
+        self.node = node
+
+
+@contextmanager
+def _blaming(node: int) -> Iterator[None]:
+    try:
+        yield
+    except PeerError as error:
+        raise InvalidMessage(node, error) from None
 
 
 class Label(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +101,16 @@ class Participant(Protocol):
     def has_model(self) -> bool:
         """Whether it has a model, and all results that the model lacks."""
 
+    @property
+    def spare(self) -> Position | None:
+        """Without a model, the position of its earlier one, if that is still intact."""
+
+    def restore_spare(self) -> Position:
+        """Continue from that model, and return a new position for it."""
+
+    def check_note(self, note: bytes) -> None:
+        """Raise PeerError if a member's note is invalid."""
+
     def count_work(self) -> int:
         """Return the batches or the like in all results. The history with the most prevails."""
 
@@ -89,11 +120,11 @@ class Participant(Protocol):
     def apply_result(self, result: RoundResult) -> None:
         """End a round."""
 
-    def dump_shared_state(self) -> bytes:
+    def dump_shared_state(self) -> Item:
         """Return the shared state."""
 
-    def load_shared_state(self, state: bytes) -> None:
-        """Continue another node's history. Its own model and pending update are void."""
+    def load_shared_state(self, state: Any) -> None:
+        """Continue another node's history without a model, or raise PeerError."""
 
 
 def count_majority(n: int) -> int:
@@ -130,9 +161,12 @@ class QuorumRounds:
         dtype: The type of the values.
         choose_layout: Returns the index of a round's layout, given the round's number. It may also
             depend on the shared state.
+        is_checkpoint: Whether a script has loaded its model, which may thus be of another run.
 
     Attributes:
         members: Those of the view; empty between views, and while this node catches up.
+        last_source: The member whose model the last view has continued.
+        modelless: Those of a view that cannot begin, because none of them has the model.
     """
 
     def __init__(
@@ -146,7 +180,11 @@ class QuorumRounds:
         layouts: Sequence[Layout],
         dtype: np.dtype,
         choose_layout: Callable[[int], int] = lambda number: 0,
+        is_checkpoint: bool = False,
     ) -> None:
+        self._is_checkpoint = is_checkpoint
+        self.modelless: tuple[int, ...] = ()
+        self.last_source: int | None = None
         self._participant = participant
         self._me = me
         self._layouts = layouts
@@ -189,6 +227,11 @@ class QuorumRounds:
         self._announced.pop(node, None)
         self._must_check_view = True
 
+    def end_view(self) -> None:
+        """Vote again, because no member has a model any more."""
+        self.views.void_vote()
+        self._must_check_view = True
+
     def wait_for_all(self, waits: bool) -> None:
         """Specify whether the run's first view needs all nodes."""
         self._must_check_view |= waits != self.views.waits_for_all
@@ -201,9 +244,14 @@ class QuorumRounds:
         if sender not in self.views.own.links:
             return
         if kind != PRESENCE:
+            if len(self._inbox[sender]) >= MAX_UNREAD:
+                raise PeerError(f'node {sender} sent "{kind}" for too many rounds at once')
             self._inbox[sender][kind, number] = items
             return
         presence = decode_item(items[0], Presence)
+        voted = () if presence.vote is None else presence.vote.members
+        if any(list(nodes) != sorted(set(nodes)) for nodes in (presence.clique, voted)):
+            raise PeerError(f"node {sender} sent a presence whose nodes are not in order")
         if presence.vote != self.views.others.get(sender, Presence()).vote:
             self._inbox[sender] = {}
         self.views.others[sender] = presence
@@ -219,6 +267,12 @@ class QuorumRounds:
         """Whether another member has begun the current round."""
         return any((PART, self.position.rounds) in self._inbox[node] for node in self.members)
 
+    def list_awaited(self) -> list[int]:
+        """Return the members whose messages the round with this node's update still lacks."""
+        key = PART if self._labels is None else MEAN, self.position.rounds
+        others = () if self._pending is None else set(self.members) - {self._me}
+        return sorted(node for node in others if key not in self._inbox[node])
+
     def contribute(self, values: NDArray | None, note: bytes) -> None:
         """Take this node's update for the current round, whose ``values`` must not change."""
         assert self._pending is None
@@ -231,9 +285,10 @@ class QuorumRounds:
 
         Raises:
             Refused: This node has started from a checkpoint of another run.
-            ComputeError: No member has a model.
-            PeerError: A message is invalid.
+            InvalidMessage: A member has sent one. Take its link down, and call this again.
         """
+        if self.modelless and self._has_new_model():
+            self.end_view()
         while self._must_check_view:
             self._check_view()
         if self._source is not None:
@@ -260,12 +315,19 @@ class QuorumRounds:
             self.views.own.last_view,
             None if self._pending is None else self._pending[0].identifier,
             tuple(label.identifier for label in labels),
+            self._participant.spare,
+            self._is_checkpoint,
         )
+
+    def _has_new_model(self) -> bool:
+        """Return whether a snapshot has arrived since this node has voted."""
+        vote = self.views.own.vote
+        return vote is not None and self._participant.has_model and not vote.standing.has_model
 
     def _check_view(self) -> None:
         views = self.views
         if views.update_vote(self._get_standing):
-            self.members = ()
+            self.members = self.modelless = ()
             self._source = self._labels = None
             self._inbox[self._me] = {}
         standings = views.try_to_begin()
@@ -278,26 +340,28 @@ class QuorumRounds:
             self._begin_view(standings)
 
     def _begin_view(self, standings: dict[int, Standing]) -> None:
-        run, source = choose_source(standings)
-        if source is None:
-            raise ComputeError(
-                "the machines that had the model were lost before any other had copied it. Start "
-                "this one again, from a checkpoint if it has one."
-            )
-        is_from_checkpoint = self.position.progress and not standings[self._me].last_view
-        if is_from_checkpoint and self.position.run != run:
+        if (source := choose_source(standings)) is None:
+            self.modelless = tuple(standings)
+            return
+        furthest, self.last_source = standings[source], source
+        assert furthest.model_position is not None
+        run = furthest.model_position.run
+        if self._is_checkpoint and self.position.run != run:
             raise Refused(
                 "this machine has loaded a checkpoint of another run than the one that the others "
                 "continue. Start it without that checkpoint, or give all machines a copy of it."
             )
-        furthest = standings[source]
-        if self.position.digest != furthest.position.digest:
+        if furthest.has_model and self.position.digest == furthest.position.digest:
+            self.position = furthest.position
+        elif source == self._me:
+            self._continue_from_spare()
+        else:
             self._source = source
             return
-        self.position = replace(furthest.position, run=run)
         self._enter_view()
         for node, one in standings.items():
-            if source != self._me or one.position.digest == self.position.digest:
+            is_level = furthest.has_model and one.position.digest == self.position.digest
+            if source != self._me or node == self._me or is_level:
                 continue
             if self._last is not None and one.pending in furthest.last_updates:
                 summary, data = self._last
@@ -305,7 +369,15 @@ class QuorumRounds:
             else:
                 self._send(node, STATE, 0, self.position, self._participant.dump_shared_state())
 
+    def _continue_from_spare(self) -> None:
+        self._last = None
+        if not self._participant.has_model:  # else a snapshot has arrived since it has voted
+            self.position = self._participant.restore_spare()
+            self._pending = None
+            self._clear_errors()
+
     def _enter_view(self) -> None:
+        self._is_checkpoint = False
         assert self.views.own.vote is not None
         self.members = self.views.own.vote.members
         self._source = None
@@ -331,16 +403,28 @@ class QuorumRounds:
     def _catch_up(self, source: int) -> None:
         inbox = self._inbox[source] if self._is_in_view(source) else {}
         if items := inbox.pop((RESULT, 0), None):
-            nbytes = self._codec.partition.nbytes
-            data = None if items[1] is None else _view_bytes(items[1], nbytes).copy()
+            with _blaming(source):
+                nbytes = self._codec.partition.nbytes
+                data = None if items[1] is None else _view_bytes(items[1], nbytes).copy()
+                summary = decode_item(items[0], Summary)
+                if self._me not in summary.labels:
+                    raise PeerError("a result lacks the update of its receiver")
+                for label in summary.labels.values():
+                    self._participant.check_note(label.note)
             self._enter_view()
-            self._finish_round(decode_item(items[0], Summary), data)
+            self._finish_round(summary, data)
         elif items := inbox.pop((STATE, 0), None):
-            self.position = decode_item(items[0], Position)
+            before = self.position
+            try:
+                with _blaming(source):
+                    self.position = decode_item(items[0], Position)
+                    self._participant.load_shared_state(b"" if items[1] is None else items[1])
+            except InvalidMessage:
+                self.position = before
+                raise
             self._pending = self._last = None
             self._clear_errors()
             self._enter_view()
-            self._participant.load_shared_state(b"" if items[1] is None else bytes(items[1]))
 
     # -- A round ---------------------------------------------------------------------------------
 
@@ -358,14 +442,26 @@ class QuorumRounds:
                     self._send(node, PART, number, label, None if data is None else data[part])
             if (parts := self._take_from_all(PART)) is None:
                 return
-            self._labels = {node: decode_item(head, Label) for node, (head, _) in parts.items()}
+            self._labels = {node: self._read_label(node, *items) for node, items in parts.items()}
             if not self._average_part(self._labels, parts):
                 self._finish_round(self._summarize_round(self._labels), None)
                 return
         if (means := self._take_from_all(MEAN)) is not None:
-            pairs = zip(means.values(), partition.part_bytes, strict=True)
-            joined = np.concatenate([_view_bytes(mean, nbytes) for (_, mean), nbytes in pairs])
-            self._finish_round(self._summarize_round(self._labels), joined)
+            pieces = []
+            for (node, (_, mean)), nbytes in zip(means.items(), partition.part_bytes, strict=True):
+                with _blaming(node):
+                    pieces.append(_view_bytes(mean, nbytes))
+            self._finish_round(self._summarize_round(self._labels), np.concatenate(pieces))
+
+    def _read_label(self, node: int, head: Item, data: Item) -> Label:
+        """Return the label of a member's part, after a check of that part."""
+        with _blaming(node):
+            label = decode_item(head, Label)
+            if node != self._me:
+                self._participant.check_note(label.note)
+            if label.has_values:
+                _view_bytes(data, self._owner.partition.part_bytes[self.members.index(self._me)])
+        return label
 
     def _average_part(self, labels: dict[int, Label], parts: dict[int, Sequence[Item]]) -> bool:
         """Send the mean of this node's part to all, or return False if there are no values."""

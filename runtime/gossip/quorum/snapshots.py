@@ -1,13 +1,13 @@
-"""Copies a model from a peer that keeps training.
+"""The messages by which a node copies a snapshot from a peer that keeps training.
 
-A node without a model stores the results of the rounds from some position on, and asks a peer for a
-snapshot that is at least as new. It fetches one chunk at a time, so that the rounds' messages do
-not queue behind the whole. Afterwards it applies the results that the snapshot lacks.
+It fetches one chunk at a time, so that the rounds' messages do not queue behind the whole. After a
+lost link it asks for the next chunk again.
 """
 
+import io
 import math
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import IO, Any, NamedTuple
 
 import msgspec
 
@@ -17,111 +17,211 @@ from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 from offbeat.runtime.gossip.quorum.views import Position
 
-WANT, CHUNK, NEXT, CANCEL = KINDS = "want", "chunk", "next", "cancel"
+WANT, CHUNK, NEXT, CANCEL, FAILED = KINDS = "want", "chunk", "next", "cancel", "failed"
 CHUNKS = 16  # of a large snapshot, so that its receiver has to store few results meanwhile
 MIN_CHUNK_BYTES = 2**18
 
 
+class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """What a node asks for.
+
+    Attributes:
+        rounds: The snapshot must have at least so many.
+        since: The digest of a snapshot that it has already. The results after that one will do.
+        first_bytes: The length of the first chunk; 0 leaves it to the sender.
+        step: The step of the run that its script has reached.
+        frozen: The digests of its frozen parameters, which need not be sent if they are equal.
+    """
+
+    rounds: int
+    since: bytes = b""
+    first_bytes: int = 0
+    step: int = 0
+    frozen: dict[str, bytes] = {}
+
+
 class Snapshot(NamedTuple):
-    """A model and all that belongs to it. Use it only if its position is in the own history."""
+    """A model at a ``position``, or the results from the digest ``since`` up to that position.
+
+    Its ``data`` are bytes or an array of them for the sender, and a file for the receiver.
+    """
 
     position: Position
-    data: bytes | bytearray
+    data: Any
+    since: bytes = b""
 
 
 class ChunkHead(msgspec.Struct, array_like=True):
-    """Describes the snapshot that a chunk is of."""
+    """Describes the snapshot that a chunk is of, and where in it the chunk starts."""
 
     position: Position
+    since: bytes
     nbytes: int
+    start: int
 
 
 class SnapshotExchange:
-    """One node's requests and replies. No chunk is longer than ``max_chunk_bytes``.
+    """One node's requests and replies.
+
+    Args:
+        max_chunk_bytes: No chunk is longer.
+        open_file: Returns a file for a snapshot that arrives.
 
     Attributes:
         outbox: The messages to send.
-        asked: The nodes that have the current request.
+        wanted: The requests of other nodes that have no snapshot yet.
+        served: The nodes that have got one, and have not yet said that they are done.
+        asked: The nodes that have this node's request.
         sender: The first of them that has replied.
-        received: Its snapshot, once that is complete.
+        head: That of its last chunk, while more are to come.
+        received: What it has sent completely: a model, and then any results that continue it.
+        chunk_bytes: How much to ask for at a time; 0 leaves it to the sender.
+        failures: The nodes that could not make a snapshot, and why. The owner removes them.
     """
 
-    def __init__(self, max_chunk_bytes: int) -> None:
+    def __init__(
+        self, max_chunk_bytes: int, open_file: Callable[[], IO[bytes]] = io.BytesIO
+    ) -> None:
         self._max_chunk_bytes = max_chunk_bytes
+        self._open_file = open_file
         self.outbox: list[Send] = []
+        self.wanted: dict[int, SnapshotRequest] = {}
+        self.served: set[int] = set()
+        self._numbers: dict[int, int] = {}  # of each node's latest request
+        self._sending: dict[int, Snapshot] = {}
         self.asked: set[int] = set()
         self.sender: int | None = None
-        self.received: Snapshot | None = None
-        self._request = 0  # its number
-        self._data = bytearray()
-        self._wanted: dict[int, tuple[int, int]] = {}  # the request and its rounds, by node
-        self._sending: dict[int, Snapshot] = {}
+        self.head: ChunkHead | None = None
+        self.received: list[Snapshot] = []
+        self.chunk_bytes = 0
+        self.failures: list[tuple[int, str]] = []
+        self._number = 0  # of this node's request
+        self._request: SnapshotRequest | None = None  # until its first chunk has arrived
+        self._file: IO[bytes] | None = None
 
-    def _send(self, node: int, kind: str, request: int, head: object, data: Item = None) -> None:
-        self.outbox.append(Send(node, kind, request, (msgspec.msgpack.encode(head), data)))
+    def _send(self, node: int, kind: str, number: int, head: object, data: Item = None) -> None:
+        self.outbox.append(Send(node, kind, number, (msgspec.msgpack.encode(head), data)))
 
-    def ask(self, node: int, rounds: int) -> None:
-        """Ask one more node for a snapshot after at least that many ``rounds``."""
+    # -- Links -----------------------------------------------------------------------------------
+
+    def set_link(self, node: int, is_up: bool) -> None:
+        """Note a change of the link to ``node``. A transfer that has begun continues with it."""
+        self.wanted.pop(node, None)
+        self.outbox = [send for send in self.outbox if send.to != node]
+        if node != self.sender:
+            self.asked.discard(node)
+        elif is_up and self._request is not None:
+            self._send(node, WANT, self._number, self._request)
+        elif is_up and self.head is not None:
+            self._ask_for_chunk(node)
+
+    def forget(self, node: int) -> None:
+        """Give up the transfers to and from a ``node`` whose link is down."""
+        self._end_serving(node)
+        self.asked.discard(node)
+        if node == self.sender and not self.is_complete:
+            self.cancel()
+        self.outbox = [send for send in self.outbox if send.to != node]
+
+    def receive(self, sender: int, kind: str, number: int, items: Sequence[Item]) -> None:
+        """Take a message of one of the ``KINDS``, or raise PeerError."""
+        if len(items) != 2:
+            raise PeerError(f'node {sender} sent "{kind}" with {len(items)} items')
+        head, data = items
+        is_reply = number == self._number and sender in self.asked
+        if kind == WANT:
+            self.wanted[sender] = decode_item(head, SnapshotRequest)
+            self._numbers[sender] = number
+            self._sending.pop(sender, None)
+        elif kind == CANCEL:
+            self._end_serving(sender)
+        elif kind == NEXT and sender in self._sending and number == self._numbers[sender]:
+            self._send_chunk(sender, *decode_item(head, tuple[int, int]))
+        elif kind == NEXT:  # this node has given the transfer up, or has been restarted
+            self._send(sender, FAILED, number, "")
+        elif kind == CHUNK and is_reply:
+            self._take_chunk(sender, decode_item(head, ChunkHead), b"" if data is None else data)
+        elif kind == FAILED and is_reply:
+            if why := decode_item(head, str):
+                self.failures.append((sender, why))
+            self.asked.discard(sender)
+            if sender == self.sender:
+                self.cancel()
+
+    # -- Asking ----------------------------------------------------------------------------------
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all that it has asked for is in ``received``."""
+        return bool(self.received) and self._request is None and self.head is None
+
+    @property
+    def received_bytes(self) -> int:
+        """How much has arrived of the snapshot that ``head`` describes."""
+        return 0 if self._file is None else self._file.tell()
+
+    def ask(self, node: int, request: SnapshotRequest) -> None:
+        """Ask one more node, or ask the ``sender`` for the results that continue its snapshot."""
+        self._number += self.is_complete
+        self._request = msgspec.structs.replace(request, first_bytes=self.chunk_bytes)
         self.asked.add(node)
-        self._send(node, WANT, self._request, rounds)
+        self._send(node, WANT, self._number, self._request)
 
     def cancel(self) -> None:
         """End the request, and drop what it has brought."""
         for node in sorted(self.asked):
-            self._send(node, CANCEL, self._request, 0)
-        self._request += 1
-        self.asked = set()
-        self.sender = self.received = None
-        self._data = bytearray()
+            self._send(node, CANCEL, self._number, 0)
+        self._number += 1
+        self.asked, self.received = set(), []
+        self.sender = self.head = self._request = self._file = None
 
-    def is_wanted(self, rounds: int) -> bool:
-        """Return whether a node waits for a snapshot, and one after these ``rounds`` would do."""
-        return any(rounds >= least for _, least in self._wanted.values())
+    def _ask_for_chunk(self, node: int) -> None:
+        self._send(node, NEXT, self._number, (self.received_bytes, self.chunk_bytes))
 
-    def offer(self, snapshot: Snapshot) -> None:
-        """Start to send a snapshot to all for whom it will do."""
-        for node, (request, least) in list(self._wanted.items()):
-            if snapshot.position.rounds >= least:
-                del self._wanted[node]
-                self._sending[node] = snapshot
-                self._send_chunk(node, request, 0)
+    def _take_chunk(self, sender: int, head: ChunkHead, data: Any) -> None:
+        if self.is_complete or head.start != self.received_bytes:
+            return  # it was asked for twice
+        last = self.received[-1].position.digest if self.received else b""
+        if head.start + len(data) > head.nbytes or head.since not in (b"", last):
+            raise PeerError(f"node {sender} sent a chunk that is not of the requested snapshot")
+        if self._file is None:
+            for other in sorted(self.asked - {sender}):
+                self._send(other, CANCEL, self._number, 0)
+            self.sender, self.asked, self._request = sender, {sender}, None
+            self.received = self.received if head.since else []
+            self._file = self._open_file()
+        self._file.write(data)
+        self.head = head
+        if self.received_bytes < head.nbytes:
+            self._ask_for_chunk(sender)
+        else:
+            self._file.flush()
+            self.received.append(Snapshot(head.position, self._file, head.since))
+            self.head = self._file = None
 
-    def remove_link(self, node: int) -> None:
-        """Note that the link to ``node`` has gone down."""
-        self._forget_request(node)
-        self.asked.discard(node)
-        self.outbox = [send for send in self.outbox if send.to != node]
-        if node == self.sender and self.received is None:
-            self.cancel()
+    # -- Serving ---------------------------------------------------------------------------------
 
-    def _forget_request(self, node: int) -> None:
-        self._wanted.pop(node, None)
+    def offer(self, node: int, snapshot: Snapshot) -> None:
+        """Start to send a snapshot to a node that has ``wanted`` it."""
+        self._sending[node] = snapshot
+        self.served.add(node)
+        self._send_chunk(node, 0, self.wanted.pop(node).first_bytes)
+
+    def refuse(self, node: int, why: str) -> None:
+        """Tell a node that has ``wanted`` a snapshot why it gets none."""
+        self._end_serving(node)
+        self._send(node, FAILED, self._numbers[node], why)
+
+    def _end_serving(self, node: int) -> None:
+        self.wanted.pop(node, None)
         self._sending.pop(node, None)
+        self.served.discard(node)
 
-    def receive(self, sender: int, kind: str, request: int, items: Sequence[Item]) -> None:
-        """Take a message of one of the ``KINDS``."""
-        if len(items) != 2:
-            raise PeerError(f'node {sender} sent "{kind}" with {len(items)} items')
-        head, data = items
-        if kind == WANT:
-            self._wanted[sender] = request, decode_item(head, int)
-        elif kind == CANCEL:
-            self._forget_request(sender)
-        elif kind == NEXT and sender in self._sending:
-            self._send_chunk(sender, request, decode_item(head, int))
-        elif kind == CHUNK and request == self._request and self.sender in (None, sender):
-            self.sender = sender
-            whole = decode_item(head, ChunkHead)
-            self._data += b"" if data is None else bytes(data)
-            if len(self._data) < whole.nbytes:
-                self._send(sender, NEXT, request, len(self._data))
-            else:
-                self.received = Snapshot(whole.position, self._data)
-
-    def _send_chunk(self, node: int, request: int, start: int) -> None:
-        position, data = self._sending[node]
-        size = min(max(math.ceil(len(data) / CHUNKS), MIN_CHUNK_BYTES), self._max_chunk_bytes)
-        chunk = bytes(data[start : start + size])
-        self._send(node, CHUNK, request, ChunkHead(position, len(data)), chunk)
-        if start + size >= len(data):
-            del self._sending[node]
+    def _send_chunk(self, node: int, start: int, size: int) -> None:
+        position, data, since = self._sending[node]
+        if not (0 <= start <= len(data) and size >= 0):
+            raise PeerError(f"node {node} asked for {size} bytes from {start} of {len(data)}")
+        size = size or max(math.ceil(len(data) / CHUNKS), MIN_CHUNK_BYTES)
+        chunk = data[start : start + min(size, self._max_chunk_bytes)]
+        head = ChunkHead(position, since, len(data), start)
+        self._send(node, CHUNK, self._numbers[node], head, chunk)

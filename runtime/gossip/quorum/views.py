@@ -31,6 +31,13 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
     last_view: int  # 0 if this process has been in none
     pending: int | None  # the identifier of its update that no round has yet
     last_updates: tuple[int, ...]  # those of its last result, if it can send that
+    spare: Position | None = None  # of a sound model that it has given up, and not yet replaced
+    is_checkpoint: bool = False  # whether its script has loaded its model, and no view has had it
+
+    @property
+    def model_position(self) -> Position | None:
+        """That of the best model that it has."""
+        return self.position if self.has_model else self.spare
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True):
@@ -78,6 +85,10 @@ class Views:
         self.others.pop(node, None)
         if self.own.vote is not None and node in self.own.vote.members:
             self._is_vote_void = True
+
+    def void_vote(self) -> None:
+        """End the view, so that the next begins with new standings."""
+        self._is_vote_void = True
 
     def count_needed(self) -> int:
         """Return how many members the next view needs."""
@@ -137,26 +148,20 @@ class Views:
         return standings
 
 
-def choose_source(standings: Mapping[int, Standing]) -> tuple[str, int | None]:
-    """Return the run that a view continues, and the member that is furthest in it, if any has it.
+def choose_source(standings: Mapping[int, Standing]) -> int | None:
+    """Return the member whose model a view continues: the one that has trained the most.
 
-    That is the run with the most nodes that were training, or else with the most checkpoints.
+    Untrained models do not count once any member knows that the run has trained. Nor does a
+    script's checkpoint of one run, if a member is known to have trained another.
     """
-
-    def rank_run(run: str) -> tuple[int, ...]:
-        own = [one for one in standings.values() if one.position.run == run]
-        progress = [one.position.progress for one in own if one.position.progress]
-        training = sum(bool(one.last_view and one.position.progress) for one in own)
-        return training, len(progress), max(progress, default=0), len(own)
-
-    def rank_node(node: int) -> tuple[int, ...]:
-        one = standings[node]
-        return one.position.progress, one.position.rounds, one.last_view, len(one.last_updates)
-
-    run = max((one.position.run for one in standings.values()), key=rank_run)
-    candidates = [
-        node
-        for node, one in standings.items()
-        if one.has_model and (one.position.run == run or not one.position.progress)
-    ]
-    return run, max(candidates, key=rank_node, default=None)
+    trained = [one for one in standings.values() if one.position.progress]
+    known_runs = {one.position.run for one in trained if not one.is_checkpoint}
+    ranks = {}
+    for node, one in standings.items():
+        model = one.model_position
+        if model is None or (trained and not (model.progress or model.rounds)):
+            continue
+        if not (one.is_checkpoint and known_runs and model.run not in known_runs):
+            seniority = model.rounds, one.last_view, len(one.last_updates)
+            ranks[node] = model.progress, one.has_model, *seniority
+    return max(ranks, key=ranks.__getitem__, default=None)

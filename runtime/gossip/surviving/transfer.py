@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ComputeError, PeerError, make_divergence_error
+from offbeat.core.errors import PeerError, make_divergence_error
 from offbeat.core.state import Stateful, dump_state, load_state
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.experiment.training import has_outer_rounds
@@ -29,8 +29,14 @@ from offbeat.runtime.gossip.quorum.fingerprints import (
     take_fingerprint,
 )
 from offbeat.runtime.gossip.quorum.healing import Healer
-from offbeat.runtime.gossip.quorum.rounds import Layout, QuorumRounds, RoundResult, decode_item
-from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange
+from offbeat.runtime.gossip.quorum.rounds import (
+    InvalidMessage,
+    Layout,
+    QuorumRounds,
+    RoundResult,
+    decode_item,
+)
+from offbeat.runtime.gossip.quorum.snapshots import SnapshotExchange
 from offbeat.runtime.gossip.quorum.views import Position, choose_source
 from offbeat.runtime.gossip.surviving.faults import DIVERGED, NOT_FINITE
 from offbeat.runtime.gossip.surviving.links import OrderedLinks
@@ -68,6 +74,8 @@ class QuorumTransfer(Stateful):
         max_item_bytes: No item of a message is longer.
     """
 
+    spare = None  # a node that gives up its model also ends its job, so it cannot go back
+
     def __init__(self, node: GossipNode, needed_replicas: int) -> None:
         network, method = node.network, node.method
         self._node = node
@@ -80,7 +88,8 @@ class QuorumTransfer(Stateful):
         mean_bytes = max(model_bytes, network.partition.nbytes if network.partition else 0)
         self.max_item_bytes = max(mean_bytes, node.n * note_bytes, snapshots.MIN_CHUNK_BYTES)
         self.results: deque[RoundResult] = deque()
-        self.healer = Healer(self.results, NOWHERE if node.joining else START, self.max_item_bytes)
+        start = NOWHERE if node.joining else START
+        self.healer = Healer(self.results, start, SnapshotExchange(self.max_item_bytes))
         self.healer.has_model = not node.joining
         self.next_jobs = [1] * node.n
         self.has_bad_job = False
@@ -146,7 +155,7 @@ class QuorumTransfer(Stateful):
     def _on_link_change(self, j: int, is_up: bool) -> None:
         self._rounds.set_link(j, is_up)
         if not is_up:
-            self.healer.snapshots.remove_link(j)
+            self.healer.snapshots.forget(j)
             self._sources.discard(j)
             if self._links.connections[j].theirs:  # the other end has seen a failure
                 self._greetings = GREETINGS
@@ -167,7 +176,9 @@ class QuorumTransfer(Stateful):
             self._has_input = True
         try:
             sends = self._rounds.advance()
-        except ComputeError:  # no member of this view has a model, so it waits for the next
+        except InvalidMessage as error:  # a new connection ends the view at both ends
+            self._node.counts["invalid"] += 1
+            self._links.set_link(error.node, True)
             return self.advance()
         sends = self._links.add_headers(sends + self.healer.snapshots.outbox)
         self.healer.snapshots.outbox = []
@@ -223,9 +234,9 @@ class QuorumTransfer(Stateful):
         """Return the notes of a round, except for the empty and the rejected ones."""
         notes = {j: decode_item(data, Note) for j, data in encoded.items() if data}
         for j, note in notes.items():
-            is_complete = len(note.report) == self._node.network.report_fields
-            if not (0 <= j < self._node.n and is_complete and np.isfinite(note.report).all()):
-                raise PeerError(f"the report of node {j} is invalid")
+            self._check_report(note)
+            if not 0 <= j < self._node.n:
+                raise PeerError(f"a result has a note of node {j}, which does not exist")
         fingerprints = {j: one.fingerprint for j, one in notes.items() if one.fingerprint}
         return {j: notes[j] for j in sorted(find_winning_group(fingerprints))}
 
@@ -255,6 +266,18 @@ class QuorumTransfer(Stateful):
         return mean
 
     # -- Participant -----------------------------------------------------------------------------
+
+    def restore_spare(self) -> Position:
+        raise AssertionError("it has no spare")
+
+    def check_note(self, note: bytes) -> None:
+        if note:
+            self._check_report(decode_item(note, Note))
+
+    def _check_report(self, note: Note) -> None:
+        is_complete = len(note.report) == self._node.network.report_fields
+        if not (is_complete and np.isfinite(note.report).all()):
+            raise PeerError("the report of a node is invalid")
 
     def count_work(self) -> int:
         return self._work
@@ -299,8 +322,10 @@ class QuorumTransfer(Stateful):
 
     def offer_snapshot(self, dump: Callable[[], bytes]) -> None:
         """Send the node's state to those that wait for it, if any do."""
-        if self.healer.is_snapshot_wanted:
-            self.healer.snapshots.offer(Snapshot(self.applied, dump()))
+        if requests := self.healer.list_requests():
+            data = dump()
+            for request in requests:
+                self.healer.offer(request, self.applied, data)
 
     def take_snapshot(self) -> bytes | None:
         """Return the state before ``results``, if it has arrived. The node must load it."""
@@ -315,7 +340,7 @@ class QuorumTransfer(Stateful):
             self._start_protocol(self._rounds.views.own.links)
             self._rounds.wait_for_all(True)
             self._has_input = True
-        return bytes(taken[0].data)
+        return taken[0].data.getvalue()
 
     def follow_rounds(self) -> None:
         """Ask for a snapshot, and keep the others from waiting for a node without a model."""
@@ -332,7 +357,7 @@ class QuorumTransfer(Stateful):
             return min(sources)
         votes = {j: one.vote for j, one in rounds.views.others.items() if j in rounds.members}
         standings = {j: vote.standing for j, vote in sorted(votes.items()) if vote}
-        return choose_source(standings)[1] if standings else None
+        return choose_source(standings)
 
     # -- Checkpoints -----------------------------------------------------------------------------
 

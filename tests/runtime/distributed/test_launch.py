@@ -74,7 +74,9 @@ def test_machines_with_different_seeds_take_the_steps_of_one_large_batch(machine
 @pytest.mark.parametrize("method", ["async-allreduce", "allreduce"])
 def test_machines_with_different_numbers_of_processes_do_so_too(machines, wrap, method):
     options = {"method": method, "steps": 8, "code": PATIENT, "wrap": wrap, "saves_every": 4}
-    machines.configure("ab", "--timeout-s=60", sizes={"a": 1, "b": 2}, **options)
+    machines.configure(
+        "ab", "--timeout-s=60", "--save-every-s=0", sizes={"a": 1, "b": 2}, **options
+    )
     machines.start("a")
     machines.start("b", seed=1)
     assert machines.finish("ab")["weights"] == train_plainly(8, ranks=3)
@@ -194,7 +196,7 @@ def test_a_slow_machine_takes_fewer_of_the_right_number_of_batches(machines, met
 @pytest.mark.parametrize("method", [*METHODS, "allreduce"])
 def test_the_newest_checkpoint_continues_also_under_the_other_launcher(machines, method):
     folder = machines.folder
-    machines.configure("ab", method=method, steps=20, saves_every=20)
+    machines.configure("ab", "--save-every-s=0", method=method, steps=20, saves_every=20)
     machines.start_torchrun("a", 2)
     machines.wait_for_exit("a")
     assert json.loads((folder / "records/summary.json").read_text())["bytes"] > 0
@@ -265,7 +267,7 @@ def test_only_a_machine_with_a_key_and_the_same_run_takes_part(machines, has_rel
     machines.wait_for_batches("ab")
     sockets = psutil.Process(machines.read("a", "start")[0]["pid"]).net_connections()
     opened = [one for one in sockets if one.status == "LISTEN" and "127.0.0.1" not in one.laddr.ip]
-    assert len(opened) == (not has_relay)
+    assert not opened  # its address is on the loopback interface
 
     machines.start("c", "--keys", wrong, "--run=new")
     machines.wait_for_exit("c", 4)

@@ -2,7 +2,8 @@
 
 import pickle
 import random
-from collections import Counter
+from collections import Counter, deque
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -82,6 +83,7 @@ def test_a_meeting_and_the_end_wait_for_a_slow_machine_but_not_for_a_hung_one():
 
 def test_states_arrive_with_their_types():
     plain = {1: (2.5, None, float("inf")), "a": Counter({3: 1}), "b": [{"tensor"}, 2**100, b"x"]}
+    plain["c"] = deque([1j], 3), frozenset({range(2)}), torch.device("cpu"), Path("a")
     assert repr(decode_state(encode_state(plain))) == repr(plain)
     tensors = [torch.randn(3, 2).T.bfloat16(), torch.tensor(4), torch.empty(0, 2), torch.eye(2) > 0]
     tensors += [torch.eye(3).to_sparse(), np.arange(3, dtype=np.uint32), torch.ones(4)[::4]]
@@ -89,12 +91,27 @@ def test_states_arrive_with_their_types():
 
 
 def test_an_object_is_neither_sent_nor_read():
-    with pytest.raises(ConfigError, match="the scheduler holds a function"):
+    with pytest.raises(ConfigError, match=r"the scheduler\['rule'\] holds a function"):
         encode_state({"rule": make_note}, "the scheduler")
-    trees = ["eval", "1"], ["tensor", "torch.float32", [9], b"1234"], ["array", 1], []
-    for data in pickle.dumps(RankStatus()), *map(msgspec.msgpack.encode, trees):
+    trees = ["eval", "1"], ["tensor", 0], ["array", 1], []
+    places = [], [("torch.float32", [9], 0)]
+    heads = [msgspec.msgpack.encode((tree, place)) for tree in trees for place in places]
+    for data in (
+        pickle.dumps(RankStatus()),
+        *(len(one).to_bytes(8, "little") + one for one in heads),
+    ):
         with pytest.raises(PeerError):
             decode_state(data)
+
+
+def test_a_machine_that_has_crashed_keeps_its_batches_until_it_is_given_up():
+    ledger, note = Ledger(0, 0, {}), make_note(wants={"data": 2})
+    ledger.add_round({0: note, 1: note}, {}, [1, 1])
+    assert ledger.reserved["data"] == {0: [0, 2], 1: [1, 3]}
+    ledger.add_round({0: make_note(wants={"data": 3}, restarting=[1])}, {}, [1, 1])
+    assert ledger.reserved["data"] == {0: [0, 2, 4], 1: [1, 3]}
+    ledger.add_round({0: make_note(wants={"data": 5})}, {}, [1, 1])
+    assert ledger.reserved["data"] == {0: [0, 2, 4, 1, 3]}
 
 
 @pytest.mark.parametrize(

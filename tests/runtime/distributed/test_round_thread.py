@@ -83,9 +83,9 @@ def connect_by_peers(simulation, replicas, transfer_s):
     for replica, links in zip(replicas, Links.connect(simulation, N, transfer_s), strict=True):
         launch = LaunchSettings(names, names, [1] * N, replica.index, "", N, timeout_s=1e3)
         start = Ledger(0, 0, {}), Position("run", b"model")
-        member = RunMember(launch, replica.mailbox, replica.updates, *start, max_bytes=2**20)
+        member = RunMember(launch, replica.mailbox, replica.updates, *start)
         exchange = peer_exchange.PeerExchange(
-            launch, member, np.dtype("f8"), lambda *_, own=links: own
+            launch, member, np.zeros(1), lambda *_, own=links: own
         )
         yield exchange, partial(member.hand_over, label=HandoverLabel()), Mock()
 

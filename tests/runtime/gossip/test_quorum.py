@@ -1,20 +1,32 @@
-"""The rounds and snapshots on random schedules of kills, freezes, splits, cut links and joins."""
+"""The rounds and the healing on random schedules of faults of processes, links and copies."""
 
 import itertools
 import json
+import pickle
 import random
 from collections import Counter, deque
 
 import numpy as np
 import pytest
+from msgspec.structs import astuple
 
 from offbeat.algorithms.compression.integers import Integers
-from offbeat.core.errors import ComputeError, PeerError, Refused
+from offbeat.core.errors import PeerError, Refused
+from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum import snapshots
-from offbeat.runtime.gossip.quorum.rounds import Layout, QuorumRounds, count_majority
+from offbeat.runtime.gossip.quorum.healing import Healer
+from offbeat.runtime.gossip.quorum.rounds import (
+    InvalidMessage,
+    Layout,
+    QuorumRounds,
+    count_majority,
+)
 from offbeat.runtime.gossip.quorum.views import Position
 
 SIZES = [3, 8]
+EVENTS = ["kill", "freeze", "split", "cut", "repair", "reset", "save"]
+EVENTS += ["stall", "corrupt", "fail", "erase"]
+STALL_TICKS = 30  # after which the transport takes a link down whose data is not acknowledged
 
 
 def make_values(update):
@@ -24,29 +36,51 @@ def make_values(update):
 class Node:
     """A process whose model is the sum of the means, and the list of the updates in each."""
 
-    def __init__(self, cluster, me, run="run"):
+    def __init__(self, cluster, me, is_checkpoint=False):
         self.cluster, self.me = cluster, me
+        run = cluster.random.randbytes(4).hex()
         position = Position(run, cluster.random.choice([b"one", b"another"]))
         self.x, self.history = np.full(11, float(len(position.digest))), []
         self.start = float(self.x[0])
         self.work = 0
         if me in cluster.checkpoints:
             saved, self.work, data = cluster.checkpoints[me]
-            position = Position(saved.run, b"saved" + saved.digest, saved.progress)
+            position = Position(saved.run, b"saved" + saved.digest, max(saved.progress, 1))
             self.load_model(data)
-        nonce = cluster.random.getrandbits(62)
+        place = me, cluster.n, cluster.quorum, position, cluster.random.getrandbits(62)
         layout = [Layout(cluster.compressor, SIZES)], np.dtype("f8")
-        self.rounds = QuorumRounds(self, me, cluster.n, cluster.quorum, position, nonce, *layout)
-        self.copies = snapshots.SnapshotExchange(max_chunk_bytes=400)
-        self.has_model = True
+        self.rounds = QuorumRounds(self, *place, *layout, is_checkpoint=is_checkpoint)
+        self.copies = snapshots.SnapshotExchange(max_chunk_bytes=150)
+        self.healer = Healer(deque(), position, self.copies, max_backlog=50)
+        self.model_position = position
         self.is_frozen = False
-        self.stored = []  # positions and results, while it has no model
         self.sent = []
         self.resets = 0
         self.sessions = {}  # of the links that it takes for up
 
+    @property
+    def has_model(self):
+        return self.healer.has_model
+
+    @property
+    def spare(self):
+        return None if self.has_model else self.model_position
+
+    def restore_spare(self):
+        self.cluster.counts["spare"] += 1
+        self.work = len(self.list_updates())
+        run, _, progress, _ = astuple(self.model_position)
+        digest, rounds = self.cluster.random.randbytes(8), self.rounds.position.rounds + 1
+        self.model_position = Position(run, digest, progress, rounds)
+        self.healer.adopt_model(self.model_position)
+        return self.model_position
+
     def count_work(self):
         return self.work
+
+    def check_note(self, note):
+        if not note.isdigit():
+            raise PeerError("a note is not a number")
 
     def find_rejected(self, notes):
         return [node for node, note in notes.items() if int(note) % 11 == 1]
@@ -54,19 +88,19 @@ class Node:
     def apply_result(self, result):
         assert len(result.notes) >= self.cluster.quorum
         self.work += sum(map(bool, map(int, result.notes.values())))
-        if self.has_model:
-            self.step(result)
-        else:
-            self.stored.append((result.position, result))
+        self.healer.results.append(result)
+        self.apply_results()
 
-    def step(self, result):
-        self.history.append([int(note) for note in result.notes.values()])
-        if result.mean is not None:
-            self.x = self.x + result.mean
-        model = self.dump_model()
-        assert self.cluster.models.setdefault(result.position.digest, model) == model
-        updates = self.list_updates()
-        assert len(updates) == len(set(updates))
+    def apply_results(self):
+        while self.has_model and self.healer.results:
+            result = self.healer.take_result()
+            self.history.append([int(note) for note in result.notes.values()])
+            if result.mean is not None:
+                self.x = self.x + result.mean
+            self.model_position, model = result.position, self.dump_model()
+            assert self.cluster.models.setdefault(result.position.digest, model) == model
+            updates = self.list_updates()
+            assert len(updates) == len(set(updates))
 
     def list_updates(self):
         return [update for row in self.history for update in row if update]
@@ -75,11 +109,10 @@ class Node:
         return b"%d" % self.work
 
     def load_shared_state(self, state):
+        self.check_note(bytes(state))
         self.work = int(state)
-        self.has_model = False
         self.resets += 1
-        self.stored = [(self.rounds.position, None)]
-        self.copies.cancel()
+        self.healer.drop_model(self.rounds.position)
 
     def dump_model(self):
         return json.dumps([self.start, self.x.tolist(), self.history]).encode()
@@ -89,36 +122,66 @@ class Node:
         self.x = np.array(x)
 
     def heal(self):
-        copies = self.copies
-        if copies.received is None:
-            others = set(self.rounds.members) & set(self.sessions) - copies.asked
-            if others and copies.sender is None:
-                copies.ask(self.cluster.random.choice(sorted(others)), self.stored[0][0].rounds)
+        copies, chance, before = self.copies, self.cluster.random, self.model_position
+        if copies.sender not in (None, *self.sessions) and chance.random() < 0.02:
+            copies.forget(copies.sender)  # its link has stayed down for too long
+        if (taken := self.healer.take_snapshot()) is None:
+            others = sorted(set(self.rounds.members) & set(self.sessions))
+            self.healer.ask_for_snapshot(chance.sample(others, len(others)))
             return
-        position, data = copies.received
-        digests = [one.digest for one, _ in self.stored]
-        if position.digest in digests:
-            self.load_model(data)
-            self.has_model = True
-            for _, result in self.stored[digests.index(position.digest) + 1 :]:
-                self.step(result)
-        if position.rounds != self.rounds.position.rounds + 1:
-            copies.cancel()
+        model, *backlogs = (one.data.getvalue() for one in taken)
+        self.cluster.counts["backlog"] += len(backlogs)
+        self.load_model(model)
+        self.model_position = taken[0].position
+        missed = [one for data in backlogs for one in pickle.loads(data)]
+        self.healer.results.extendleft(reversed(missed))
+        self.apply_results()
+        assert self.model_position.progress >= before.progress, "it has given up a better model"
+
+    def serve(self):
+        for request in self.healer.list_requests():
+            if self.cluster.random.random() < self.cluster.failing_copies:
+                self.healer.refuse(request, "there is no memory")
+            else:
+                is_model = request.results is None
+                data = self.dump_model() if is_model else pickle.dumps(request.results)
+                self.healer.offer(request, self.healer.applied, data)
+
+    def set_link(self, other, session):
+        self.rounds.set_link(other, session is not None)
+        self.copies.set_link(other, session is not None)
+        self.sessions[other] = session
+        if session is None:
+            del self.sessions[other]
+
+    def reject(self, other):
+        self.cluster.counts["invalid"] += 1
+        pair = frozenset((self.me, other))
+        if self.cluster.sessions.get(pair) is self.sessions[other]:
+            del self.cluster.sessions[pair]
+        self.set_link(other, None)
+        self.copies.forget(other)
 
     def act(self):
         cluster = self.cluster
-        if not self.has_model:
+        if self.has_model:
+            self.serve()
+        else:
             self.heal()
-        elif self.copies.is_wanted(self.rounds.position.rounds):
-            self.copies.offer(snapshots.Snapshot(self.rounds.position, self.dump_model()))
         if self.rounds.is_ready and (cluster.trains or self.rounds.is_requested):
             update = (
                 next(cluster.updates) if self.has_model and cluster.random.random() < 0.8 else 0
             )
             self.sent.append(update)
             self.rounds.contribute(make_values(update) if update else None, b"%d" % update)
-        for send in self.rounds.advance() + self.copies.outbox:
-            self.sessions[send.to][send.to].append(send)
+        try:
+            sends = self.rounds.advance()
+        except InvalidMessage as error:
+            self.reject(error.node)
+            return
+        for send in sends + self.copies.outbox:
+            if send.to in self.sessions:
+                self.sessions[send.to][send.to].append(send)
         self.copies.outbox.clear()
 
 
@@ -131,6 +194,9 @@ class Cluster:
         self.updates = itertools.count(1)
         self.models, self.checkpoints, self.sessions = {}, {}, {}
         self.cut = set()
+        self.stalled = {}  # the ticks for which links have carried heartbeats, but no data
+        self.corrupt = set()  # the links whose next message is damaged
+        self.failing_copies = 0.0  # their share
         self.trains = True
         self.counts = Counter()
         self.nodes = {me: Node(self, me) for me in range(n)}
@@ -153,18 +219,38 @@ class Cluster:
             self.sessions.setdefault(pair, {node.me: deque(), other: deque()})
         known, current = node.sessions.get(other), self.sessions.get(pair)
         if known is not current and self.random.random() < 0.3:
-            node.rounds.set_link(other, known is None)
-            if known is None:
-                node.sessions[other] = current
-            else:
-                del node.sessions[other]
-                node.copies.remove_link(other)
+            node.set_link(other, current if known is None else None)
+            return
+        if pair in self.stalled:
+            self.stalled[pair] += 1
+            if self.stalled[pair] > STALL_TICKS:
+                self.counts["stalled"] += 1
+                del self.stalled[pair]
+                self.cut_links([pair])
             return
         while known and known[node.me] and self.random.random() < 0.7:
             send = known[node.me].popleft()
+            if pair in self.corrupt:
+                self.corrupt.remove(pair)
+                send = self.damage(send)
             self.counts[send.kind] += 1
             receiver = node.copies if send.kind in snapshots.KINDS else node.rounds
-            receiver.receive(other, send.kind, send.number, send.items)
+            try:
+                receiver.receive(other, send.kind, send.number, send.items)
+            except PeerError:
+                node.reject(other)
+                return
+
+    def damage(self, send):
+        """Return the message with another kind, an item too few, or a damaged item."""
+        head, data = send.items
+        choices = [("parts", send.items), (send.kind, [head])]
+        if send.kind not in ("mean", "cancel"):  # their heads are empty
+            choices.append((send.kind, (b"\xc1", data)))
+        if data is not None and send.kind != "chunk":
+            choices.append((send.kind, (head, bytes(data) + b"x")))
+        kind, items = self.random.choice(choices)
+        return Send(send.to, kind, send.number, items)
 
     def run(self, ticks):
         for _ in range(ticks):
@@ -174,9 +260,9 @@ class Cluster:
             for other in self.random.choices(range(self.n), k=self.n):
                 if other != node.me:
                     self.serve_link(node, other)
-            try:
-                node.act()
-            except ComputeError:  # no member has a model, so its supervisor restarts it
+            node.act()
+            if set(node.rounds.modelless) == set(self.nodes):  # so the user starts it once more
+                assert not any(one.model_position.progress for one in self.nodes.values())
                 self.counts["all lost"] += 1
                 self.kill(node.me)
                 self.nodes[node.me] = Node(self, node.me)
@@ -188,11 +274,23 @@ class Cluster:
             self.run(self.n)
         raise AssertionError("the nodes wait for ever")
 
+    def run_until_copying(self):
+        """Return a node in the middle of its copy, if there is one soon."""
+        for _ in range(20):
+            self.run(self.n)
+            if copying := [one for one in self.nodes.values() if one.copies.head is not None]:
+                return copying[0]
+        return None
+
     def disturb(self, victims):
         chance = self.random
         victim = chance.choice(victims)
         node = self.nodes.get(victim)
-        event = chance.choice(["kill", "freeze", "split", "cut", "repair", "reset", "save"])
+        event = chance.choice(EVENTS)
+        if chance.random() < 0.3 and (healing := self.run_until_copying()):
+            self.counts["in recovery"] += 1
+            victim = chance.choice([healing.me, healing.copies.sender])
+            node, event = self.nodes.get(victim), chance.choice(["kill", "reset", "reset"])
         if node is None:
             self.nodes[victim] = Node(self, victim)
         elif node.is_frozen:
@@ -212,7 +310,17 @@ class Cluster:
             self.cut.clear()
         elif event == "reset":
             self.reset_links(victim)
-        elif event == "save" and node.has_model:
+        elif event == "stall":
+            self.stalled[frozenset(chance.sample(range(self.n), 2))] = 0
+        elif event == "corrupt":
+            self.corrupt.add(frozenset(chance.sample(range(self.n), 2)))
+        elif event == "fail":
+            self.failing_copies = 0.5
+        elif event == "erase":  # it starts fresh
+            self.checkpoints.pop(victim, None)
+            self.kill(victim)
+            self.nodes[victim] = Node(self, victim)
+        elif event == "save" and node.has_model and node.rounds.position.rounds:
             self.checkpoints[victim] = node.rounds.position, node.work, node.dump_model()
 
     def expect_progress(self, members):
@@ -228,6 +336,8 @@ class Cluster:
     def finish(self):
         """Repair the network, and check that all live nodes train and end with the right model."""
         self.cut.clear()
+        self.stalled.clear()
+        best = max((node.model_position.progress for node in self.nodes.values()), default=0)
         for me in range(self.n):
             if me not in self.nodes and (len(self.nodes) < self.quorum or me % 2):
                 self.nodes[me] = Node(self, me)
@@ -239,6 +349,7 @@ class Cluster:
         self.run_until(lambda: all(node.rounds.is_ready and node.has_model for node in nodes))
         assert len({node.dump_model() for node in nodes}) == 1
         node = next(iter(nodes))
+        assert node.model_position.progress >= best
         expected = np.full(11, node.start)
         for row in node.history:
             expected += sum(make_values(update) for update in row if update % 11 != 1) / len(row)
@@ -250,7 +361,7 @@ class Cluster:
 def run_schedule(seed):
     n = 2 + seed % 6
     cluster = Cluster(seed, n, 1 if seed % 5 == 0 else None, None if seed % 7 else Integers(8, 4))
-    for _ in range(12):
+    for _ in range(16):
         cluster.run(cluster.random.choice([1, 4, 15, 40]) * n)
         cluster.disturb(list(range(n)))
     cluster.finish()
@@ -259,7 +370,8 @@ def run_schedule(seed):
 
 def test_all_live_nodes_end_with_one_model_that_has_no_update_twice():
     counts = sum(map(run_schedule, range(40)), Counter())
-    assert all(counts[kind] for kind in ("result", "state", "next"))
+    faults = "stalled", "invalid", "failed", "in recovery", "spare", "backlog"
+    assert all(counts[kind] for kind in ("result", "state", "next", *faults)), str(counts)
 
 
 @pytest.mark.wide
@@ -328,12 +440,44 @@ def test_the_newest_checkpoint_prevails_and_one_of_another_run_is_refused():
 
     cluster.kill(0)
     cluster.checkpoints[0] = Position("other", b"", 10**6), 10**6, node.dump_model()
-    cluster.nodes[0] = Node(cluster, 0)
+    cluster.nodes[0] = Node(cluster, 0, is_checkpoint=True)
     with pytest.raises(Refused, match="checkpoint of another run"):
         cluster.run(1000)
     cluster.kill(0)
     cluster.expect_progress([1, 2])
     assert cluster.nodes[1].work < 10**6
+
+
+def test_fresh_nodes_do_not_outvote_one_that_has_trained_more():
+    cluster = Cluster(0, 3, quorum=1)
+    cluster.kill(0)
+    cluster.kill(1)
+    cluster.run(600)
+    trained = cluster.nodes[2]
+    trained.is_frozen, updates = True, trained.list_updates()
+    cluster.nodes |= {me: Node(cluster, me) for me in (0, 1)}
+    cluster.expect_progress([0, 1])
+    assert 0 < cluster.nodes[0].work < len(updates)
+    cluster.finish()
+    assert cluster.nodes[0].list_updates()[: len(updates)] == updates
+
+
+def test_a_copy_continues_after_a_lost_link_while_the_others_train():
+    cluster = Cluster(0, 3)
+    cluster.run_until(lambda: len(cluster.nodes[0].dump_model()) > 700)
+    cluster.kill(2)
+    joiner = cluster.nodes[2] = Node(cluster, 2)
+    cluster.run_until(lambda: joiner.copies.received_bytes > 200)
+    first_chunk, before = joiner.copies.head, cluster.nodes[0].work
+    cluster.cut_links([(0, 2), (1, 2)])
+    joiner.is_frozen = True
+    cluster.run_until(lambda: cluster.nodes[0].work > before + 5)
+    joiner.is_frozen = False
+    cluster.cut.clear()
+    cluster.run_until(lambda: joiner.copies.received)
+    assert joiner.copies.received[0].position == first_chunk.position
+    cluster.finish()
+    assert cluster.counts["backlog"] == 1
 
 
 @pytest.mark.parametrize("message", [("presence", 0, (b"x", None)), ("part", 0, ()), ("x", 0, ())])

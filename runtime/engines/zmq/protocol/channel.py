@@ -6,6 +6,7 @@ incarnation of each side, and is replaced when either restarts.
 """
 
 from collections import deque
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")  # a sent item
@@ -16,10 +17,24 @@ AHEAD = 1  # messages queued on each stream, if a channel uses several
 FEED_S = 0.005  # between checks for room on such streams
 MAX_BACKOFF = 16  # the longest retransmission timeout, as a multiple of the first
 ACK_THRESHOLD = WINDOW // 4  # this many unacknowledged messages are acknowledged at once
+# The time that unacknowledged data may take, before its channel counts as stalled:
+SLOWEST_BYTES_PER_S = 17_500  # is assumed until a rate has been measured
+RATE_MARGIN = 4  # by which a link may become slower than measured
+MAX_TRANSFER_S = 120.0
+TIMED_BYTES = 2**16  # a smaller message shows the latency, and not the rate
+TIMED_ACKNOWLEDGEMENTS = 4
 
 
 class Full(RuntimeError):
     """A channel's send queue is full, because the other side is not acknowledging."""
+
+
+def describe_stall(waited_s: float) -> str:
+    """Return why a stalled link is down."""
+    return (
+        f"its heartbeats arrive, but it has not acknowledged its data for {waited_s:.0f} s. Check "
+        "whether the path drops large packets (MTU)"
+    )
 
 
 class ReliableChannel(Generic[T, R]):
@@ -30,6 +45,7 @@ class ReliableChannel(Generic[T, R]):
             It doubles with each attempt.
         ack_s: How long an acknowledgement may wait for an outgoing message to carry it.
         max_queued: The capacity of the send queue.
+        count_bytes: Returns the size of a sent item.
 
     >>> a, b = ReliableChannel(resend_s=1.0), ReliableChannel(resend_s=1.0)
     >>> a.send("x")
@@ -44,8 +60,14 @@ class ReliableChannel(Generic[T, R]):
     """
 
     def __init__(
-        self, *, resend_s: float, ack_s: float = 0.05, max_queued: int = MAX_QUEUED
+        self,
+        *,
+        resend_s: float,
+        ack_s: float = 0.05,
+        max_queued: int = MAX_QUEUED,
+        count_bytes: Callable[[T], int] = lambda item: 0,
     ) -> None:
+        self._count_bytes = count_bytes
         self._max_queued = max_queued
         self._initial_timeout_s = resend_s
         self._ack_s = ack_s
@@ -57,6 +79,10 @@ class ReliableChannel(Generic[T, R]):
         self._resend_at_s = 0.0  # when the oldest message in flight is retransmitted
         self._to_resend = range(0)  # sequence numbers to retransmit when there is room
         self._recover_until = 0  # the newest message in flight when a loss was detected
+        self._advanced_s = 0.0  # since when the oldest message in flight has been the oldest
+        self._rates: deque[float] = deque(maxlen=TIMED_ACKNOWLEDGEMENTS)  # in bytes per second
+        self._counted_s = 0.0  # when ``count_wait`` was last called
+        self.waited_s = 0.0  # what it has counted since the last acknowledgement
         # Receiving
         self.acknowledged = 0  # the last sequence number delivered in order
         self._early: dict[int, R] = {}
@@ -121,6 +147,7 @@ class ReliableChannel(Generic[T, R]):
         while self._queue and len(flight) < limit:
             if not flight:
                 self._resend_at_s = now_s + self._timeout_s
+                self._advanced_s = now_s
             item = self._queue.popleft()
             flight.append(item)
             due.append((self._base + len(flight), item))
@@ -166,8 +193,12 @@ class ReliableChannel(Generic[T, R]):
         count = acknowledged - self._base
         if not 0 < count <= len(self._in_flight):
             return  # an old acknowledgement, or one for messages that were never sent
+        nbytes = 0
         for _ in range(count):
-            self._in_flight.popleft()
+            nbytes += self._count_bytes(self._in_flight.popleft())
+        if nbytes >= TIMED_BYTES:
+            self._rates.append(nbytes / max(now_s - self._advanced_s, self._ack_s))
+        self._advanced_s, self.waited_s = now_s, 0.0
         if self._base < self._recover_until:
             first = acknowledged + 1
             end = self._to_resend.stop
@@ -177,6 +208,24 @@ class ReliableChannel(Generic[T, R]):
         self._base = acknowledged
         self._timeout_s = self._initial_timeout_s
         self._resend_at_s = now_s + self._timeout_s
+
+    def count_wait(self, now_s: float, max_gap_s: float) -> None:
+        """Note that the other side should be acknowledging now, as a heartbeat of it shows.
+
+        Of the time since the last call, at most ``max_gap_s`` counts. So a pause of either side is
+        not taken for a stall of the link.
+        """
+        if self._in_flight:
+            self.waited_s += min(now_s - max(self._counted_s, self._advanced_s), max_gap_s)
+        self._counted_s = now_s
+
+    def is_stalled(self, stall_s: float) -> bool:
+        """Return whether it has waited ``stall_s`` longer than the data in flight should take."""
+        if self.waited_s <= stall_s:
+            return False
+        rate = max(min(self._rates, default=0.0) / RATE_MARGIN, SLOWEST_BYTES_PER_S)
+        transfer_s = sum(map(self._count_bytes, self._in_flight)) / rate
+        return self.waited_s > stall_s + min(transfer_s, MAX_TRANSFER_S)
 
     def receive(self, sequence: int, item: R, now_s: float) -> list[R]:
         """Take an incoming message, and return those that can now be delivered in order."""

@@ -42,6 +42,9 @@ class Neighbour:
         self.assembly = assembly
         self.next_heartbeat_s = -math.inf  # when this peer sends it the next one
         self.next_config_s = -math.inf  # when this peer may send it its settings again
+        self.fault = ""  # why this peer has last taken the link down
+        self.faults = 0  # the recent ones
+        self.ignored_until_s = -math.inf  # after a fault
 
         # Sessions
         self.own_session = NO_SESSION  # of this peer's end of the link

@@ -21,6 +21,8 @@ Start modes. A waiting peer starts its node in one of four ways:
 Links. Every ``heartbeat_s``, a peer tells each neighbour whether it hears it. A neighbour is
 *reachable* if both hear each other. It is *up* if it is reachable and both nodes have started,
 and goes *down* if it is silent, has left or has reset the link. The node gets an event for each.
+A link also goes down for a *fault*: its data is not acknowledged, or it brings an invalid message.
+After repeated faults the neighbour is ignored for a time that doubles with each.
 
 Sessions. Each peer numbers its end of every link by its incarnation, a nonce of its process, and
 how often the link was reset. A message carries the sender's session and the one it knows of the
@@ -46,7 +48,12 @@ from offbeat.core import errors
 from offbeat.core.errors import ConfigError, OldIncarnation, PeerError
 from offbeat.core.logs import LogEvent
 from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, Full, ReliableChannel
+from offbeat.runtime.engines.zmq.protocol.channel import (
+    WINDOW,
+    Full,
+    ReliableChannel,
+    describe_stall,
+)
 from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, discount_stall
 from offbeat.runtime.engines.zmq.protocol.messages import Stage
 from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
@@ -77,6 +84,7 @@ HARMLESS = (OldIncarnation, errors.WrongRun)  # honest peers cause these too
 WAIT_S = 600.0  # for neighbours that were never heard, before a run starts without them
 DIFFER_S = 3.0  # for a neighbour with the same settings, after one with other settings appeared
 LATE_S = 20.0  # that a finished peer stays for a neighbour that is being restarted
+MAX_IGNORED_TIMEOUTS = 32  # after a fault; faults are forgotten after twice as many without one
 
 
 class StartMode(StrEnum):
@@ -133,6 +141,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         requests: Received requests from non-peers.
         counts: How often each kind of error and event occurred, for the status.
         room: Returns how many messages the connection to a neighbour can take.
+        stall_s: ``Liveness.stall_s``. A transport that does not lose messages sets it.
     """
 
     def __init__(
@@ -175,6 +184,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         self._repeated_s: dict[int, float] = {}  # when messages were last repeated, by neighbour
         self.outbox: list[tuple[int, bool, list[Buffer]]] = []
         self.room: Callable[[int], int] = lambda j: WINDOW
+        self.stall_s = math.inf
         self.events: list[tuple[str, int]] = []
         self.replies: list[tuple[bytes, list[Buffer]]] = []
         self.inbox: list[Envelope] = []
@@ -201,7 +211,9 @@ class PeerProtocol(PacedSender[Neighbour]):
 
     def _reset_channel(self, neighbour: Neighbour) -> None:
         """Replace the channel to ``neighbour``, and drop its undelivered messages."""
-        neighbour.link = ReliableChannel(resend_s=self._resend_s, ack_s=self.liveness.tick_s)
+        neighbour.link = ReliableChannel(
+            resend_s=self._resend_s, ack_s=self.liveness.tick_s, count_bytes=wire.Frames.count_bytes
+        )
         neighbour.assembly = Assembly(self._kinds)
         neighbour.hears_me = False
         neighbour.next_heartbeat_s = -math.inf
@@ -345,7 +357,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         return 0
 
     def record_offence(self, address: bytes, neighbour: Neighbour | None, error: PeerError) -> None:
-        """Count an invalid message. Disconnect strangers and repeat offenders."""
+        """Count an invalid message. Take its link down, and disconnect strangers."""
         self.counts[error.name] += 1
         if isinstance(error, HARMLESS):
             return
@@ -360,7 +372,20 @@ class PeerProtocol(PacedSender[Neighbour]):
         neighbour.offences += 1
         if neighbour.offences % MAX_OFFENCES == 0:
             self.cuts.append((address, error.name))
-            self._mark_down(neighbour)
+        if neighbour.up or neighbour.offences % MAX_OFFENCES == 0:
+            self._drop_for_fault(neighbour, f"it has sent an invalid message ({error})")
+
+    def _drop_for_fault(self, neighbour: Neighbour, why: str) -> None:
+        """Take a link down, so that its node does not wait for what will never come."""
+        now_s, timeout_s = self._checked_s, self.liveness.down_after_s
+        if now_s > neighbour.ignored_until_s + 2 * MAX_IGNORED_TIMEOUTS * timeout_s:
+            neighbour.faults = 0
+        timeouts = min(2**neighbour.faults // 2, MAX_IGNORED_TIMEOUTS)
+        neighbour.faults += 1
+        neighbour.fault, neighbour.ignored_until_s = why, now_s + timeouts * timeout_s
+        if timeouts:
+            neighbour.heard_s = -math.inf
+        self._mark_down(neighbour)
 
     def _find_by_address(self, address: bytes) -> Neighbour | None:
         """Return the neighbour whose messages come from ``address``."""
@@ -383,6 +408,8 @@ class PeerProtocol(PacedSender[Neighbour]):
         neighbour = self._by_name.get(head.node)
         if neighbour is None:
             raise errors.WrongNode(f"{head.node} is not a neighbour of {self.name}")
+        if now_s < neighbour.ignored_until_s:
+            return
         if head.kind == "config":
             self._on_config(neighbour, head, message.body, now_s)
             return
@@ -426,6 +453,8 @@ class PeerProtocol(PacedSender[Neighbour]):
                     self._deliver(neighbour, whole)
             except PeerError as error:
                 self.record_offence(neighbour.address, neighbour, error)
+                if head.to != neighbour.own_session:  # the rest is of the link that is down now
+                    break
         self._flush(neighbour, now_s)
 
     def _deliver(self, neighbour: Neighbour, message: Received) -> None:
@@ -521,6 +550,7 @@ class PeerProtocol(PacedSender[Neighbour]):
                 self._on_rival(neighbour, get_incarnation(rival))
         if head.to == neighbour.own_session and head.acknowledged:
             neighbour.link.acknowledge(head.acknowledged, now_s)
+        neighbour.link.count_wait(now_s, 2 * self.liveness.heartbeat_s)
         neighbour.stage = beat.stage
         neighbour.relies_on_me = beat.relies_on_receiver
         neighbour.round = beat.round
@@ -571,6 +601,11 @@ class PeerProtocol(PacedSender[Neighbour]):
         self._checked_s = now_s
         discount_stall(self.neighbours.values(), checked_s, now_s, self.liveness)
         for neighbour in self.neighbours.values():
+            if neighbour.up and neighbour.link.is_stalled(self.stall_s):
+                why = describe_stall(neighbour.link.waited_s)
+                text = f"the link to {neighbour.name} is down: {why}"
+                self.notes.append(LogEvent("cut", text, {"address": neighbour.name, "why": why}))
+                self._drop_for_fault(neighbour, why)
             self._update_link(neighbour, now_s)
             self._flush(neighbour, now_s)
             if now_s >= neighbour.next_heartbeat_s:

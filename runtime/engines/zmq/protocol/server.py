@@ -24,7 +24,7 @@ from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeEvent, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.protocol.channel import Full, ReliableChannel
+from offbeat.runtime.engines.zmq.protocol.channel import Full, ReliableChannel, describe_stall
 from offbeat.runtime.engines.zmq.protocol.membership import (
     GRAVE,
     MAX_OFFENCES,
@@ -72,6 +72,7 @@ class ServerProtocol(PacedSender[Member]):
         cuts: (address, reason) of the connections for the transport to close.
         notes: Entries for the transport to log.
         unsent: Returns the bytes queued for an address. The transport sets it.
+        stall_s: ``Liveness.stall_s``. A transport that does not lose messages sets it.
         sends_forecasts: Whether the run's method has forecasts for training loops.
     """
 
@@ -105,6 +106,7 @@ class ServerProtocol(PacedSender[Member]):
             ProcessLost(slot, "nobody has joined yet") for slot in range(slots)
         ]
         self.unsent: Callable[[bytes], int] = lambda address: 0
+        self.stall_s = math.inf
         self.cuts: list[tuple[bytes, str]] = []
         self.notes: list[LogEvent] = []
         self.counts: Counter[str] = Counter()
@@ -333,6 +335,8 @@ class ServerProtocol(PacedSender[Member]):
                 member.at(address, now_s)
                 member.link.acknowledge(head.acknowledged, now_s)
                 self._flush(member, now_s)
+            if address in member.streams:  # so the worker is not busy with a job
+                member.link.count_wait(now_s, 2 * self.liveness.heartbeat_s)
             return
         member.at(address, now_s)
         member.link.acknowledge(head.acknowledged, now_s)
@@ -380,8 +384,11 @@ class ServerProtocol(PacedSender[Member]):
             self._refuse(address, head.node, hello.nonce, refusal)
             return
         if not member.address:
-            ack_s = self.liveness.tick_s
-            member.link = ReliableChannel(resend_s=self._resend_s, ack_s=ack_s)
+            member.link = ReliableChannel(
+                resend_s=self._resend_s,
+                ack_s=self.liveness.tick_s,
+                count_bytes=wire.Frames.count_bytes,
+            )
             member.assembly = wire.Assembly(self._kinds)
             member.address = address
             member.where = hello.where
@@ -686,6 +693,10 @@ class ServerProtocol(PacedSender[Member]):
         """Retransmit unacknowledged messages, and remove members that have been silent."""
         for member in self.membership.silent(now_s):
             why = f"it was silent for {now_s - member.heard_s:.1f} s"
+            self._remove(member, why)
+        for member in [one for one in self.members.values() if one.link.is_stalled(self.stall_s)]:
+            why = describe_stall(member.link.waited_s)
+            self.cuts += [(address, why) for address in member.streams]
             self._remove(member, why)
         for member in self.members.values():
             self._flush(member, now_s)

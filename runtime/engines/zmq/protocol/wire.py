@@ -118,6 +118,10 @@ class Frames(Struct, frozen=True, gc=False):
     arrays: tuple[Array, ...] = ()
     frames: tuple[Any, ...] = ()
 
+    def count_bytes(self) -> int:
+        """Return about its size on the wire."""
+        return len(self.body) + INLINE_BYTES * len(self.arrays) + sum(map(len, self.frames))
+
 
 class Received(Struct, frozen=True, gc=False):
     """A validated incoming message."""

@@ -5,6 +5,7 @@ after a restart of either side, a partition or a long stall.
 """
 
 import json
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
@@ -77,6 +78,8 @@ class WorkerProtocol:
         jobs: The jobs to compute, oldest first.
         outbox: The messages for the transport to send.
         heartbeat: An encoded heartbeat that any thread may send; None while not a member.
+        muted_until_s: Until then, no other thread should send that. The worker is then alive only
+            if the main connection shows it, so the server notices if that has stalled.
         notices: Messages from the server to show to the user.
         forecasts: Lets a training loop start its next job before the server has assigned it.
     """
@@ -108,6 +111,8 @@ class WorkerProtocol:
         self.notices: list[str] = []
         self.outbox: list[list[Buffer]] = []
         self.heartbeat: list[Buffer] | None = None
+        self.muted_until_s = -math.inf
+        self._heard_s = now_s
         self.counts: Counter[str] = Counter()
         self._offences = 0  # invalid messages from the server
         self.last_said = ""  # the server's last reason for not admitting it
@@ -133,6 +138,7 @@ class WorkerProtocol:
 
     def receive(self, frames: Sequence[Buffer], now_s: float) -> None:
         """Handle one message from the server."""
+        self._heard_s = now_s
         try:
             self._dispatch(self._reader.read(frames), now_s)
         except PeerError as error:
@@ -196,7 +202,9 @@ class WorkerProtocol:
 
     def _reset(self) -> None:
         resend_s = self._resend_s or self.liveness.resend_s
-        self._link = ReliableChannel(resend_s=resend_s, ack_s=self.liveness.tick_s)
+        self._link = ReliableChannel(
+            resend_s=resend_s, ack_s=self.liveness.tick_s, count_bytes=Frames.count_bytes
+        )
         self._assembly = Assembly(self._kinds, self.memory)
         self._model = None
         self.forecasts.is_expected = False
@@ -480,6 +488,14 @@ class WorkerProtocol:
             if now_s >= self._next_heartbeat_s:
                 self._next_heartbeat_s = now_s + self.liveness.heartbeat_s
                 self._send_heartbeat()
+            self._mute_if_stalled(now_s)
+
+    def _mute_if_stalled(self, now_s: float) -> None:
+        link, liveness = self._link, self.liveness
+        link.count_wait(now_s, liveness.heartbeat_s)
+        is_quiet = now_s - self._heard_s > liveness.stall_s
+        may_be_stalled = is_quiet and (not link.pending or link.is_stalled(liveness.stall_s))
+        self.muted_until_s = now_s + liveness.heartbeat_s if may_be_stalled else -math.inf
 
     def due_s(self) -> float:
         """Return when ``tick`` next has something to do."""

@@ -190,6 +190,19 @@ def loopback(endpoint: str) -> bool:
         return False
 
 
+def choose_bind(endpoint: str) -> str:
+    """Return where a node with keys listens, if the others reach it directly at ``endpoint``.
+
+    That is on all interfaces, since its address may be that of a router. But a node whose address
+    is on the loopback interface listens only there.
+
+    >>> choose_bind("tcp://gpu1:5555?streams=4"), choose_bind("tcp://127.0.0.1:5555")
+    ('tcp://*:5555', 'tcp://127.0.0.1:5555')
+    """
+    plain = endpoint.partition("?")[0]
+    return plain if loopback(plain) else f"tcp://*:{plain.rpartition(':')[2]}"
+
+
 def check_bind(endpoint: str, folder: Path | None) -> None:
     """Raise ConfigError if ``endpoint`` is invalid, or is open to the network without keys."""
     if "://" not in endpoint:

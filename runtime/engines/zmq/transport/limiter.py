@@ -195,8 +195,13 @@ class ConnectionLimiter:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="limiter", daemon=True)
 
-    def watch(self, socket: zmq.Socket, events: int, key: Any = None) -> None:
-        """Watch a socket that is not yet bound or connected, and queue its monitor ``events``."""
+    def watch(self, socket: zmq.Socket, events: int, key: Any = None, endpoint: str = "") -> None:
+        """Watch a socket that is not yet bound or connected, and queue its monitor ``events``.
+
+        One that may connect only after ``start`` needs its ``endpoint``.
+        """
+        if endpoint:
+            self._places[socket] = _parse_place(endpoint)
         where = f"inproc://limiter-{id(socket)}"
         socket.monitor(where, events | _OPENED)
         monitor = self._context.socket(zmq.PAIR)
@@ -205,9 +210,10 @@ class ConnectionLimiter:
         self._watched[monitor] = socket, key, events
 
     def start(self) -> None:
-        """Start the polling thread. All sockets must be bound or connected by now."""
+        """Start the polling thread. Sockets without an endpoint must be bound or connected."""
         for socket, *_ in self._watched.values():
-            self._places[socket] = _parse_place(socket.getsockopt_string(zmq.LAST_ENDPOINT))
+            if socket not in self._places:
+                self._places[socket] = _parse_place(socket.getsockopt_string(zmq.LAST_ENDPOINT))
         self._thread.start()
 
     def close(self) -> None:

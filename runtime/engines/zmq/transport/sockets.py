@@ -3,7 +3,6 @@
 import errno
 import os
 import re
-import select
 import socket as os_socket
 from collections.abc import Iterator, Sequence, Sized
 from contextlib import ExitStack, contextmanager, suppress
@@ -94,7 +93,7 @@ def limit_kernel_queue(descriptor: int) -> None:
     system.limit_unsent_bytes(descriptor, UNSENT_BYTES)
 
 
-def _check_port(endpoint: str) -> None:
+def check_port(endpoint: str) -> None:
     """Reject an out-of-range port, which ZeroMQ would silently replace with another."""
     port = endpoint.rpartition(":")[2]
     if endpoint.startswith("tcp://") and port.isdecimal() and int(port) >= 2**16:
@@ -144,7 +143,7 @@ def _reserve_ipc_path(endpoint: str) -> Iterator[None]:
 
 def bind(socket: zmq.Socket, endpoint: str) -> str:
     """Bind the socket, and return the endpoint with a ``*`` port resolved."""
-    _check_port(endpoint)
+    check_port(endpoint)
     try:
         with _reserve_ipc_path(endpoint):
             socket.bind(endpoint)
@@ -155,7 +154,7 @@ def bind(socket: zmq.Socket, endpoint: str) -> str:
 
 def connect(socket: zmq.Socket, endpoint: str) -> None:
     """Connect the socket. ZeroMQ reconnects whenever the connection is lost."""
-    _check_port(endpoint)
+    check_port(endpoint)
     try:
         socket.connect(endpoint)
     except zmq.ZMQError as error:
@@ -223,8 +222,7 @@ def wait(socket: zmq.Socket, wake: system.Wakeup, seconds: float) -> None:
     """Wait for a message on ``socket`` or until ``wake`` is set."""
     if seconds <= 0 or int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
         return  # the descriptor is edge-triggered, so EVENTS has to be checked first
-    ready, _, _ = select.select([socket.fileno(), wake.fileno()], [], [], seconds)
-    if wake.fileno() in ready:
+    if wake.fileno() in system.wait_until_readable([socket.fileno(), wake.fileno()], seconds):
         wake.clear()
 
 

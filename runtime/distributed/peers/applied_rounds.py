@@ -1,0 +1,54 @@
+"""A round as a machine's script applies it, and as it travels to a peer that has missed it."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from offbeat.runtime.distributed.data.sampler import Ranges
+from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
+from offbeat.runtime.distributed.rounds.outer_updates import OuterDetail
+from offbeat.runtime.distributed.state.state_codec import decode_state
+from offbeat.runtime.gossip.quorum.rounds import decode_item
+from offbeat.runtime.gossip.quorum.views import Position
+
+DETAILS: dict[str, Any] = {"GradientDetail": GradientDetail, "OuterDetail": OuterDetail}
+
+
+class AppliedRound(NamedTuple):
+    """A round, with those fields of the ledger that belong to a model.
+
+    Attributes:
+        is_left_out: Whether a gradient of this machine was not finite.
+        is_restored: Whether it is no round, but the run goes back to this machine's model.
+    """
+
+    position: Position
+    batches: float
+    met: int
+    version: int
+    starts: dict[str, Ranges]
+    used: dict[str, Ranges]
+    is_left_out: bool = False
+    is_restored: bool = False
+    mean: Any = None
+    detail: Any = None
+
+
+def dump_round(outcome: AppliedRound) -> tuple[bytes, Any, str, bytes]:
+    """Return a round in a form that ``state_codec`` takes."""
+    encode, detail = msgspec.msgpack.encode, outcome.detail
+    counts = encode(outcome._replace(mean=None, detail=None))
+    return counts, outcome.mean, type(detail).__name__, encode(detail)
+
+
+def load_round(dumped: Sequence[Any]) -> AppliedRound:
+    """Invert ``dump_round``."""
+    counts, mean, kind, encoded = dumped
+    detail = decode_item(encoded, DETAILS[kind]) if kind in DETAILS else None
+    return decode_item(counts, AppliedRound)._replace(mean=mean, detail=detail)
+
+
+def unpack_rounds(data: Any) -> list[AppliedRound]:
+    """Return the rounds in the bytes of a list of ``dump_round``'s results."""
+    return list(map(load_round, decode_state(data)))

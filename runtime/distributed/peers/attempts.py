@@ -1,0 +1,77 @@
+"""What a script's process leaves for its supervisor and for the next process, however it ends."""
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from offbeat.core.errors import StorageError
+
+T = TypeVar("T")
+
+ATTEMPT = "attempt.json"
+FATAL_CRASHES = 2  # in one batch, after which it is skipped
+
+
+class Attempt(msgspec.Struct):
+    """How far the processes of one ``offbeat launch`` have come.
+
+    Attributes:
+        stage: That of the last batch that one of them has finished.
+        step: The step of the run of that batch; -1 before the first.
+        run: The identifier of the run.
+        batches: Those that the model had been trained on by then.
+        has_ended: Whether the script has closed its optimiser, and has begun no further stage.
+    """
+
+    stage: int = 0
+    step: int = -1
+    run: str = ""
+    batches: int = 0
+    has_ended: bool = False
+
+
+def write_line(path: Path, value: object) -> None:
+    """Replace the first line of a small file by one call, which a kill cannot tear."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
+        try:
+            os.write(descriptor, msgspec.json.encode(value) + b"\n")
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
+
+
+def read_line(path: Path, kind: type[T]) -> T:
+    """Return what ``write_line`` has written, or an empty value if a power cut has lost it."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode(path.read_bytes().partition(b"\n")[0], type=kind)
+    return kind()
+
+
+class CrashLog:
+    """Counts in a ``folder`` how often a machine's script has died in each batch.
+
+    A new launch forgets all but the batch of the last crash, since the cause may have been fixed.
+
+    Attributes:
+        fatal: The batches to skip.
+    """
+
+    def __init__(self, folder: Path, is_new_launch: bool) -> None:
+        self._marker, path = folder / "batch.json", folder / "crashes.json"
+        counts, last = read_line(path, dict[str, int]), read_line(self._marker, list[str])
+        if is_new_launch:
+            counts = {batch: count for batch, count in counts.items() if batch in last}
+        counts |= {batch: counts.get(batch, 0) + 1 for batch in last}
+        self.fatal = {batch for batch, count in counts.items() if count >= FATAL_CRASHES}
+        write_line(path, counts)
+        self.note_batches(())
+
+    def note_batches(self, batches: Sequence[str]) -> None:
+        """Note what the script is working on from now on."""
+        write_line(self._marker, batches)

@@ -1,0 +1,68 @@
+"""Keeps the places of a process's own loaders on its disk, since no peer can know them."""
+
+import logging
+import math
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from offbeat.core import system
+from offbeat.core.errors import ConfigError, PeerError
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed
+from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
+
+log = logging.getLogger("offbeat")
+
+MAX_TIME_SHARE = 0.02  # that is spent on writing them
+
+
+class LoaderPositions:
+    """The files of the process with this ``rank`` on its machine.
+
+    One is written before as many batches as is cheap, and the other with each saved state.
+    """
+
+    def __init__(self, folder: Path, rank: int) -> None:
+        self._latest = folder / f"loaders-{rank}.bin"
+        self._with_state = folder / f"loaders-{rank}-saved.bin"
+        self._next_s = -math.inf
+        self._has_warned = False
+
+    def write(self, feeds: Sequence[Feed], run: str, step: int, is_with_state: bool) -> None:
+        """Note where the loaders are in a ``step`` of a ``run``, if that is due."""
+        own = [feed for feed in feeds if isinstance(feed, LoaderFeed)]
+        began_s = time.monotonic()
+        if not own or (began_s < self._next_s and not is_with_state):
+            return
+        path = self._with_state if is_with_state else self._latest
+        try:
+            positions = {feed.name: (feed.state(), feed.read_loader_state()) for feed in own}
+            partial = path.with_suffix(".partial")
+            partial.write_bytes(encode_state((run, step, positions), "its state_dict()").data)
+            system.replace_file(partial, path)
+        except (ConfigError, OSError) as error:
+            if not self._has_warned:
+                text = "loader: its place is not saved, so a restart may repeat batches: %s"
+                log.warning(text, error)
+            self._has_warned = True
+        self._next_s = began_s + (time.monotonic() - began_s) / MAX_TIME_SHARE
+
+    def restore(self, feed: LoaderFeed, run: str, step: int) -> bool:
+        """Move a feed to its last place up to a ``step``, and return whether one is known."""
+        found: list[tuple[int, Any]] = []
+        for path in filter(Path.exists, [self._with_state, self._latest]):
+            try:
+                saved_run, saved_step, positions = decode_state(path.read_bytes())
+            except (PeerError, OSError) as error:  # it is not synced, so a power cut may tear it
+                log.warning("loader: %s cannot be read: %s", path, error)
+                continue
+            if saved_run == run and saved_step <= step and feed.name in positions:
+                found.append((saved_step, positions[feed.name]))
+        if not found:
+            return False
+        of_feed, of_loader = max(reversed(found), key=lambda one: one[0])[1]
+        feed.restore(of_feed)
+        if of_loader is not None:
+            feed.loader.load_state_dict(of_loader)
+        return True

@@ -1,0 +1,198 @@
+"""What a machine keeps on its disk, so that a restart loses little, also one of all machines.
+
+Making a copy never ends or changes the script. Unless a method says otherwise, all processes of the
+machine must call it.
+"""
+
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.errors import ConfigError, OffbeatError, StorageError
+from offbeat.runtime.distributed.peers.attempts import (
+    ATTEMPT,
+    Attempt,
+    CrashLog,
+    read_line,
+    write_line,
+)
+from offbeat.runtime.distributed.peers.island import MachineProcesses
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.peers.loader_positions import LoaderPositions
+from offbeat.runtime.distributed.peers.saved_state import (
+    DamagedState,
+    StateFolder,
+    name_state_folder,
+)
+from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.rounds.mailbox import find_free_memory
+from offbeat.runtime.distributed.state.state_codec import StateLayout
+from offbeat.runtime.run.checkpoint import SaveSchedule
+
+log = logging.getLogger("offbeat")
+
+
+class CopyFailed(OffbeatError):
+    """A state could not be copied. The script is as it was."""
+
+
+def pack_state(
+    read: Callable[[], object], island: MachineProcesses, is_alone: bool = False
+) -> NDArray[np.uint8] | None:
+    """Return what ``read`` returns as bytes in the first process, and None in the others.
+
+    If the first process ``is_alone``, the others do not call this.
+
+    Raises:
+        CopyFailed: In all processes, whatever has gone wrong in one.
+    """
+    why, data = "", None
+    try:
+        layout = StateLayout(read())
+        if is_alone and layout.has_shards:
+            raise CopyFailed("it is sharded over processes that may have ended")
+        if not island.rank and layout.nbytes > (free := find_free_memory()):
+            raise CopyFailed(
+                f"a copy takes {layout.nbytes / 1e9:.1f} GB of host memory, but only "
+                f"{free / 1e9:.1f} GB are free. Give the machine more memory."
+            )
+        data = None if island.rank else layout.allocate()
+        if not layout.has_shards:
+            layout.write(data)
+    except Exception as error:  # in the script's state_dict() too; the caller reports it
+        why = str(error) if isinstance(error, OffbeatError) else f"reading it raised {error!r}"
+    if why := next(filter(None, [why] if is_alone else island.gather(why)), ""):
+        raise CopyFailed(why)
+    if layout.has_shards:
+        layout.write(data)
+    return data
+
+
+class MachineFiles:
+    """What a machine keeps on disk in one stage.
+
+    That is in its run folder. Without one it is in the supervisor's temporary folder, which gets
+    a state only when the script fails.
+
+    Attributes:
+        states: The saved state.
+        keeps_state: Whether that is in a run folder.
+        earlier: How far the earlier processes of this launch have come.
+        loaders: The places of this process's own loaders.
+        fatal_batches: Those in which the script has died too often.
+        has_own_state: Whether the saved state is of this stage.
+        has_lost_state: Whether a saved state was found damaged.
+    """
+
+    def __init__(self, launch: LaunchSettings, island: MachineProcesses, parameters: int) -> None:
+        self._island = island
+        self.keeps_state = history.folder is not None and launch.save_every_s > 0
+        parent = history.folder if history.folder and self.keeps_state else Path(launch.scratch)
+        self.states = StateFolder(parent / name_state_folder(launch.run))
+        self._attempt_path = Path(launch.scratch) / ATTEMPT
+        self.earlier = island.share(lambda: read_line(self._attempt_path, Attempt))
+        self.loaders = LoaderPositions(self.states.path, island.rank)
+        self._crashes: CrashLog | None = None
+        self.fatal_batches = island.share(self._open_crash_log)
+        self.has_own_state = self.has_lost_state = self._has_warned = False
+        self._schedule = SaveSchedule(1, launch.save_every_s, parameters)
+        self._next_save_s = -math.inf
+
+    def _open_crash_log(self) -> set[str]:
+        is_new_launch = os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
+        try:
+            self.states.path.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise StorageError(f"{self.states.path}: cannot be made ({error.strerror})") from None
+        self._crashes = CrashLog(self.states.path, is_new_launch)
+        return self._crashes.fatal
+
+    # -- Notes for the next process. They are no collective calls. ---------------------------------
+
+    @contextmanager
+    def _warning_of_failure(self) -> Iterator[None]:
+        """A full disk must not end the training that these notes protect."""
+        try:
+            yield
+        except StorageError as error:
+            if not self._has_warned:
+                log.warning("%s. Training continues, but a restart will know less.", error)
+            self._has_warned = True
+
+    def note_batches(self, batches: Sequence[str]) -> None:
+        """Note what the script is working on from now on."""
+        if self._crashes is not None:
+            with self._warning_of_failure():
+                self._crashes.note_batches(batches)
+
+    def note_attempt(self, attempt: Attempt) -> None:
+        """Tell the supervisor how far the script has come."""
+        if not self._island.rank:
+            with self._warning_of_failure():
+                write_line(self._attempt_path, attempt)
+
+    # -- The state -------------------------------------------------------------------------------
+
+    def read_state(self) -> dict[str, Any] | None:
+        """Return the saved state, if there is one. A damaged one is set aside, with a warning."""
+
+        def check_state() -> tuple[bool, bool]:
+            try:
+                return self.states.has_state and bool(self.states.read(checks_sum=True)), False
+            except DamagedState as error:
+                log.warning("%s. It is now %s, and is not used.", error, self.states.set_aside())
+                return False, True
+
+        has_state, self.has_lost_state = self._island.share(check_state)
+        if has_state:
+            self._next_save_s = time.monotonic() + self._schedule.wait_s
+        return self.states.read(checks_sum=False) if has_state else None
+
+    def is_save_due(self, now_s: float, is_paused: bool) -> bool:
+        """Return whether to save now. Only the first process calls it."""
+        is_time = is_paused or now_s >= self._next_save_s
+        return self.keeps_state and is_time and not self.states.is_writing
+
+    def save(
+        self,
+        read: Callable[[], dict[str, Any]],
+        frozen: Mapping[str, Any],
+        digests: Mapping[str, bytes],
+        in_background: bool,
+        is_alone: bool,
+    ) -> None:
+        """Save a state, and the ``frozen`` parameters with these ``digests``, or warn."""
+        island, wait_s = self._island, self._schedule.wait_s
+
+        def lacks_frozen() -> bool:
+            self.states.wait()
+            return bool(digests) and not self.states.find_frozen_path(digests).exists()
+
+        try:
+            with self._schedule.attempt():
+                is_new = lacks_frozen() if is_alone else island.share(lacks_frozen)
+                of_frozen = pack_state(lambda: frozen, island, is_alone) if is_new else None
+                if (data := pack_state(read, island, is_alone)) is not None:
+                    self.states.write(data, of_frozen, in_background)
+        except CopyFailed as error:
+            log.warning("%s: the state cannot be saved: %s", self.states.path, error)
+        is_first = self._next_save_s == -math.inf
+        self._next_save_s = time.monotonic() + (wait_s if is_first else self._schedule.wait_s)
+
+
+def check_same_settings(path: Path, saved: Mapping[str, str], own: Mapping[str, str]) -> None:
+    """Raise ConfigError if the state at ``path`` is of a run with other settings."""
+    for key, value in own.items():
+        if saved.get(key) != value:
+            raise ConfigError(
+                f"{path} has the state of a run with {key} = {saved.get(key)}, but this script has "
+                f"{value}. To keep that state and begin a new run, pass another --run or --out."
+            )

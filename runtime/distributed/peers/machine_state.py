@@ -1,0 +1,285 @@
+"""A machine's state as a whole: it applies rounds to it, and copies, saves and loads it.
+
+Unless a method says otherwise, all processes of the machine must call it.
+"""
+
+import logging
+import secrets
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.loop.run_position import RunPosition
+from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round, load_round
+from offbeat.runtime.distributed.peers.attempts import Attempt
+from offbeat.runtime.distributed.peers.island import MachineProcesses
+from offbeat.runtime.distributed.peers.joining import SAVED, Start, describe_stage
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.peers.machine_files import (
+    MachineFiles,
+    check_same_settings,
+    pack_state,
+)
+from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.rounds.contract import RoundMethod
+from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.model_state import BufferBackup
+from offbeat.runtime.distributed.state.script_state import ScriptState
+from offbeat.runtime.distributed.state.state_codec import StateLayout
+
+log = logging.getLogger("offbeat")
+
+BACKUP_ROUNDS = 100  # between two backups of the buffers
+EARLY_BATCHES = 2  # after which a state that cannot be copied is no longer a reason to end
+
+
+class MachineState:
+    """That state, in one stage.
+
+    Attributes:
+        script: The model, the optimisers and the registered objects.
+        applied: The last round that the model has.
+        turn_step: The last step of the run in which the model has had a batch.
+        is_in_batch: Whether the script is in that batch.
+        unfinished_step: A step that the script has left before its gradient had a mean; else -1.
+        batches: Those that this process has finished.
+        has_loaded: Whether a peer's or a saved state has replaced that of the script.
+        has_checkpoint: Whether the script had loaded a checkpoint of its own before that.
+        settings: Those of the stage. They exist from ``prepare_start`` on, as ``files`` do.
+    """
+
+    applied: AppliedRound
+    settings: dict[str, str]
+    files: MachineFiles
+
+    def __init__(
+        self,
+        launch: LaunchSettings,
+        setup: Setup,
+        island: MachineProcesses,
+        optimizers: OptimizerSet,
+        position: RunPosition,
+        method: RoundMethod,
+    ) -> None:
+        self._launch = launch
+        self._setup = setup
+        self._island = island
+        self._optimizers = optimizers
+        self._position = position
+        self._method = method
+        self.script = ScriptState(setup.parameters, optimizers, position)
+        self._buffers = BufferBackup(setup.parameters)
+        self.turn_step = self.unfinished_step = -1
+        self.batches = 0
+        self.is_in_batch = self.has_loaded = self.has_checkpoint = False
+        self._is_changing = False  # also if that has failed halfway
+        self._saved_mark = 0.0, 0  # the batches and the step of the saved state
+
+    # -- The start -------------------------------------------------------------------------------
+
+    def prepare_start(self) -> tuple[Start, dict[int, int] | None]:
+        """Load the saved state if that is ahead of the script's, and return what the machine has.
+
+        If the saved state is of a later stage, also return the steps at which earlier ones ended.
+        """
+        position, launch, script = self._position, self._launch, self.script
+        self.settings = describe_stage(self._setup, position)
+        self.files = files = MachineFiles(launch, self._island, len(self._island.zeros))
+        self.turn_step = position.step - 1
+        self._method.load_shared(None)
+        script.model.update_frozen_digests()
+        saved, stage = files.read_state(), position.stage or 0
+        later_ends = saved["ends"] if saved and saved["stage"] > stage else None
+        if saved and saved["stage"] == stage:
+            self._load_saved(saved)
+        lost = None if self.has_loaded else self._find_lost_run(later_ends is not None)
+        self._buffers.update()
+        self.note_attempt()
+        place = script.pending["of step"]["position"] if script.pending else position.state()
+        digest = secrets.token_bytes(16)
+        if len(launch.names) > 1 and lost is None:  # machines with equal states need no copy
+            digest = StateLayout(
+                self._read_comparable(script.model.frozen_digests)
+            ).compute_digest()
+        return Start(script.step, place, digest, self.has_loaded, lost), later_ends
+
+    def _load_saved(self, saved: dict[str, Any]) -> None:
+        path, step = self.files.states.path, saved["of step"]["step"]
+        check_same_settings(path, saved["settings"], {key: self.settings[key] for key in SAVED})
+        self.files.has_own_state = True
+        if step <= self._position.step and self._has_resumed_itself and not history.lacks_model:
+            return
+        if not self._island.rank:
+            log.warning(
+                "%s has loaded the state of step %d from %s. To begin at step 0 or from an older "
+                "checkpoint instead, pass another --run or --out.",
+                *(self._launch.name, step, path),
+            )
+        self.load(saved)
+        self._saved_mark = self.applied.batches, step
+
+    @property
+    def _has_resumed_itself(self) -> bool:
+        """Whether the script has loaded a checkpoint, or has come from an earlier stage."""
+        has_moments = any(getattr(one, "state", None) for one in self._optimizers.in_use.values())
+        return bool(self._position.step or has_moments)
+
+    def _find_lost_run(self, is_in_later_stage: bool) -> Attempt | None:
+        """Return what is known of the run, if the script's model must not pass for the run's."""
+        earlier, stage = self.files.earlier, self._position.stage or 0
+        is_fresh = not self._has_resumed_itself
+        if is_fresh and earlier.batches and earlier.stage >= stage:
+            return earlier
+        if is_fresh and self.files.has_lost_state:
+            return Attempt(batches=1)
+        return Attempt() if history.lacks_model or is_in_later_stage else None
+
+    # -- Rounds and batches ------------------------------------------------------------------------
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        self._is_changing = True
+        yield
+        self._is_changing = False
+
+    def set_applied(self, outcome: AppliedRound, is_start: bool = False) -> None:
+        """Note the last round that the model has."""
+        self.applied = outcome._replace(mean=None, detail=None)
+        place, size = outcome.position, self._launch.world_size
+        self._position.history = place.run, place.progress, outcome.batches, size
+        if is_start and not self.has_loaded:
+            self._saved_mark = outcome.batches, self._position.step
+
+    def apply(self, outcome: AppliedRound, mean: Tensor | None) -> None:
+        """Apply a round, with this process's part of its ``mean``."""
+        with self._changing():
+            if outcome.is_restored:
+                self._method.load_shared(self._method.read_shared())
+                self.script.reset_bad_moments()
+                self.turn_step -= self.is_in_batch
+            elif outcome.version != self.applied.version:
+                self._method.apply_mean(mean, outcome.detail)
+        if outcome.is_left_out or outcome.is_restored:
+            self._buffers.restore()
+        elif outcome.position.rounds % BACKUP_ROUNDS == 1:
+            self._buffers.update()
+        self.set_applied(outcome)
+
+    def finish_batch(self) -> None:
+        """Note that the script has finished a batch. Now and then, check that it can be copied.
+
+        Raises:
+            ConfigError: It cannot, and no work is at stake yet.
+        """
+        self.batches += 1
+        self.files.note_batches(())
+        self.note_attempt(has_batch=True)
+        if self.batches.bit_count() > 1 or len(self._launch.names) == 1:
+            return
+        try:
+            self.script.check_encodable()
+        except Exception as error:  # in the script's state_dict() too
+            if (
+                isinstance(error, ConfigError)
+                and self.batches <= EARLY_BATCHES
+                and not self.has_loaded
+            ):
+                raise
+            log.warning("a machine that returns could not copy the state: %s", error)
+
+    def note_attempt(self, has_batch: bool = False, has_ended: bool = False) -> None:
+        """Tell the supervisor how far the script is. That is no collective call."""
+        attempt = self.files.earlier
+        if has_batch:
+            attempt.stage, attempt.step = self._position.stage or 0, self._position.step
+            attempt.run, attempt.batches = self.applied.position.run, int(self.applied.batches)
+        attempt.has_ended = has_ended
+        self.files.note_attempt(attempt)
+
+    # -- Copies ----------------------------------------------------------------------------------
+
+    def _read_comparable(self, known: Mapping[str, bytes]) -> dict[str, Any]:
+        """Return the state, without what differs between machines that have the same model."""
+        position, script = self._position, self.script
+        shared = self._method.read_shared()  # its collectives come before the script's own code
+        step, is_in_step = position.step, position.is_in_step
+        if not is_in_step and (script.is_schedule_behind or self.unfinished_step == step - 1 >= 0):
+            step, is_in_step = step - 1, True
+        # In a batch, it is copied only before the batch has changed the model.
+        turn = script.pending["turn"] if script.pending else self.turn_step - self.is_in_batch
+        method = {"method": shared, "keys": sorted(self._method.state_keys), "turn": turn}
+        return script.read(step, is_in_step, known) | method
+
+    def _read(self, known: Mapping[str, bytes] | None) -> dict[str, Any]:
+        """Return it without the ``known`` frozen parameters; with None, without any."""
+        digests = self.script.model.update_frozen_digests()
+        return self._read_comparable(digests if known is None else known) | {
+            "round": dump_round(self.applied),
+            "stage": history.count - 1,
+            "ends": history.ends,
+            "settings": self.settings,
+        }
+
+    def pack(self, known: Mapping[str, bytes]) -> NDArray[np.uint8] | None:
+        """Return a copy for a peer that has the ``known`` frozen parameters, as ``pack_state``."""
+        return pack_state(lambda: self._read(known), self._island)
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Continue from a peer's or a saved state, which is pending from now on."""
+        self.has_checkpoint |= self._position.is_resumed and not self.has_loaded
+        self._load_model(state)
+        self.has_loaded = True
+        self._buffers.update()
+        self.set_applied(load_round(state["round"]))
+
+    def _load_model(self, state: dict[str, Any]) -> None:
+        with self._changing():
+            self.script.load(state)
+            self._method.load_shared(state["method"])
+        self._optimizers.is_stepping = False
+        self.turn_step = state["turn"]
+
+    def resume(self) -> None:
+        """Load the pending state again, and whole, since the script has run on in the meantime."""
+        assert self.script.pending is not None
+        self._load_model(self.script.pending)
+        self.script.finish_load()
+
+    # -- Saving ----------------------------------------------------------------------------------
+
+    @property
+    def has_unsaved_progress(self) -> bool:
+        """Whether the state is intact, and further than the saved one. That is no collective."""
+        is_intact = not (self._is_changing or self._optimizers.is_stepping)
+        mark = self.applied.batches, self.script.step
+        return is_intact and self.applied.batches > 0 and mark > self._saved_mark
+
+    def save(self, in_background: bool, is_alone: bool = False) -> None:
+        """Save it, or warn. If the first process ``is_alone``, the others do not call this."""
+        self._saved_mark = self.applied.batches, self.script.step
+        parameters, path = self._setup.parameters, self.files.states.path
+        if is_alone and self._island.is_sharded:
+            log.warning("%s: a sharded model cannot be saved after an error.", path)
+            return
+        is_model = (self._position.is_in_step and not is_alone) or self._method.restore_model()
+        if not (is_model if is_alone else all(self._island.gather(is_model))):
+            log.warning("%s: the script has swapped in other weights, which are not saved.", path)
+            return
+        digests = self.script.model.update_frozen_digests()
+        self.files.save(
+            lambda: self._read(None), parameters.frozen, digests, in_background, is_alone
+        )
+        self.files.has_own_state = self.files.states.has_state or self.files.states.is_writing
+        self.write_loader_positions(is_with_state=True)
+
+    def write_loader_positions(self, is_with_state: bool = False) -> None:
+        """Note where this process's own loaders are. That is no collective call."""
+        if self.script.pending is None:
+            place = self.applied.position.run, self._position.step
+            self.files.loaders.write(self._position.feeds, *place, is_with_state)

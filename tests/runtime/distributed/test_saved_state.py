@@ -1,0 +1,172 @@
+"""The parts of a machine's recovery that need no processes."""
+
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from offbeat.core.errors import is_raised_by_script
+from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.distributed.model.step_randomness import StepRandomness
+from offbeat.runtime.distributed.peers import saved_state
+from offbeat.runtime.distributed.peers.attempts import CrashLog
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFolder
+from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelState
+from offbeat.runtime.distributed.state.state_codec import StateLayout, decode_state, encode_state
+from offbeat.runtime.formats.versions import NewerFormatError
+from offbeat.runtime.join.supervisor import Supervisor
+
+STORED = Path(__file__).parents[2] / "compat" / "launch_states"
+
+
+def test_the_state_of_format_1_opens_whole():
+    state = StateFolder(STORED / "format-1").read(checks_sum=True)
+    assert state["of step"]["step"] == state["of step"]["objects"]["counter"]["passes"] == 20
+    assert sorted(state["model"]["frozen"]["order"].tolist()) == list(range(50))
+    assert [one["step"] for one in state["optimizers"][0]["state"].values()] == [20, 20, 10, 10]
+
+
+@pytest.mark.parametrize("keep", [0, 30, 100, -1, "flip"])
+def test_a_damaged_file_is_recognised(tmp_path, keep):
+    path = tmp_path / "state.bin"
+    saved_state.write_state_file(path, encode_state({"x": torch.arange(100.0)}))
+    data = path.read_bytes()
+    assert saved_state.read_state_file(path)["x"].equal(torch.arange(100.0))
+    path.write_bytes(data[:-200] + b"\1" + data[-199:] if keep == "flip" else data[:keep])
+    with pytest.raises(DamagedState):
+        saved_state.read_state_file(path)
+
+
+def test_a_later_format_is_not_taken_for_damage(tmp_path, monkeypatch):
+    with monkeypatch.context() as later:
+        later.setattr(saved_state, "LAUNCH_STATE_FORMAT", 99)
+        saved_state.write_state_file(tmp_path / "state.bin", encode_state({}))
+    with pytest.raises(NewerFormatError, match="Upgrade offbeat"):
+        saved_state.read_state_file(tmp_path / "state.bin")
+
+
+def test_weights_that_are_not_finite_do_not_replace_a_saved_state(tmp_path):
+    folder = StateFolder(tmp_path)
+    for value in 1.0, float("nan"):
+        model = {"trainable": {"x": torch.tensor([value])}, "digests": {}}
+        folder.write(encode_state({"model": model}), None, in_background=True)
+    folder.wait()
+    assert folder.read(checks_sum=True)["model"]["trainable"]["x"] == 1
+
+
+@pytest.mark.soak
+def test_a_tensor_may_have_more_than_4_gib():
+    large = torch.zeros(1).expand(2**30 + 3)
+    decoded = decode_state(encode_state([large, torch.arange(3)]))
+    assert decoded[0].shape == large.shape
+    assert decoded[1].tolist() == [0, 1, 2]
+
+
+def test_encoding_leaves_a_tensor_resizable_and_ties_tied():
+    tensor = torch.ones(2)
+    StateLayout(tensor).compute_digest()
+    first, second = decode_state(encode_state([tensor, tensor]))
+    assert first is second
+    assert tensor.resize_(100).shape == (100,)
+
+
+def copy_model(source, target):
+    sender, receiver = (ModelState(LoopParameters(one)) for one in (source, target))
+    sender.update_frozen_digests()
+    state = decode_state(encode_state(sender.read(receiver.update_frozen_digests())))
+    receiver.load(state)
+    return state
+
+
+def test_a_model_gets_all_that_its_state_dict_has_also_through_a_wrapper():
+    from recovering_script import Standardise
+
+    source, target = (nn.Sequential(Standardise(), nn.Linear(6, 2)) for _ in range(2))
+    source[0].fit(torch.randn(9, 6))
+    for model, size in (source, 3), (target, 5):
+        model.register_buffer("cache", torch.randn(size), persistent=False)
+    copy_model(source, nn.DataParallel(target))
+    torch.testing.assert_close(target.state_dict(), source.state_dict(), rtol=0, atol=0)
+    assert len(target.cache) == 5
+
+
+def test_only_frozen_weights_that_differ_are_sent():
+    from recovering_script import make_model
+
+    source, target = make_model("frozen", 0, 4), make_model("frozen", 1, 4)
+    assert list(copy_model(source, target)["frozen"]) == ["order"]
+    torch.testing.assert_close(target.state_dict(), source.state_dict(), rtol=0, atol=0)
+
+
+def test_statistics_that_a_bad_batch_has_spoilt_are_restored():
+    model = nn.BatchNorm1d(2)
+    model.register_buffer("mask", torch.tensor([0, -torch.inf]))
+    model(torch.randn(4, 2))
+    backup, before = BufferBackup(LoopParameters(model)), model.running_mean.clone()
+    backup.update()
+    model(torch.full((4, 2), torch.nan))
+    backup.restore()
+    assert model.running_mean.equal(before)
+    assert model.mask.tolist() == [0, -torch.inf]
+
+
+def test_steps_draw_the_numbers_of_a_plain_loop_whatever_the_script_draws_between_them():
+    def draw_in_step(randomness):
+        randomness.begin_step()
+        number = torch.rand(1).item()
+        randomness.end_step()
+        torch.rand(7)
+        return number
+
+    first, second = (StepRandomness(torch.device("cpu")) for _ in range(2))
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        expected = [torch.rand(1).item() for _ in range(4)]
+        torch.manual_seed(0)
+        numbers = [draw_in_step(first) for _ in range(3)]
+        second.load(decode_state(encode_state(first.read([]))), [])
+        assert [*numbers, draw_in_step(second)] == expected
+
+
+def test_a_batch_is_fatal_after_two_crashes_and_forgotten_once_the_run_is_past_it(tmp_path):
+    for is_new_launch, fatal in (True, set()), (False, set()), (True, {"x"}):
+        log = CrashLog(tmp_path, is_new_launch)
+        assert log.fatal == fatal
+        log.note_batches(["x"])
+    log.note_batches([])
+    assert CrashLog(tmp_path, is_new_launch=False).fatal == {"x"}
+    assert not CrashLog(tmp_path, is_new_launch=True).fatal
+
+
+@pytest.mark.parametrize(("steps", "runs"), [([5] * 9, 3), ([1, 2, 3, 4, 5, 5, 4, 9], 7)])
+def test_restarts_count_as_failures_unless_the_run_has_advanced(tmp_path, steps, runs):
+    restarts = []
+
+    class Failing(Supervisor):
+        def _run_once(self, count):
+            restarts.append(count)
+            (tmp_path / "attempt").write_text(f'{{"step": {steps[count]}}}')
+            return 1
+
+    launch = LaunchSettings(["a"], [""], [1], 0, "", 1)
+    assert Failing([], launch, max_restarts=2)._run_until_done(tmp_path / "attempt") == 1
+    assert len(restarts) == runs
+
+
+def test_an_error_of_a_signal_handler_is_the_scripts():
+    def handle(*_):
+        raise RuntimeError("DataLoader worker is killed")
+
+    before = signal.signal(signal.SIGUSR1, handle)
+    with pytest.raises(RuntimeError) as of_handler:
+        signal.raise_signal(signal.SIGUSR1)
+    signal.signal(signal.SIGUSR1, before)
+    with pytest.raises(RuntimeError) as of_torch:
+        torch.nn.functional.layer_norm(torch.ones(2), [3])
+    for error in of_handler.value, of_torch.value:
+        error.__traceback__ = error.__traceback__.tb_next  # as if offbeat had made the call
+    assert is_raised_by_script(of_handler.value)
+    assert not is_raised_by_script(of_torch.value)
