@@ -60,6 +60,7 @@ def test_a_process_copies_only_its_messages_and_replays_bitwise(engine, case, na
     np.testing.assert_array_equal(offbeat.replay(tmp_path / "13", task=make_task()).x, result.x)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("name", DEVICES)
 def test_a_joined_loop_leaves_its_node_on_the_device(name, tmp_path):
     def train(device, steps):

@@ -288,7 +288,7 @@ def run_on_engine(rank, method, folder, options):
     offbeat.resume(folder, overrides=["stop.steps=8"], task=make_task(), progress=False)
 
 
-@pytest.mark.each(5)
+@pytest.mark.wide
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_the_torch_engine_equals_a_plain_loop_after_a_resume(variant, pool, tmp_path):
     method, _, tolerance = VARIANTS[variant]

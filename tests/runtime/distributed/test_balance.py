@@ -229,7 +229,7 @@ def compare_with_unbalanced(rank, kind):
     return gap / np.linalg.norm(flatten(plain.model) - start)
 
 
-@pytest.mark.each(3)
+@pytest.mark.wide
 @pytest.mark.parametrize(("kind", "limit"), [("scaler", 1e-4), ("closure", 1e-9), ("int8", 0.01)])
 def test_other_optimisers_and_compressors_work_as_without_it(kind, limit, pool):
     assert max(pool.run(compare_with_unbalanced, kind)) < limit

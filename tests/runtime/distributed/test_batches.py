@@ -227,7 +227,7 @@ def outrun_absent_rank(rank, place):
     optimizer.close()
 
 
-@pytest.mark.each(4)
+@pytest.mark.wide
 @pytest.mark.parametrize("place", ["in averaged", "in a closure", "in a batch", "between steps"])
 def test_rounds_and_epochs_go_on_without_a_rank_whose_script_is_elsewhere(place, pool):
     pool.run(outrun_absent_rank, place)

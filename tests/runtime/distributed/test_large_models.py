@@ -83,7 +83,7 @@ METHODS = [fix_counts(), DILOCO, "diloco(allreduce=ring, outer=adam)", fix_count
 METHODS += [fix_counts(f"compressor='{one}'") for one in COMPRESSORS]
 
 
-@pytest.mark.each(16)
+@pytest.mark.wide
 @pytest.mark.parametrize("count", [3, 1])
 @pytest.mark.parametrize("method", METHODS)
 def test_slices_offloading_and_a_resume_change_no_bit(method, count, pool):

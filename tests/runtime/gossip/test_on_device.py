@@ -137,7 +137,7 @@ def test_live_nodes_equal_numpy_also_across_checkpoints(case, fault, name):
         np.testing.assert_array_equal(read_models(live), read_models(uninterrupted))
 
 
-@pytest.mark.each(2)
+@pytest.mark.wide
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("fault", ["none", "asynchronous"])
 def test_a_node_that_rejoins_is_on_the_device_again(fault, name):

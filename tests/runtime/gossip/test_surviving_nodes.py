@@ -212,6 +212,7 @@ def test_a_replacement_gets_the_optimiser_the_schedule_and_the_buffers(method, n
     np.testing.assert_array_equal(cluster.nodes[2].buffers[:floats], first.buffers[:floats])
 
 
+@pytest.mark.each(5)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("fault", ["not finite", "diverged"])
 @pytest.mark.parametrize("victims", [{0}, {0, 1}])

@@ -209,6 +209,7 @@ def test_a_study_table_matches_its_rows(sweep):
         assert float(row["accuracy_std"]) == pytest.approx(seeds["accuracy"].std())
 
 
+@pytest.mark.wide
 def test_failed_and_unreached_seeds_are_counted(tmp_path):
     grid = {"algorithm": ["pure(lr=1e-9)", "pure(lr=1e200)"]}
     experiment = {"task": "quadratic(2)", "stop": {"steps": 30}}
@@ -219,6 +220,7 @@ def test_failed_and_unreached_seeds_are_counted(tmp_path):
     assert (failed["seeds"], failed["loss_count"], failed["loss_mean"]) == ("2", "0", "")
 
 
+@pytest.mark.wide
 def test_a_study_whose_runs_all_failed_has_a_report_but_no_figure(tmp_path):
     experiment = {"task": "quadratic(2)", "algorithm": "pure", "stop": {"steps": 30}}
     table = {"experiment": experiment, "tune": {"grid": {"algorithm.lr": [1e200, 1e201]}}}
@@ -239,6 +241,7 @@ def test_a_study_shows_the_metric_and_seeds_it_was_tuned_by(sweep):
     assert axes.get_ylabel() == "train accuracy"
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     ("candidates", "warning"),
     [

@@ -106,7 +106,7 @@ def test_large_models_update_their_workers_state_in_place(monkeypatch, name):
     assert_same(name, run(make_task(name)).x, expected.x)
 
 
-@pytest.mark.each(3)
+@pytest.mark.wide
 @pytest.mark.parametrize("name", DEVICES)
 def test_a_checkpoint_stores_a_model_that_jobs_share_once(tmp_path, name):
     offbeat.run(make_task(name), "fedavg", 3, stop={"steps": 2}, folder=tmp_path)

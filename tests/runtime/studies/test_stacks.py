@@ -110,6 +110,7 @@ def test_larger_models_make_smaller_stacks(dim, sizes):
     assert [decode_line(text)["stacked"] for text in run_stack(work).values()] == sizes
 
 
+@pytest.mark.wide
 def test_a_diverging_learning_rate_fails_only_its_own_cell(tmp_path):
     sweep = make_study([0.001, 0.002, 0.003, 0.004, 0.005, 1e30])
     lines = [line for _, line in run_study(sweep, tmp_path, jobs=2)]

@@ -222,6 +222,7 @@ def test_a_folder_is_locked_while_a_study_runs(tmp_path):
     assert len(run_study(small(), tmp_path)) == 8
 
 
+@pytest.mark.wide
 def test_a_failed_cell_is_a_row_and_is_run_again_only_when_asked(tmp_path):
     sweep = small(grid={"algorithm": ["pure(lr=0.1)", "pure(lr=1e200)"]})
     cells = run_study(sweep, tmp_path)
@@ -391,6 +392,7 @@ print([line.get("error") for _, line in cells])
     assert done.stdout.splitlines() == ["started", str([None] * 8)], done.stderr
 
 
+@pytest.mark.wide
 def test_cells_keep_run_folders_on_request(tmp_path):
     shared = {
         **SMALL["experiment"],
@@ -427,6 +429,7 @@ def test_between_measures_the_loss_barrier_to_a_second_run(tmp_path):
         Study({**table, "grid": {"between.sed": [7]}})
 
 
+@pytest.mark.wide
 def test_a_probe_metric_can_be_the_target(tmp_path):
     probe = {"steps": 20, "probe": ["certify(0.3, draws=20, risk=0.1)"]}
     base = {"task": "logistic(iris)", "algorithm": "pure(lr=0.1)", "evaluate": probe}

@@ -64,6 +64,7 @@ def model_file(tmp_path):
     return tmp_path / "model.py"
 
 
+@pytest.mark.wide
 def test_a_server_run_of_a_python_model_matches_the_simulator():
     class Halved(torch.optim.SGD):  # defined here, so no worker could import it
         def __init__(self, parameters, lr):
