@@ -34,16 +34,21 @@ class Attempt(msgspec.Struct):
     has_ended: bool = False
 
 
-def write_line(path: Path, value: object) -> None:
-    """Replace the first line of a small file by one call, which a kill cannot tear."""
+def overwrite_file(path: Path, data: bytes | memoryview) -> None:
+    """Replace the start of a small file by one call, which is fast and outlasts a kill."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
-            os.write(descriptor, msgspec.json.encode(value) + b"\n")
+            os.write(descriptor, data)
         finally:
             os.close(descriptor)
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
+
+
+def write_line(path: Path, value: object) -> None:
+    """Replace the first line of a small file."""
+    overwrite_file(path, msgspec.json.encode(value) + b"\n")
 
 
 def read_line(path: Path, kind: type[T]) -> T:

@@ -3,18 +3,20 @@
 import logging
 import math
 import time
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from offbeat.core import system
-from offbeat.core.errors import ConfigError, PeerError
+from offbeat.core.errors import ConfigError, PeerError, StorageError
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed
+from offbeat.runtime.distributed.peers.attempts import overwrite_file
 from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
 
 log = logging.getLogger("offbeat")
 
 MAX_TIME_SHARE = 0.02  # that is spent on writing them
+TIMED_WRITES = 5
 
 
 class LoaderPositions:
@@ -27,6 +29,7 @@ class LoaderPositions:
         self._latest = folder / f"loaders-{rank}.bin"
         self._with_state = folder / f"loaders-{rank}-saved.bin"
         self._next_s = -math.inf
+        self._durations_s = deque([0.0], TIMED_WRITES)
         self._has_warned = False
 
     def write(self, feeds: Sequence[Feed], run: str, step: int, is_with_state: bool) -> None:
@@ -38,15 +41,14 @@ class LoaderPositions:
         path = self._with_state if is_with_state else self._latest
         try:
             positions = {feed.name: (feed.state(), feed.read_loader_state()) for feed in own}
-            partial = path.with_suffix(".partial")
-            partial.write_bytes(encode_state((run, step, positions), "its state_dict()").data)
-            system.replace_file(partial, path)
-        except (ConfigError, OSError) as error:
+            overwrite_file(path, encode_state((run, step, positions), "its state_dict()").data)
+        except (ConfigError, StorageError) as error:
             if not self._has_warned:
                 text = "loader: its place is not saved, so a restart may repeat batches: %s"
                 log.warning(text, error)
             self._has_warned = True
-        self._next_s = began_s + (time.monotonic() - began_s) / MAX_TIME_SHARE
+        self._durations_s.append(time.monotonic() - began_s)
+        self._next_s = began_s + min(self._durations_s) / MAX_TIME_SHARE
 
     def restore(self, feed: LoaderFeed, run: str, step: int) -> bool:
         """Move a feed to its last place up to a ``step``, and return whether one is known."""

@@ -404,6 +404,12 @@ class RunMember:
                 )
             elif note.is_left_out:
                 self.add_event("rejected", node, f"{NOT_FINITE}. That gradient is left out.")
+        for node in (
+            set(range(len(self._launch.names))) - notes.keys() if self.ledger.has_ended else ()
+        ):
+            if count := sum(len(own.get(node, ())) for own in self.ledger.reserved.values()):
+                text = "the run ends without the %d batches that %s had when its script crashed"
+                log.warning(text, count, self._launch.names[node])
         others = [note for node, note in notes.items() if node not in rejected or note.fault]
         if rejected and not any(
             note.has_spare or (note.has_model and not note.fault) for note in others

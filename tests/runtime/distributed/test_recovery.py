@@ -254,7 +254,7 @@ def test_what_needs_a_pickle_is_refused_in_the_first_steps(machines):
     machines.wait_until(lambda: 2 in [one.poll() for one in machines.processes.values()])
     text = machines.read_log("a") + machines.read_log("b")
     assert "AdamW.state_dict()['state'][0]['p'] holds a Sequential" in text
-    assert find_step(machines, "ab") < 4
+    assert len(machines.read("ab", "batch")) < 8
 
 
 def test_a_copy_that_fails_harms_nobody_and_a_stream_continues(machines):
