@@ -83,6 +83,7 @@ class PeerExchange:
         self._began_s = member.mailbox.ended_s
         self._requested_s = math.inf
         self._sent_s = self._began_s  # its part of the last round
+        self._in_view_s = self._began_s  # since when it has been in its view
         self._modelless_s = math.inf  # since when no machine that it reaches has had the model
         self._reported_s = -math.inf  # when it has last said whom the script waits for
         self._last_wait: object = None  # what the script was waiting for in the last update
@@ -324,8 +325,10 @@ class PeerExchange:
     def _report_wait(self, now_s: float) -> None:
         """Say whom the script waits for, if that takes long although enough machines are there."""
         launch, member = self._launch, self._member
-        since_s = member.requests.waiting_s
-        is_due = now_s - since_s > launch.timeout_s and self._rounds.members
+        if not self._rounds.members:  # then it has said why it pauses
+            self._in_view_s = now_s
+        since_s = max(member.requests.waiting_s, self._in_view_s)
+        is_due = now_s - since_s > launch.timeout_s
         if not is_due or since_s < self._reported_s > now_s - REMINDER_INTERVAL_S:
             return
         self._reported_s = now_s
@@ -342,7 +345,7 @@ class PeerExchange:
         reached = views.own.links | {launch.index}
         missing = ", ".join(name for node, name in enumerate(launch.names) if node not in reached)
         if self._rounds.modelless:
-            return f"no machine that it reaches has the model. It lacks {missing or 'none'}."
+            return f"no machine that it reaches has the model.{missing and f' Start {missing}.'}"
         if len(reached) < launch.min_replicas:
             return (
                 f"it reaches {len(reached)} of {len(launch.names)} machines, but min_replicas is "

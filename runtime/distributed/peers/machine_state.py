@@ -116,11 +116,9 @@ class MachineState:
         if step <= self._position.step and self._has_resumed_itself and not history.lacks_model:
             return
         if not self._island.rank:
-            log.warning(
-                "%s has loaded the state of step %d from %s. To begin at step 0 or from an older "
-                "checkpoint instead, pass another --run or --out.",
-                *(self._launch.name, step, path),
-            )
+            text = f"{self._launch.name} has loaded its state of step {step} from {path}."
+            advice = " To begin at step 0 or from an older checkpoint, pass another --run or --out."
+            log.warning("%s%s", text, advice if self.files.keeps_state else "")
         self.load(saved)
         self._saved_mark = self.applied.batches, step
 

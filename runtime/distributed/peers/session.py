@@ -46,6 +46,7 @@ from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
+from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest
 
@@ -58,6 +59,7 @@ PAUSE_S = 0.1  # after which a waiting process looks at signals, and tells the o
 LEAVE_S = 10.0  # from SIGTERM until it leaves also with an update that no round has
 LONG_SHARE = 0.1  # of the model's norm, from which on an update may be corrupt
 MAX_BAD_UPDATES = 5  # that are not finite, in a row, before the model counts as their cause
+MAX_REASON = 300  # characters
 EDITED = "its weights were changed outside the optimiser's step"
 
 
@@ -591,4 +593,5 @@ class PeerSession:
                     mailbox.outcomes.clear()
                     mailbox.changed.wait(PAUSE_S)
         why = "its script has ended" if error is None else f"its script has failed: {error!r}"
-        self._leave_alone(why, has_crashed=error is not None and self.terminated_s == math.inf)
+        is_final = getattr(error, "exit_code", None) in FINAL_CODES or self.terminated_s < math.inf
+        self._leave_alone(why[:MAX_REASON], has_crashed=error is not None and not is_final)
