@@ -291,7 +291,7 @@ class Replica:
         lock = nullcontext() if self.monitor.loop else self.connection.lock
         with lock, parameters.preserved(frozen) as own, parameters.keeping_gradients():
             self._load_mean(frozen)
-            self.loop.team.average_buffers(self._list_float_buffers())
+            self.loop.team.average_buffers(self.parameters.list_buffers())
             self.own_parameters = own
             try:
                 with parameters.ignoring_writes():  # they are undone
@@ -311,7 +311,7 @@ class Replica:
         if communicates and self.can_communicate:
             self.check_not_averaged("close()")
             self.synchronize(checks_model=False)
-            self.loop.team.average_buffers(self._list_float_buffers())
+            self.loop.team.average_buffers(self.parameters.list_buffers())
             self.stepper.discard_messages()
             self._finish_training()
             return_group(self.connection.ranks.group)

@@ -119,8 +119,11 @@ class PeerTeam:
         return own
 
     def average_buffers(self, buffers: Sequence[Tensor]) -> None:
-        """Send only those that differ, such as BatchNorm's statistics, and in pieces."""
-        if not buffers:
+        """Send only those that differ, such as BatchNorm's statistics, and in pieces.
+
+        Those that have no mean, such as its counter, get the values of the first machine.
+        """
+        if not (buffers := [one for one in buffers if not (one.is_complex() or one.is_sparse)]):
             return
         session = self._session
         checksums = session.island.share(lambda: compute_checksums(buffers))
@@ -131,15 +134,28 @@ class PeerTeam:
         unequal = [buffer for buffer, *sums in columns if len(set(sums)) > 1]
         if not unequal:
             return
-        joined = torch.cat([one.detach().cpu().double().reshape(-1) for one in unequal])
+        for is_float in True, False:
+            if alike := [one for one in unequal if one.is_floating_point() == is_float]:
+                self._combine_buffers(alike, torch.float64 if is_float else torch.int64)
+
+    def _combine_buffers(self, buffers: Sequence[Tensor], dtype: torch.dtype) -> None:
+        session = self._session
+        joined = torch.cat([one.detach().to("cpu", dtype).reshape(-1) for one in buffers])
         for piece in joined.split(GATHER_BYTES // (joined.itemsize * len(self.names))):
             gathered = session.gather("buffers", piece.numpy().tobytes())
             values = [] if gathered is None else filter(None, gathered.values.values())
-            vectors = [np.frombuffer(data) for data in values if len(data) == piece.nbytes]
+            vectors = [
+                np.frombuffer(data, piece.numpy().dtype)
+                for data in values
+                if len(data) == piece.nbytes
+            ]
             if vectors:
-                piece.copy_(torch.from_numpy(np.mean(vectors, axis=0)))
+                combined = (
+                    np.mean(vectors, axis=0) if dtype.is_floating_point else vectors[0].copy()
+                )
+                piece.copy_(torch.from_numpy(combined))
         for buffer, mean in zip(
-            unequal, joined.split([one.numel() for one in unequal]), strict=True
+            buffers, joined.split([one.numel() for one in buffers]), strict=True
         ):
             buffer.copy_(mean.view(buffer.shape))
 

@@ -40,6 +40,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
+from logging import INFO, WARNING
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
@@ -363,9 +364,10 @@ class PeerProtocol(PacedSender[Neighbour]):
             return
         who = neighbour.name if neighbour else "an unknown sender"
         fields = {"member": neighbour and neighbour.name, "reason": error.name, "why": str(error)}
+        level = WARNING if neighbour is not None and neighbour.up else INFO
         # Every heartbeat may repeat the error.
         if neighbour is None or neighbour.offences % MAX_OFFENCES == 0:
-            self.notes.append(LogEvent("rejected", f"{who}: {error.name}: {error}", fields))
+            self.notes.append(LogEvent("rejected", f"{who}: {error.name}: {error}", fields, level))
         if neighbour is None:
             self.cuts.append((address, error.name))
             return
@@ -604,7 +606,9 @@ class PeerProtocol(PacedSender[Neighbour]):
             if neighbour.up and neighbour.link.is_stalled(self.stall_s):
                 why = describe_stall(neighbour.link.waited_s)
                 text = f"the link to {neighbour.name} is down: {why}"
-                self.notes.append(LogEvent("cut", text, {"address": neighbour.name, "why": why}))
+                self.notes.append(
+                    LogEvent("cut", text, {"address": neighbour.name, "why": why}, WARNING)
+                )
                 self._drop_for_fault(neighbour, why)
             self._update_link(neighbour, now_s)
             self._flush(neighbour, now_s)
