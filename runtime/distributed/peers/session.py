@@ -432,6 +432,8 @@ class PeerSession:
 
     def _is_save_due(self, now_s: float, is_turn: bool) -> bool:
         is_paused = self.member.is_paused
+        if self.is_lock_step and self.state.turn_step >= self._position.step:
+            is_turn = False  # a resumed script would find no batch left in this step
         if not ((is_turn or is_paused) and self.state.files.is_save_due(now_s, is_paused)):
             return False
         return self._has_sound_model() and self.state.has_unsaved_progress

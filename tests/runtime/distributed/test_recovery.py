@@ -182,7 +182,10 @@ def test_sigterm_to_every_process_saves_the_step_and_a_finished_run_stays_finish
     weights = torch.load(machines.folder / "a-end.pt")["model"]
     start(machines, "a", context=None)
     machines.wait_for_exit("a")
-    assert [row["number"] for row in machines.read("a", "batch")] == list(range(120))
+    assert list_starts(machines, "a")[-1] == 120
+    assert len(machines.read("a", "batch")) <= 121  # one that was discarded, in the resumed step
+    assert {row["number"] for row in machines.read("a", "batch")} == set(range(120))
+    assert finish(machines, "a")["average"]["n_averaged"] == 120
     torch.testing.assert_close(torch.load(machines.folder / "a-end.pt")["model"], weights)
 
 

@@ -246,7 +246,7 @@ def test_links_work_with_ten_thousand_open_files():
 @pytest.mark.wide
 @pytest.mark.usefixtures("many_open_files")
 @pytest.mark.parametrize(
-    "settings", [{"algorithm": "pure(0.01)"}, {"algorithm": "dsgd(0.01)", "topology": "ring"}]
+    "settings", [{"algorithm": "pure(lr=0.01)"}, {"algorithm": "dsgd(lr=0.01)", "topology": "ring"}]
 )
 def test_the_engine_works_with_ten_thousand_open_files(settings):
     import offbeat
@@ -257,7 +257,7 @@ def test_the_engine_works_with_ten_thousand_open_files(settings):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("algorithm", ["dsgd(0.01)", "async-allreduce(0.01)"])
+@pytest.mark.parametrize("algorithm", ["dsgd(lr=0.01)", "async-allreduce(lr=0.01)"])
 def test_peers_go_on_without_one_whose_path_drops_large_packets(tmp_path, algorithm):
     topology = "ring" if "dsgd" in algorithm else "complete"
     settings = table(10**7, algorithm, topology, task="quadratic(2000, noise=0.1)")

@@ -293,18 +293,19 @@ BAD = [
 
 @pytest.mark.each(3)
 @pytest.mark.parametrize("bad", BAD, ids=lambda bad: bad[4])
-def test_invalid_messages_are_counted_and_change_nothing(bad):
+def test_invalid_messages_are_counted_and_never_delivered(bad):
     frm, kind, body, arrays, name = bad
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     n = m.neighbours.get(frm, m.neighbours[0])
-    before = n.link.acknowledged, len(m.inbox), n.up
+    before = len(m.inbox)
     parcel = split_message(kind, body, arrays)[0]
     ends = {"node": f"n{frm}", "incarnation": n.session, "to": n.own_session}
     frames = pack(parcel, run="run", sequence=n.link.acknowledged + 1, **ends)
     m.receive(b"x", None, frames, live.now)
     assert m.counts[name] == 1
-    assert (n.link.acknowledged, len(m.inbox), n.up)[1:] == before[1:]
+    assert len(m.inbox) == before
+    assert n.up == (list(arrays) != ["1"])  # only that has a header which shows who sent it
 
 
 @pytest.fixture
