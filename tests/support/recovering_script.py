@@ -114,10 +114,10 @@ class Counter:
         self.table.copy_(state["table"])
 
 
-def make_model(kind, seed, frozen_rows):
+def make_model(kind, seed, frozen_rows, width=8):
     torch.manual_seed(seed)
     random.seed(0)
-    layers = [nn.Linear(6, 8), nn.Tanh(), nn.Dropout(0.1), nn.Linear(8, 3)]
+    layers = [nn.Linear(6, width), nn.Tanh(), nn.Dropout(0.1), nn.Linear(width, 3)]
     model = nn.Sequential(nn.Identity(), *layers)
     if kind == "batch-norm":
         model[0] = nn.BatchNorm1d(6)
@@ -152,7 +152,8 @@ def main(folder, name, options):
 
     dist.init_process_group("gloo")
     kind, method = options.get("optimizer", "adamw"), options.get("method", "async-allreduce")
-    model = make_model(options.get("model"), options.get("seed", 0), options.get("rows", 4))
+    sizes = options.get("rows", 4), options.get("width", 8)
+    model = make_model(options.get("model"), options.get("seed", 0), *sizes)
     inner = make_optimizer(kind, model)
     wrapped = nn.parallel.DistributedDataParallel(model) if dist.get_world_size() > 1 else model
     local_steps = 5 if "diloco" in method else 1

@@ -134,6 +134,7 @@ class LedgerDealer:
         self._session.has_dealt = True
         self._session.script.note_step()
         with self._session.requesting() as requests:
+            requests.step = self.position.step
             requests.place = self._session.pass_place(is_last=True)
         feed = self.position.find_feed(request.loader) or self._add_loader(request.loader)
         return Deal(feed, self._iterate_shares(feed, request), self.is_lock_step)
@@ -260,7 +261,7 @@ class LedgerDealer:
         is_short = estimate + ROUNDING < (step + 1) * session.launch.world_size
         return is_short and ledger.met <= step and ledger.stop_step == NEVER
 
-    def _find_turn(self, feed: Feed, count: int) -> Turn:
+    def _find_turn(self, feed: Feed, count: int) -> Turn | None:
         session, step = self._session, self.position.step
         member, ledger = session.member, session.member.ledger
         if ledger.has_ended and ledger.stop_step == NEVER:
@@ -270,6 +271,8 @@ class LedgerDealer:
                     f"batches(): the other machines have ended the run at step {last_step}. Take "
                     "the same steps on all, and leave early by optimizer.request_stop()."
                 )
+        if ledger.is_choosing_stop and not ledger.has_ended:
+            return None
         round_steps, run_batches = session.method.estimate_pace()
         reserved = []
         if isinstance(feed, DealtFeed):
@@ -289,6 +292,8 @@ class LedgerDealer:
 
     def _claim_turn(self, feed: Feed, count: int, batch: TakenBatch, needed: int) -> Turn | None:
         requests, turn = self._session.member.requests, self._find_turn(feed, count)
+        if turn is None:
+            return None
         if turn.is_due and len(turn.reserved) < needed:
             requests.needs = batch.sampler, needed
             return None

@@ -86,6 +86,8 @@ class StateFetcher:
             if now_s - since_s > (launch.timeout_s if has_other_source else launch.hang_timeout_s):
                 snapshots.forget(node)
                 del self._down_s[node]
+        if member.has_model:
+            self._failures = 0
         while snapshots.failures:
             self._report_failure(*snapshots.failures.pop())
         request = member.requests.snapshot

@@ -62,6 +62,7 @@ class MemberNote(msgspec.Struct, array_like=True):
     posting: Posting | None = None
     restarting: list[int] = []  # the absent machines whose scripts it takes to have crashed
     has_spare: bool = False  # a sound model, also if it has given that up or is rejected now
+    step: int = 0  # the last that its script has begun
     # Of its update:
     batches: float = 0  # of all its processes; with ``balance``, a share may be a part of one
     used: dict[str, list[int]] = {}
@@ -88,8 +89,14 @@ class Ledger(msgspec.Struct):
     sources: list[int] = []  # those holders that could send a snapshot soon
     postings: dict[int, Posting] = {}  # that wait for other machines
     gathered: list[Gathered] = []
+    is_stopping: bool = False
     stop_step: int = NEVER
     has_ended: bool = False
+
+    @property
+    def is_choosing_stop(self) -> bool:
+        """Whether the next round sets ``stop_step``. No script goes on in a step until then."""
+        return self.is_stopping and self.stop_step == NEVER
 
     def find_rejected(self, notes: Mapping[int, MemberNote]) -> dict[int, str]:
         """Return the machines whose updates must be left out, and why."""
@@ -143,8 +150,9 @@ class Ledger(msgspec.Struct):
         if meetings:
             self.met = max(meetings)
             self.fingerprints.clear()  # all may load other weights now
-        if self.stop_step == NEVER and any(note.wants_stop for note in notes.values()):
-            self.stop_step = max(note.status.run_step for note in notes.values()) + 1
+        if self.is_choosing_stop:  # a script may have begun one more step since its note
+            self.stop_step = max(note.step for note in notes.values()) + 2
+        self.is_stopping |= any(note.wants_stop for note in notes.values())
         is_closed = any(note.is_closed for note in notes.values())
         self.has_ended |= is_closed and (
             all((one.is_closed and one.has_model) or one.is_overdue for one in notes.values())

@@ -91,6 +91,7 @@ class ScriptRequests:
         wants: How many batches of each sampler it would like to have reserved.
         needs: A sampler of which it lacks batches, and how many it is waiting for.
         meeting: The last step at which it has waited for all batches before it.
+        step: The last step of the run that it has begun.
         place: Where it is.
         posting: What it wants to gather there.
         waiting_s: Since when it has been waiting for the rounds; inf if it is not.
@@ -105,6 +106,7 @@ class ScriptRequests:
     wants: dict[str, int] = field(default_factory=dict)
     needs: tuple[str, int] = ("", 0)
     meeting: int = 0
+    step: int = 0
     place: Place = (0, 0)
     posting: Posting | None = None
     waiting_s: float = math.inf
@@ -268,7 +270,8 @@ class RunMember:
         sampler, count = requests.needs
         lacks_batches = count and len(self.list_reserved(sampler)) < count
         is_meeting = requests.meeting > self.ledger.met or self._find_open_posting()
-        return bool(lacks_batches or is_meeting or requests.is_closed or self.updates.is_waiting)
+        is_ending = requests.is_closed or self.ledger.is_choosing_stop
+        return bool(lacks_batches or is_meeting or is_ending or self.updates.is_waiting)
 
     def make_note(
         self, now_s: float, handovers: Sequence[Handover], update: RoundNote
@@ -302,6 +305,7 @@ class RunMember:
             None if posting == ledger.postings.get(self._me) else posting,
             [node for node, end_s in sorted(self.restarting.items()) if now_s < end_s],
             self.model_round is not None,
+            requests.step,
             batches=shares * self._launch.processes[self._me],
             update=update,
         )

@@ -21,7 +21,6 @@ from offbeat.runtime.gossip.quorum.rounds import decode_item
 log = logging.getLogger("offbeat")
 
 STAGE = "stage"  # the first message on each link
-PADDING = bytes(2**15)  # of that, so that a path which drops large packets never carries a round
 
 
 @dataclass
@@ -150,9 +149,7 @@ class StageLinks:
             yield event._replace(is_up=False)
         if event.is_up:
             self._connected.add(event.node)
-            self._links.send(
-                [Send(event.node, STAGE, 0, (msgspec.msgpack.encode(self._stage), PADDING))]
-            )
+            self._links.send([Send(event.node, STAGE, 0, (msgspec.msgpack.encode(self._stage),))])
         else:
             self._connected.discard(event.node)
 

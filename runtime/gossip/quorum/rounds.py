@@ -228,7 +228,7 @@ class QuorumRounds:
         self._must_check_view = True
 
     def end_view(self) -> None:
-        """Vote again, because no member has a model any more."""
+        """Vote again, because the members' models are no longer those of their votes."""
         self.views.void_vote()
         self._must_check_view = True
 
@@ -287,7 +287,7 @@ class QuorumRounds:
             Refused: This node has started from a checkpoint of another run.
             InvalidMessage: A member has sent one. Take its link down, and call this again.
         """
-        if self.modelless and self._has_new_model():
+        if not self.members and self._has_new_model():
             self.end_view()
         while self._must_check_view:
             self._check_view()

@@ -110,6 +110,8 @@ class SnapshotExchange:
         self.outbox = [send for send in self.outbox if send.to != node]
         if node != self.sender:
             self.asked.discard(node)
+            if is_up:  # it may still hold a snapshot for this node, or for an earlier process
+                self._send(node, CANCEL, self._number, 0)
         elif is_up and self._request is not None:
             self._send(node, WANT, self._number, self._request)
         elif is_up and self.head is not None:

@@ -81,6 +81,14 @@ def test_a_meeting_and_the_end_wait_for_a_slow_machine_but_not_for_a_hung_one():
     assert (ledger.met, ledger.has_ended) == (9, True)
 
 
+def test_the_step_of_a_stop_is_one_that_no_script_has_passed():
+    ledger = Ledger(0, 0, {})
+    ledger.add_round({0: make_note(wants_stop=True, step=3), 1: make_note(step=4)}, {}, [1, 1])
+    assert ledger.is_choosing_stop
+    ledger.add_round({0: make_note(wants_stop=True, step=3), 1: make_note(step=9)}, {}, [1, 1])
+    assert (ledger.stop_step, ledger.is_choosing_stop) == (11, False)
+
+
 def test_states_arrive_with_their_types():
     plain = {1: (2.5, None, float("inf")), "a": Counter({3: 1}), "b": [{"tensor"}, 2**100, b"x"]}
     plain["c"] = deque([1j], 3), frozenset({range(2)}), torch.device("cpu"), Path("a")

@@ -305,14 +305,13 @@ def test_a_copy_continues_after_a_lost_link_and_leaves_out_equal_frozen_weights(
 
 
 def test_the_others_go_on_without_a_machine_whose_path_drops_large_packets(machines):
-    machines.configure("abc", "--timeout-s=3", model="frozen")
+    machines.configure("abc", "--timeout-s=3", width=1000)
     closing_path, bind = open_path(machines, 2)
     with closing_path as path:
         machines.start("ab")
         machines.start("c", bind)
         machines.wait_for_batches("abc")
         path.drops_large_packets = True
-        path.cut()  # this model's messages are small, but those that open a link are not
         machines.wait_for_log("a", "has not acknowledged its data")
         machines.wait_for_batches("ab", 100)
         path.drops_large_packets = False

@@ -45,6 +45,7 @@ class Neighbour:
         self.fault = ""  # why this peer has last taken the link down
         self.faults = 0  # the recent ones
         self.ignored_until_s = -math.inf  # after a fault
+        self.needs_probe = False  # whether its data has stalled, and the link has not been up since
 
         # Sessions
         self.own_session = NO_SESSION  # of this peer's end of the link

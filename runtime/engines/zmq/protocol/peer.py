@@ -22,7 +22,9 @@ Links. Every ``heartbeat_s``, a peer tells each neighbour whether it hears it. A
 *reachable* if both hear each other. It is *up* if it is reachable and both nodes have started,
 and goes *down* if it is silent, has left or has reset the link. The node gets an event for each.
 A link also goes down for a *fault*: its data is not acknowledged, or it brings an invalid message.
-After repeated faults the neighbour is ignored for a time that doubles with each.
+After a stall, a large *probe* precedes each heartbeat on its connection, so the link stays down
+while its path drops large packets. After repeated faults the neighbour is ignored for a time that
+doubles with each.
 
 Sessions. Each peer numbers its end of every link by its incarnation, a nonce of its process, and
 how often the link was reset. A message carries the sender's session and the one it knows of the
@@ -85,6 +87,7 @@ HARMLESS = (OldIncarnation, errors.WrongRun)  # honest peers cause these too
 WAIT_S = 600.0  # for neighbours that were never heard, before a run starts without them
 DIFFER_S = 3.0  # for a neighbour with the same settings, after one with other settings appeared
 LATE_S = 20.0  # that a finished peer stays for a neighbour that is being restarted
+PROBE = messages.Config(" " * 10_000)  # longer than a jumbo frame; its receiver ignores it
 MAX_IGNORED_TIMEOUTS = 32  # after a fault; faults are forgotten after twice as many without one
 
 
@@ -610,6 +613,7 @@ class PeerProtocol(PacedSender[Neighbour]):
                     LogEvent("cut", text, {"address": neighbour.name, "why": why}, WARNING)
                 )
                 self._drop_for_fault(neighbour, why)
+                neighbour.needs_probe = True
             self._update_link(neighbour, now_s)
             self._flush(neighbour, now_s)
             if now_s >= neighbour.next_heartbeat_s:
@@ -655,7 +659,7 @@ class PeerProtocol(PacedSender[Neighbour]):
             if neighbour.stage != Stage.DONE:
                 self._mark_down(neighbour)
         elif not neighbour.up and neighbour.is_active and self._is_reachable(neighbour, now_s):
-            neighbour.up = True
+            neighbour.up, neighbour.needs_probe = True, False
             self.events.append(("up", neighbour.number))
 
     def _mark_down(self, neighbour: Neighbour) -> None:
@@ -677,6 +681,10 @@ class PeerProtocol(PacedSender[Neighbour]):
                 self.liveness.tick_s if is_waiting else self.liveness.heartbeat_s
             )
             neighbour.link.owes(math.inf)  # the heartbeat carries the acknowledgement
+        if neighbour.needs_probe:
+            neighbour.next_heartbeat_s = now_s + self.liveness.down_after_s / 2
+            probe = self._pack(neighbour, split_message("config", PROBE)[0], neighbour.session)
+            self.outbox.append((neighbour.number, True, probe))
         self._heartbeats_sent += 1
         body = messages.PeerHeartbeat(
             number=self._heartbeats_sent,

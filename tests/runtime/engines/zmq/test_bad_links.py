@@ -67,7 +67,7 @@ def test_a_pause_of_either_side_is_no_stall():
 
 
 class Pair:
-    """Two peers whose heartbeats always arrive."""
+    """Two peers, with a connection for data and one for heartbeats."""
 
     def __init__(self):
         options = {"incarnation": 1, "saved": False, "joins": True, "now_s": 0.0, "resend_s": 60}
@@ -95,31 +95,41 @@ class Pair:
             self.now_s += TICK_S
             for peer, other in self.peers, self.peers[::-1]:
                 peer.tick(self.now_s)
-                for _, _, frames in peer.outbox:
-                    if not (self.drops_large_packets and is_large(frames)):
+                stuck = set()  # the connections, for a tick
+                for _, connection, frames in peer.outbox:
+                    if self.drops_large_packets and is_large(frames):
+                        stuck.add(connection)
+                    if connection not in stuck:
                         other.receive(peer.name.encode(), None, frames, self.now_s)
                 peer.outbox.clear()
 
 
-def test_a_link_whose_data_is_not_acknowledged_goes_down_and_returns_ever_later():
-    pair, downtimes_s = Pair(), []
+def test_a_link_whose_data_is_not_acknowledged_is_down_until_large_packets_pass():
+    pair = Pair()
     pair.drops_large_packets = True
+    for peer in pair.peers:
+        peer.events.clear()
+    pair.send(X)
+    pair.run(LIVENESS.stall_s)
+    assert pair.is_up
+    pair.run(100)
+    assert [peer.events for peer in pair.peers] == [[("down", 1)], [("down", 0)]]
+    assert "has not acknowledged its data" in pair.peers[0].notes[0].text
+    pair.drops_large_packets = False
+    pair.run(3)
+    assert pair.is_up
+
+
+def test_a_peer_that_keeps_sending_invalid_messages_is_ignored_ever_longer():
+    pair, downtimes_s = Pair(), []
     for _ in range(4):
-        assert pair.is_up
-        for peer in pair.peers:
-            peer.events.clear()
-        pair.send(X)
-        pair.run(LIVENESS.stall_s)
-        assert not pair.peers[0].events
-        while not pair.peers[1].events:
-            pair.run(TICK_S)
         began_s = pair.now_s
+        pair.send(bytes(10**6))
+        pair.run(TICK_S)
         while not pair.is_up:
             pair.run(TICK_S)
         downtimes_s.append(pair.now_s - began_s)
-        assert pair.peers[0].events[0] == ("down", 1)
     assert downtimes_s == pytest.approx([0, 1.5, 3, 6], abs=0.7)
-    assert "has not acknowledged its data" in pair.peers[0].notes[0].text
 
 
 def test_an_oversized_message_takes_its_link_down_at_once():
@@ -253,7 +263,7 @@ def test_the_engine_works_with_ten_thousand_open_files(settings):
 
     options = {"task": "quadratic(20)", "fleet": "3 0.01", "stop": {"steps": 30}, "engine": "zmq"}
     result = offbeat.run(**options | settings)
-    assert result.summary["step"] >= 30
+    assert result.rows[-1]["step"] >= 30
 
 
 @pytest.mark.soak
