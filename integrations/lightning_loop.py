@@ -34,7 +34,8 @@ from offbeat.integrations.shared_steps import (
     has_shared_sampler,
 )
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
-from offbeat.runtime.distributed.launchers import find_place, is_elastic
+from offbeat.runtime.distributed.launchers import is_elastic
+from offbeat.runtime.distributed.place import find_place
 
 if TYPE_CHECKING:
     from lightning.pytorch import Callback, Trainer

@@ -19,9 +19,11 @@ from offbeat.integrations.lightning_progress import FitProgress
 from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, show_mean
 from offbeat.integrations.shared_steps import move_clipping_to_mean, needs_shared_steps
 from offbeat.runtime.distributed.comm.groups import open_host_group
-from offbeat.runtime.distributed.launchers import find_place, is_elastic
+from offbeat.runtime.distributed.launchers import is_elastic
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+from offbeat.runtime.distributed.place import find_place
+from offbeat.runtime.distributed.reporting.first_step import StepSize
 from offbeat.runtime.distributed.stages import trainer_wrappers
 
 if TYPE_CHECKING:
@@ -263,8 +265,12 @@ class GossipStrategy(DDPStrategy):
         by_norm = trainer.gradient_clip_algorithm in (None, "norm") and len(self.optimizers) == 1
         if by_norm and move_clipping_to_mean(self.optimizers[0], trainer.gradient_clip_val):
             self._patches.enter_context(patch.object(plugin, "clip_grad_by_norm", lambda *_: None))
+        batch_size = getattr(trainer.train_dataloader, "batch_size", None)
         for optimizer in self.optimizers:
-            optimizer._replica.loop.hand_to_trainer()
+            size = StepSize(trainer.accumulate_grad_batches, batch_size)
+            optimizer._replica.loop.hand_to_trainer(
+                trainer.global_step // len(self.optimizers), size
+            )
         is_tuning = not any(isinstance(one, _FirstHooks) for one in trainer.callbacks)
         # A callback may begin to accumulate in a later epoch.
         schedulers = [one for one in trainer.callbacks if isinstance(one, AccumulationScheduler)]

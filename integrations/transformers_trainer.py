@@ -22,8 +22,10 @@ from offbeat.core.imports import import_optional
 from offbeat.integrations.mean_model import find_custom_hooks, show_mean
 from offbeat.integrations.shared_steps import move_clipping_to_mean, needs_shared_steps
 from offbeat.integrations.transformers_loop import OWNER, open_trainer_loop, share_loader
-from offbeat.runtime.distributed.launchers import find_place, is_elastic
+from offbeat.runtime.distributed.launchers import is_elastic
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+from offbeat.runtime.distributed.place import find_place
+from offbeat.runtime.distributed.reporting.first_step import StepSize
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import find_optimizer_use
 
@@ -156,8 +158,9 @@ class GossipTrainer(Trainer):
             self._training.enter_context(
                 patch.object(self.accelerator, "clip_grad_norm_", measure_norm)
             )
-        wrapper._replica.loop.hand_to_trainer()
         accumulate = self.args.gradient_accumulation_steps
+        size = StepSize(accumulate, self._train_batch_size)
+        wrapper._replica.loop.hand_to_trainer(self.state.global_step, size)
         shares_steps = needs_shared_steps(OWNER, [wrapper], accumulate, self._lock_step)
         if shares_steps and (loop := open_trainer_loop(self, wrapper)):
             self._training.enter_context(patch.object(self, "_run_epoch", loop.run_epoch))

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from offbeat.runtime.distributed.data.balanced_sampler import BalancedBatchSampler
     from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+    from offbeat.runtime.distributed.place import get_rank, get_world_size
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
     from offbeat.workers.fleet.fleet import Fleet, Outage
     from offbeat.workers.schedules import LRSchedule
     from offbeat.workers.tasks.torch.task import TorchTask
+
+    __version__: str
 
 # Imported on first use, so that a worker process loads no more than it needs.
 _EXPORTS = {
@@ -61,6 +64,7 @@ _EXPORTS = {
     "offbeat.runtime.distributed.data.balanced_sampler": ("BalancedBatchSampler",),
     "offbeat.runtime.distributed.data.sampler": ("SharedBatchSampler",),
     "offbeat.runtime.distributed.optimizer": ("DistributedOptimizer",),
+    "offbeat.runtime.distributed.place": ("get_rank", "get_world_size"),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
     "offbeat.runtime.report.studied": ("StudyResult", "study"),
@@ -98,6 +102,8 @@ __all__ = [
     "TorchTask",
     "advise",
     "calibrate",
+    "get_rank",
+    "get_world_size",
     "join",
     "replay",
     "resume",
@@ -108,6 +114,8 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
+    if name == "__version__":
+        return import_module("importlib.metadata").version("offbeat")
     for module, names in _EXPORTS.items():
         if name in names:
             return getattr(import_module(module), name)

@@ -114,6 +114,7 @@ def launch(
         given |= {"keys": paths[0], "folder": paths[2]}
         settings = make_launch_settings(listed, name, nproc_per_node, **given)
         processes, node = settings.processes[settings.index], listed.node(name)
+        print(describe_ranks(settings), file=sys.stderr, flush=True)
         _show_gpus(node.device if device == "cpu" else device, processes)
         words = [str(script), *map(_expand_home, arguments or ())]
         restarts = MAX_RESTARTS if max_restarts is None else max_restarts
@@ -143,6 +144,17 @@ def launch(
         flags = ["--local-addr=127.0.0.1", f"--nproc-per-node={nproc_per_node}"]
         command = [*torchrun, *flags, "--", *command]
     os.execv(sys.executable, command)
+
+
+def describe_ranks(settings: LaunchSettings) -> str:
+    """Return which ranks of the run this machine has, and that torch counts differently."""
+    first, count = settings.first_rank, settings.processes[settings.index]
+    ranks = f"rank {first}" if count == 1 else f"ranks {first} to {first + count - 1}"
+    return (
+        f"offbeat: {settings.name} has {ranks} of {settings.world_size}. RANK, WORLD_SIZE={count} "
+        "and torch.distributed count only this machine. For seeds, samplers and batch sizes, use "
+        "offbeat.get_rank() and offbeat.get_world_size()."
+    )
 
 
 def is_host_file(address: str) -> bool:

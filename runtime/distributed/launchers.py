@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-import torch.distributed as dist
 from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.loop.schedule import Schedule
@@ -17,13 +16,6 @@ from offbeat.runtime.distributed.torchrun.epochs import AsyncEpoch, Epoch
 def is_elastic() -> bool:
     """Return whether machines may leave and return. Each then has a process group of its own."""
     return read_launch_settings() is not None
-
-
-def find_place() -> tuple[int, int]:
-    """Return this process's rank among those of all machines, and their number."""
-    if (launch := read_launch_settings()) is None:
-        return dist.get_rank(), dist.get_world_size()
-    return launch.first_rank + dist.get_rank(), launch.world_size
 
 
 def adapt_setup(setup: Setup, optimizer: Optimizer | None, island: Sequence[int]) -> Setup:

@@ -2,10 +2,11 @@
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import operator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn, Self, TypeVar, overload
+from typing import Any, NoReturn, Self, SupportsIndex, TypeVar, cast, overload
 
 import torch
 import torch.distributed as dist
@@ -29,6 +30,7 @@ from offbeat.topologies.convert import TopologyLike
 _numbers = itertools.count()  # of the wrappers
 
 Batch = TypeVar("Batch")
+BatchSource = Iterable[Batch] | Callable[[], Batch]
 
 
 def _share(name: str) -> Any:
@@ -37,6 +39,18 @@ def _share(name: str) -> Any:
         lambda self: getattr(self._inner, name),
         lambda self, value: setattr(self._inner, name, value),
     )
+
+
+def _convert_to_count(setting: str, value: SupportsIndex) -> int:
+    """Return an integer of Python, NumPy or torch as an int, or raise ConfigError."""
+    problem = f"{setting} must be a whole number of at least 0, not {value!r}."
+    try:
+        count = operator.index(value)
+    except TypeError:
+        raise ConfigError(problem) from None
+    if count < 0:
+        raise ConfigError(problem)
+    return count
 
 
 class DistributedOptimizer(Optimizer):
@@ -196,10 +210,14 @@ class DistributedOptimizer(Optimizer):
     # -- The loop --------------------------------------------------------------------------------
 
     @overload
-    def batches(self, loader: Iterable[Batch], *, accumulate: None = None) -> Iterator[Batch]: ...
+    def batches(
+        self, loader: BatchSource[Batch], *, accumulate: None = None
+    ) -> Iterator[Batch]: ...
     @overload
-    def batches(self, loader: Iterable[Batch], *, accumulate: int) -> Iterator[list[Batch]]: ...
-    def batches(self, loader: Iterable[Batch], *, accumulate: int | None = None) -> Iterator[Any]:
+    def batches(self, loader: BatchSource[Batch], *, accumulate: int) -> Iterator[list[Batch]]: ...
+    def batches(
+        self, loader: BatchSource[Batch], *, accumulate: int | None = None
+    ) -> Iterator[Any]:
         """Yield this rank's share of the run's next step. Every rank must call it in every step.
 
             for step in range(optimizer.run_step, max_steps):
@@ -213,7 +231,8 @@ class DistributedOptimizer(Optimizer):
 
         Args:
             loader: It continues from call to call, and begins its next pass by itself. With a
-                ``SharedBatchSampler``, the ranks together use every sample once per epoch.
+                ``SharedBatchSampler``, the ranks together use every sample once per epoch. In
+                place of a loader, pass a function without arguments that returns one batch.
             accumulate: Yield lists of this many batches, each for one ``step()``. With ``balance``,
                 a fast rank's list is longer and a slow rank's shorter. Divide each loss by
                 ``accumulate`` all the same, and put all but the last backward pass in ``no_sync``.
@@ -226,7 +245,62 @@ class DistributedOptimizer(Optimizer):
         replica.check_not_averaged("batches()")
         if accumulate is not None:
             check_count("batches(): accumulate", accumulate)
-        return replica.loop.iterate_step(loader, accumulate)
+        if callable(loader) and not (hasattr(loader, "__iter__") or hasattr(loader, "__getitem__")):
+            loader = replica.loop.position.function_loader.use(loader)
+        return replica.loop.iterate_step(cast(Iterable[Any], loader), accumulate)
+
+    def weigh_batch(self, count: int | torch.Tensor) -> float:
+        """Weight this rank's next gradient by a ``count``, such as its tokens.
+
+            tokens = optimizer.weigh_batch((targets != -100).sum())
+            (cross_entropy(model(inputs), targets, reduction="sum") / tokens).backward()
+
+        It replaces the all-reduce of that count under DistributedDataParallel. "allreduce" and
+        "async-allreduce" then step on the mean over all ranks' tokens. With other methods, each
+        rank steps on the mean over its own. Every rank must call it before each backward pass that
+        ends in a ``step()``. If you accumulate, call it once, with the count of the whole list.
+
+        Args:
+            count: The number of terms in the sum of the loss. 0 counts as 1.
+
+        Returns:
+            The number to divide that sum by. It is ``count``, or its mean over the ranks that hold
+            one model by DistributedDataParallel or ``fully_shard``.
+
+        Raises:
+            ConfigError: The count is not a whole number, or is negative.
+        """
+        replica = self._get_open_replica("weigh_batch()")
+        return replica.loop.weigh_batch(_convert_to_count("weigh_batch(): count", count))
+
+    def resume_at(
+        self, step: int, loader: Iterable[Any] | None = None, *, batches: int | None = None
+    ) -> None:
+        """Set ``run_step`` after loading a checkpoint of DDP, which has none. All ranks must.
+
+            optimizer.load_state_dict(saved["optimizer"])
+            optimizer.resume_at(saved["step"], loader, batches=saved["step"] * accumulate)
+
+        The call may stay in the script: a state of this class keeps its own position in the data.
+
+        Args:
+            step: The steps that the run has completed.
+            loader: The loader that ``batches`` will get, to continue where that run has stopped.
+            batches: Those that each rank has taken from ``loader``, in all epochs together.
+
+        Raises:
+            ConfigError: An argument is invalid or differs between the ranks, or the optimiser's
+                own state is of another step.
+        """
+        replica = self._get_open_replica("resume_at()")
+        if (loader is None) != (batches is None):
+            raise ConfigError(
+                "resume_at(): loader and batches belong together. Pass both, as in "
+                "resume_at(step, loader, batches=step * accumulate)."
+            )
+        step = _convert_to_count("resume_at(): step", step)
+        taken = 0 if batches is None else _convert_to_count("resume_at(): batches", batches)
+        replica.loop.resume_at(step, loader, taken)
 
     @property
     def run_step(self) -> int:

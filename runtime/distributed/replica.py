@@ -118,7 +118,7 @@ class Replica:
         self.monitor = monitor = ScriptMonitor(connection, parameters.device, self._leave)
         self.meetings = Meetings(setup, connection, self.optimizers, stepper, monitor)
         self.loop: BatchLoop = BatchLoop(
-            setup, connection, stepper, self.meetings, monitor, position, backend
+            setup, connection, self.optimizers, stepper, self.meetings, monitor, position, backend
         )
         self.own_parameters: Tensor | None = None
         self.leave_averaged: Callable[[], None] | None = None

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import offbeat
-from offbeat.runtime.distributed.launchers import find_place
+from offbeat.runtime.distributed.place import find_place
 
 SAMPLES, BATCH, TOKENS = 96, 4, 6
 RATE, CLIP, DECAY = 0.02, 0.3, 0.995

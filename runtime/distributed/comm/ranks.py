@@ -82,6 +82,15 @@ class Ranks:
         tensor = torch.tensor(values, dtype=torch.float64, device=self._island[0]._device)
         return self.reduce_island_maxima(tensor).tolist()
 
+    def find_island_mean(self, value: float) -> float:
+        """Return the mean of the ``value`` of the island's ranks."""
+        for ranks in self._island:
+            total = torch.tensor(value, dtype=torch.float64, device=ranks._device)
+            with use_device(ranks._device):
+                dist.all_reduce(total, group=ranks.group)
+            value = total.item() / len(ranks.members)
+        return value
+
     def reduce_island_maxima(self, tensor: Tensor) -> Tensor:
         """Like ``find_island_maxima``, without a read from a GPU. It may overwrite ``tensor``."""
         for ranks in self._island:

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any
+from typing import Any, Self
 
 from torch.utils.data import BatchSampler, IterableDataset
 
@@ -35,8 +35,8 @@ class LoaderFeed:
 
     Attributes:
         name: Identifies it in a state dict.
-        sets_epoch: Whether a new pass advances the epoch of a ``DistributedSampler``.
         is_restored: Whether a loader with ``load_state_dict`` is at the position of this feed.
+        sets_epoch: Whether a new pass calls ``set_epoch`` of its sampler and its batch sampler.
     """
 
     def __init__(self, loader: Iterable[Any]) -> None:
@@ -45,6 +45,9 @@ class LoaderFeed:
         self.sets_epoch = self.is_restored = True
         outer = getattr(loader, "batch_sampler", None)
         self.sampler: Any = getattr(loader if outer is None else outer, "sampler", None)
+        self._shufflers: list[Any] = [
+            one for one in (outer, self.sampler) if hasattr(one, "set_epoch")
+        ]
         self._length = find_length(loader)
         is_iterable = isinstance(getattr(loader, "dataset", loader), IterableDataset)
         self._is_stream = is_iterable or self._length is None
@@ -59,8 +62,19 @@ class LoaderFeed:
     @property
     def is_reshuffled(self) -> bool:
         """Whether a new pass would have another order, which the script has asked for."""
-        has_new_epoch = getattr(self.sampler, "epoch", None) != self._epoch
+        has_new_epoch = self._read_epoch() not in (None, self._epoch)
         return has_new_epoch or hasattr(self.sampler, "generator")
+
+    def _read_epoch(self) -> int | None:
+        """Return the epoch that the samplers have now; None if they do not show it."""
+        epochs = [getattr(one, "epoch", None) for one in (*self._shufflers, self.sampler)]
+        return max((one for one in epochs if one is not None), default=None)
+
+    @property
+    def batch_size(self) -> int | None:
+        """The size of a whole batch, if the loader is a ``DataLoader`` with a ``batch_size``."""
+        batches = getattr(self.loader, "batch_sampler", None)
+        return batches.batch_size if type(batches) is BatchSampler else None
 
     @property
     def last_samples(self) -> int | None:
@@ -121,7 +135,7 @@ class LoaderFeed:
             if not batch:
                 self._taken = 0
                 self._batches = self._begin_pass(
-                    None if self._epoch is None else max(self._epoch + 1, self.sampler.epoch)
+                    None if self._epoch is None else max(self._epoch + 1, self._read_epoch() or 0)
                 )
                 batch = list(islice(self._batches, 1))
                 if batch and self._is_stream:
@@ -130,13 +144,18 @@ class LoaderFeed:
         return batch
 
     def _begin_pass(self, epoch: int | None) -> Iterator[Any]:
-        if self.sets_epoch and epoch is not None and hasattr(self.sampler, "set_epoch"):
-            self.sampler.set_epoch(epoch)
-        self._epoch = getattr(self.sampler, "epoch", None)
+        if self.sets_epoch and epoch is not None:
+            for sampler in self._shufflers:
+                sampler.set_epoch(epoch)
+        self._epoch = self._read_epoch()
+        if self._epoch is None and self._shufflers:  # they keep it under another name
+            self._epoch = epoch or 0
         return iter(self.loader)
 
     def _resume_pass(self) -> Iterator[Any]:
         """Begin the first pass, at the saved position unless the script restores that itself."""
+        if self._epoch is not None and not self._taken:  # the script may count its epochs from 1
+            self._epoch = max(self._epoch, self._read_epoch() or 0)
         batches = self._begin_pass(self._epoch)
         if not self._taken or (self.has_loader_state and self.is_restored):
             return batches
@@ -194,6 +213,12 @@ class LoaderFeed:
         is_unequal = len(set(self._totals)) > 1
         return state | ({"totals": self._totals, "node": self._node} if is_unequal else {})
 
+    def describe_position(self, batches: int) -> dict[str, Any]:
+        """Return the state that it has after each rank has taken so many ``batches``."""
+        passes, taken = divmod(batches, self._length) if self._length else (0, batches)
+        epoch = passes if self._shufflers else None
+        return {"taken": taken, "length": self._length, "epoch": epoch}
+
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue at the same share of a pass, whose length depends on the number of ranks."""
         self._taken, self._epoch = state["taken"], state["epoch"]
@@ -204,6 +229,34 @@ class LoaderFeed:
             self._taken = round(self._taken * self._length / state["length"])
 
 
+class BatchFunction:
+    """An endless loader whose batches a script's function returns."""
+
+    _function: Callable[[], Any]
+
+    def use(self, function: Callable[[], Any]) -> Self:
+        """Take the next batches from this ``function``, and return the loader."""
+        self._function = function
+        return self
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        return self._function()
+
+
+class FunctionFeed(LoaderFeed):
+    """The batches of a ``BatchFunction``, which has no position to return to."""
+
+    def __init__(self, loader: BatchFunction) -> None:
+        super().__init__(loader)
+        self.name = "a function"
+
+    def _resume_pass(self) -> Iterator[Any]:
+        return iter(self.loader)
+
+
 class SamplerFeed:
     """The batches of a loader with a ``SharedBatchSampler``. To the dealer, the loader is a cache.
 
@@ -211,6 +264,7 @@ class SamplerFeed:
         name: Identifies it in a state dict.
         dealer: None until ``deal`` is called.
         slots: How many the run has used since then.
+        batch_size: The size of a whole batch.
         last_samples: The size of the last batch.
     """
 
@@ -224,6 +278,7 @@ class SamplerFeed:
         self.sampler = sampler
         order = f"seed {sampler.seed}" if sampler.shuffle else "no shuffling"
         self.name = f"a SharedBatchSampler of {sampler.num_samples} samples with {order}"
+        self.batch_size = sampler.batch_size
         self.last_samples = 0
         self.restore({"used": []})
 
@@ -243,6 +298,13 @@ class SamplerFeed:
         """Return the position. With a ``ReservingDealer``, it is exact only after a meeting."""
         taken = self._taken if self.slots == self._slots_at_meeting else [(0, self.slots)]
         return {"used": self.plan.find_used(taken)}
+
+    def describe_position(self, batches: int) -> dict[str, Any]:
+        """Return the state that it has after each rank has taken so many ``batches``."""
+        sampler = self.sampler
+        epochs, rest = divmod(batches, len(sampler))
+        samples = epochs * sampler.num_samples + rest * sampler.num_replicas * sampler.batch_size
+        return {"used": merge_ranges([(0, samples)])}
 
     def deal(self, dealer: Dealer | None) -> None:
         """Give back what was fetched ahead, and number the slots from 0 again, after a meeting."""
@@ -285,6 +347,8 @@ Feed = LoaderFeed | SamplerFeed
 
 def make_feed(loader: Iterable[Any]) -> Feed:
     """Return the feed of a loader."""
+    if isinstance(loader, BatchFunction):
+        return FunctionFeed(loader)
     if isinstance(getattr(loader, "sampler", None), SharedBatchSampler):
         raise ConfigError(
             "loader: its SharedBatchSampler yields whole batches. Pass that as batch_sampler, and "

@@ -118,6 +118,10 @@ class MicroBatchDivider:
         self.is_dividing = True
         self._timer.start(count)
 
+    def keep_gradient(self) -> None:
+        """Note that the script itself makes this share's gradient a mean, and gives its weight."""
+        self.nominal, self.scale = self.taken, 1.0
+
     def restart_timer(self, count: int) -> None:
         """Leave the time so far out of the measurement."""
         self._timer.start(count)

@@ -12,10 +12,12 @@ from torch import Tensor
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.loop.run_position import RunPosition
+from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
+from offbeat.runtime.distributed.reporting.first_step import StepSize, announce, describe_first_step
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 from offbeat.runtime.distributed.reporting.records import Recorder, RunStats, summarize_statuses
 from offbeat.runtime.distributed.settings import Setup
@@ -36,6 +38,7 @@ class BatchLoop:
         self,
         setup: Setup,
         connection: GroupConnection,
+        optimizers: OptimizerSet,
         stepper: Stepper,
         meetings: Meetings,
         monitor: ScriptMonitor,
@@ -44,6 +47,7 @@ class BatchLoop:
     ) -> None:
         self._setup = setup
         self._connection = connection
+        self._optimizers = optimizers
         self._stepper = stepper
         self._monitor = monitor
         self.position = position
@@ -54,6 +58,8 @@ class BatchLoop:
         self._is_run_by_trainer = False
         self._published_s = 0.0
         self._steps_before_share = 0
+        self._has_checked_start = self._has_announced = self._is_weighted = False
+        self._step_size = StepSize()
         meetings.before.append(self._publish_all)
         self.team.on_leave.append(self.close_log)
         if position.log is not None:  # that of an earlier stage
@@ -62,10 +68,47 @@ class BatchLoop:
     def join(self, may_jump: bool) -> None:
         """Join the other replicas, unless it has. ``Team.join`` has more."""
         team = self.team
+        lacks_step = self._lacks_step()  # before a peer's state replaces the script's
         if team.default_log and not (self.position.has_log or team.has_joined):
             self.open_log(None, (), "")
         if team.join(may_jump):
             self.publish()
+        if lacks_step:
+            self._warn_of_missing_step()
+
+    def _lacks_step(self) -> bool:
+        """Return, on the first call only, whether a trained optimiser is at step 0 of the run."""
+        position, is_first = self.position, not self._has_checked_start
+        self._has_checked_start = True
+        if not is_first or position.step or position.is_step_given or self._is_run_by_trainer:
+            return False
+        return position.has_plain_state or any(map(is_trained, self._optimizers.in_use.values()))
+
+    def _warn_of_missing_step(self) -> None:
+        if not (self.position.step or self.team.is_behind):
+            self._connection.warn_on_first_rank(
+                "run_step is 0, although the optimiser has been trained: the state of a plain "
+                "optimiser, as in a checkpoint of DDP, has no step of the run. After loading it, "
+                "call optimizer.resume_at(step), with 0 if the run is meant to start again."
+            )
+
+    def resume_at(self, step: int, loader: Iterable[Any] | None, batches: int) -> None:
+        """Continue at a step that the script names. ``DistributedOptimizer.resume_at`` has more."""
+        self.check_not_started("resume_at()")
+        ranks, position = self._connection.ranks, self.position
+        given = ranks.gather_with_islands((step, batches, position.step))
+        if len(distinct := sorted({one[:2] for one in given})) > 1:
+            raise ConfigError(
+                f"resume_at(): the ranks pass different steps or batches, {distinct}. Load "
+                "the same checkpoint on all ranks."
+            )
+        if reached := next((one[2] for one in given if one[2] not in (0, step)), None):
+            raise ConfigError(
+                f"resume_at({step}): the optimiser's own state is already at step {reached}. Pass "
+                "the number of steps that have been completed, or leave the call out."
+            )
+        position.resume_at(step, None if loader is None else make_feed(loader), batches)
+        self.publish()
 
     def find_run_step(self) -> int:
         """Return the step from which the script's loop goes on."""
@@ -73,9 +116,12 @@ class BatchLoop:
             self.join(may_jump=True)
         return self.position.step
 
-    def hand_to_trainer(self) -> None:
-        """Note that a framework runs the loop, which gives its own advice."""
+    def hand_to_trainer(self, step: int, size: StepSize) -> None:
+        """Note that a framework runs the loop from its ``step``. It gives its own advice."""
         self._is_run_by_trainer = True
+        self._step_size = size
+        if self.position.has_plain_state and not self.position.step:
+            self.position.step = step
 
     def check_not_started(self, call: str) -> None:
         """Raise ConfigError if it is too late for a call that prepares the loop."""
@@ -101,6 +147,7 @@ class BatchLoop:
         self.team.check_present()
         self.check_may_continue("batches()")
         self.join(may_jump=False)
+        self._step_size.batches = size
         deal = self.dealer.deal_step(StepRequest(loader, size, is_divided, is_equal))
         self.position.counts_calls = self.position.is_in_step = True
         is_complete = deal.is_lock_step
@@ -121,6 +168,8 @@ class BatchLoop:
         batch = feed.fetch(slot)
         self._stepper.count_samples(feed.last_samples)
         self._status.batches += len(batch)
+        if not self._has_announced:
+            self._step_size.batch_size = feed.batch_size
         return batch
 
     def _fetch_group(self, feed: Feed, slots: Sequence[int]) -> list[Any]:
@@ -179,6 +228,7 @@ class BatchLoop:
         """Continue from a saved position, after a meeting."""
         self.position.restore(state)
         self.dealer.restore()
+        self._has_checked_start = False
         self.publish()
 
     # -- The optimiser's steps ---------------------------------------------------------------------
@@ -196,10 +246,42 @@ class BatchLoop:
         if not self.position.is_in_step:
             self.warn_of_unused_balance()
         self.dealer.check_step(warns=not self._is_run_by_trainer)
+        if self._is_weighted and self._optimizers.given_weight is None:
+            self._connection.board.fail_on_all_ranks(
+                "step(): earlier steps had a weight, but this one has none. Call "
+                "optimizer.weigh_batch() in every step, on every rank."
+            )
+        if not self._has_announced:
+            self._announce_first_step()
+
+    def _announce_first_step(self) -> None:
+        self._has_announced = True
+        if self._lacks_step():  # a plain loop never joins
+            self._warn_of_missing_step()
+        size = self._step_size
+        size.batches = size.batches or self._status.batches  # those that ``epoch`` has fetched
+        if dist.get_rank() == self._connection.all_ranks[0]:
+            parts = self._setup, self._connection, self._optimizers.in_use.values()
+            announce(describe_first_step(*parts, size, self.position.step))
+
+    def weigh_batch(self, count: int) -> float:
+        """Weight the next step. ``DistributedOptimizer.weigh_batch`` has more."""
+        if self._optimizers.given_weight is not None:
+            self._connection.warn_once(
+                "weigh_batch(): it was called twice before one step(), and only the last count is "
+                "used. If you accumulate, call it once, with the count of all micro-batches."
+            )
+        weight = self._connection.ranks.find_island_mean(float(max(count, 1)))
+        self._stepper.current.weigh_gradient(weight)
+        return weight
 
     def after_step(self) -> None:
         """Count a step of the model."""
         self._status.steps += 1
+        # A DiLoCo weights only the steps of its warm-up.
+        has_weight = self._optimizers.given_weight is not None
+        self._is_weighted = has_weight and not self._setup.warmup_steps
+        self._optimizers.given_weight = None
         if not (self.position.counts_calls or self._monitor.loop):
             self.position.step += 1
         if time.monotonic() - self._published_s > PUBLISH_S:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from offbeat.runtime.distributed.data.feeds import Feed, SamplerFeed
+from offbeat.runtime.distributed.data.feeds import BatchFunction, Feed, FunctionFeed, SamplerFeed
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 
 log = logging.getLogger("offbeat")
@@ -38,6 +38,9 @@ class RunPosition:
         is_in_step: Whether the loop over a step's batches is running.
         counts_calls: Whether calls of ``batches`` advance ``step``, and not the optimiser's steps.
         is_resumed: Whether a state was loaded, and no epoch has started since.
+        has_plain_state: Whether the state of a plain optimiser was loaded, which has no step.
+        is_step_given: Whether the script has said at which step it resumes.
+        function_loader: It serves all functions, since a script may make a lambda in each step.
         feeds: In the order of their first use.
         objects: Those of the script that a machine copies from a peer, by name.
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
@@ -51,6 +54,9 @@ class RunPosition:
         self.wants_stop = False
         self.should_stop = False
         self.is_resumed = False
+        self.has_plain_state = False
+        self.is_step_given = False
+        self.function_loader = BatchFunction()
         self.epochs = EpochHistory()
         self.epoch_batches = 0  # that this rank has taken in all asynchronous epochs
         self.feeds: list[Feed] = []
@@ -59,6 +65,7 @@ class RunPosition:
         self.objects: dict[str, Any] = {}
         self.history: tuple[str, int, float, int] | None = None
         self.stage: int | None = None
+        self._lacks_data_position = False  # after a resume at a step that the script has given
         self._saved: dict[str, Any] = {}  # the positions of loaders without a feed, by name
 
     def find_feed(self, loader: Iterable[Any]) -> Feed | None:
@@ -90,7 +97,23 @@ class RunPosition:
         elif self._saved and self.is_resumed:
             text = "loader: the state has the position of %s, but not of %s, which starts again."
             log.warning(text, " and ".join(self._saved), feed.name)
+        elif self._lacks_data_position and not isinstance(feed, FunctionFeed):
+            log.warning(
+                "loader: the run resumes at step %d, but the loader starts from its beginning. To "
+                "skip the batches that have been used, call optimizer.resume_at(step, loader, "
+                "batches=...).",
+                self.step,
+            )
+        self._lacks_data_position = False
         self.feeds.append(feed)
+
+    def resume_at(self, step: int, feed: Feed | None, batches: int) -> None:
+        """Continue at ``step``, after ``batches`` per rank. A saved position is kept."""
+        if feed is not None and self.find_feed(feed.loader) is None:
+            self._saved.setdefault(feed.name, feed.describe_position(batches))
+        self._lacks_data_position = step > 0 and not (self._saved or self.feeds)
+        self.step = step
+        self.is_step_given = True
 
     def release_sampler_feeds(self) -> None:
         """Drop the feeds whose data all ranks share, and keep their positions."""
@@ -120,5 +143,6 @@ class RunPosition:
         self.feeds = []
         self._saved = state["feeds"]
         self.is_resumed = True
+        self.is_step_given = False
         self.wants_stop &= not self.should_stop  # a request during the start still holds
         self.should_stop = False

@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
-from offbeat.core.parameter_vector import get_local
+from offbeat.core.parameter_vector import get_dense, get_local
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 
@@ -28,6 +28,17 @@ def list_state_tensors(optimizers: Iterable[Optimizer], parameters: LoopParamete
     return [get_local(v) for state in states for v in state.values() if isinstance(v, Tensor)]
 
 
+def is_trained(optimizer: Optimizer) -> bool:
+    """Return whether its state shows a step. A state that was only allocated has zeros."""
+    states = [one for one in getattr(optimizer, "state", {}).values() if isinstance(one, dict)]
+    return any(
+        isinstance(value, Tensor) and value.ndim and get_dense(value).any()
+        for state in states
+        if float(state.get("step", 1))
+        for value in state.values()
+    )
+
+
 class OptimizerSet:
     """The optimisers of one model, by the number of their wrapper.
 
@@ -45,6 +56,7 @@ class OptimizerSet:
         is_stepping: Whether a step on a mean is under way, or has failed halfway.
         copied_groups: The ids of the parameters in each group that has come with a peer's state,
             and that the script has yet to add itself.
+        given_weight: The weight that the script has given the current step, which comes first.
     """
 
     def __init__(self, parameters: LoopParameters) -> None:
@@ -57,6 +69,7 @@ class OptimizerSet:
         self.steps = 0
         self.after_step: dict[str, Callable[[], None]] = {}
         self.find_weight: Callable[[], float] | None = None
+        self.given_weight: float | None = None
         self._weights: list[float] = []  # of this round's steps
         self.randomness: StepRandomness | None = None
         self.is_stepping = False
@@ -81,6 +94,8 @@ class OptimizerSet:
 
     def get_weight(self) -> float | None:
         """Return the weight of this rank's current step; None if all ranks have the same."""
+        if self.given_weight is not None:
+            return self.given_weight
         return None if self.find_weight is None else self.find_weight()
 
     def add_weight(self) -> None:

@@ -160,6 +160,8 @@ def load_state(
     if "parameters" in entry:
         _restore_model(replica, entry)
     replica.restore(entry)
+    if "format" not in entry:  # a checkpoint of DDP, whose step only the script knows
+        replica.loop.position.has_plain_state = True
     if replica.uses_node and is_called_by(f"{TORCH_CHECKPOINT}.state_dict"):
         _restore_after_model(replica, entry)
 

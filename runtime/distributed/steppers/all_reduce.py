@@ -65,6 +65,16 @@ class AllReduceStepper(Stepper):
         if self._remote is not None:
             self._remote.expect_batch(has_batch)
 
+    def weigh_gradient(self, weight: float) -> None:
+        if self._averager.is_averaged and self._optimizers.given_weight is None:
+            self._connection.board.fail_on_all_ranks(
+                "weigh_batch(): the backward pass has already averaged the gradients. Call it "
+                "before backward()."
+            )
+        self._optimizers.given_weight = weight
+        if self.divider is not None:
+            self.divider.keep_gradient()
+
     def on_gradient(self, index: int) -> None:
         if (divider := self.divider) is not None:
             if divider.is_dividing and divider.has_sent and self._averager.is_averaged:

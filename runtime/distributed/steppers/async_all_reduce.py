@@ -34,7 +34,11 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import ROUNDING
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
-from offbeat.runtime.distributed.torch_internals import get_version
+from offbeat.runtime.distributed.torch_internals import (
+    call_after_backward,
+    get_autograd_node,
+    get_version,
+)
 from offbeat.runtime.experiment.training import has_gradient_rounds
 from offbeat.runtime.gossip.node.gradient_round import Gradient
 
@@ -70,7 +74,8 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self._loop_thread: int | None = None  # which draws batches that have unequal steps
         # The current batch:
         self._samples = 0
-        self._reached: dict[int, int] = {}  # parameters with a new gradient, and its version
+        # The parameters with a new gradient, and its version if that is known to be the last:
+        self._reached: dict[int, int | None] = {}
         self._gradient: Tensor | None = None
         self._layouts: dict[int, int] = {}
         self._has_sent = False
@@ -108,6 +113,11 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
     def count_samples(self, samples: int | None) -> None:
         self._samples += samples or 0
 
+    def weigh_gradient(self, weight: float) -> None:
+        self._optimizers.given_weight = weight
+        if self.divider is not None:
+            self.divider.keep_gradient()
+
     def _restore_exact(self) -> None:
         if self._exact is None or self._previous is None:
             return
@@ -129,13 +139,25 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
     # -- A batch ---------------------------------------------------------------------------------
 
     def on_gradient(self, index: int) -> None:
-        gradient = self._trainable[index].grad
-        self._reached[index] = 0 if gradient is None else get_version(gradient)
+        self._reached[index] = None
+        if not self._connection.ranks.is_in_island:
+            self._note_version(index)
+        elif index == next(iter(self._reached)):
+            # DDP and fully_shard write the gradient again, in a callback that this one follows.
+            call_after_backward(lambda: call_after_backward(lambda: self._note_last_version(index)))
         if self._gradient is not None:
             self._connection.warn_once(
                 "step(): two optimisers share a round, so a backward pass between their steps does "
                 "not see the first one's. Detach or freeze what each loss does not train."
             )
+
+    def _note_version(self, index: int) -> None:
+        gradient = self._trainable[index].grad
+        self._reached[index] = 0 if gradient is None else get_version(gradient)
+
+    def _note_last_version(self, index: int) -> None:
+        if get_autograd_node() is None:  # else a reentrant pass has ended, and not the whole one
+            self._note_version(index)
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
         """Note the gradient. Optimisers that one backward pass has served share a round."""
@@ -148,8 +170,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         optimizers = self._optimizers
         own = optimizers.find_indices(optimizers.in_use[number])
         is_scaled = hasattr(wrapper, "found_inf")
-        if not (is_scaled or self._connection.ranks.is_in_island):
-            self._warn_of_local_clipping(own)
+        self._warn_of_local_clipping(own)
         has_overflow = not unscale_gradients(wrapper, self._parameters)
         if is_scaled:
             has_overflow = bool(self.rounds.find_maxima(has_overflow)[0])
@@ -167,7 +188,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
 
     def _warn_of_local_clipping(self, indices: set[int]) -> None:
         index = next((index for index in self._reached if index in indices), None)
-        if index is None or self.steps.max_grad_norm is not None:
+        if index is None or self._reached[index] is None or self.steps.max_grad_norm is not None:
             return
         gradient = self._trainable[index].grad
         if gradient is not None and get_version(gradient) != self._reached[index]:
@@ -201,7 +222,10 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         layouts = dict.fromkeys(range(len(self._trainable)), MISSING) | self._layouts
         unusual = {index: layout for index, layout in layouts.items() if layout != DENSE}
         self._layouts, self._has_sent = {}, True
-        samples = rounds.count_samples(self._samples)
+        if (given := self._optimizers.given_weight) is None:
+            samples = rounds.count_samples(self._samples)
+        else:
+            samples = round(given * len(self._connection.island))
         info = BatchInfo(self._position.step, self.steps.read_settings(), unusual, samples > 0)
         weight, spare_s = self._weigh_share(local, samples)
         values = rounds.collect(local)

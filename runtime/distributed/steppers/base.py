@@ -76,6 +76,9 @@ class Stepper(ABC):
     def count_samples(self, samples: int | None) -> None:
         """Note the size of a batch that the script gets; None if the loader does not show it."""
 
+    def weigh_gradient(self, weight: float) -> None:
+        """Give the next step's gradient a weight, if the method averages gradients."""
+
     def divide_step(self, accumulate: int) -> list[int]:
         """With ``balance``, return the batches that each node accumulates in the next step."""
         assert self.divider is not None
