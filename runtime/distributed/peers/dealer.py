@@ -25,6 +25,7 @@ from offbeat.runtime.distributed.loop.run_position import MAX_LOADERS, RunPositi
 from offbeat.runtime.distributed.peers.ledger import NEVER
 from offbeat.runtime.distributed.peers.member import TakenBatch
 from offbeat.runtime.distributed.peers.session import PeerSession
+from offbeat.runtime.distributed.place import rank_was_read
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.base import Stepper
 
@@ -312,12 +313,12 @@ class LedgerDealer:
                     f"loader: its sampler is for {sampler.num_replicas} ranks, but the machines "
                     f"have {size}; torch.distributed knows only this machine. Use "
                     "offbeat.SharedBatchSampler without num_replicas, or give DistributedSampler "
-                    "optimizer.world_size and optimizer.rank."
+                    "offbeat.get_world_size() and offbeat.get_rank()."
                 )
-        elif not self._session.knows_rank:
+        elif not (self._session.knows_rank or rank_was_read.is_set()):
             self._connection.warn_on_first_rank(
                 "loader: every machine has a rank 0 of torch.distributed, so all may read the same "
-                "batches. Use offbeat.SharedBatchSampler, or split the data by optimizer.rank."
+                "batches. Use offbeat.SharedBatchSampler, or split the data by offbeat.get_rank()."
             )
         if isinstance(feed, SamplerFeed):
             feed = DealtFeed(loader, sampler, self._session)

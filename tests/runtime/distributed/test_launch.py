@@ -296,7 +296,7 @@ def test_only_a_machine_with_a_key_and_the_same_run_takes_part(machines, has_rel
         ({"code": "optimizer.step()"}, "optimizer.batches(loader)"),
         ({"code": "list(optimizer.epoch(loader, scheduler=scheduler))"}, "accumulate=..."),
         ({"code": "optimizer.run_step; optimizer.load_state_dict({})"}, "Make this call before"),
-        ({"code": "sampler.num_replicas = 2"}, "optimizer.world_size and optimizer.rank"),
+        ({"code": "sampler.num_replicas = 2"}, "offbeat.get_world_size() and offbeat"),
     ],
 )
 def test_a_mistake_is_explained_and_not_restarted(machines, options, message):
