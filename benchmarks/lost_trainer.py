@@ -1,6 +1,6 @@
 """Three machines train with a framework under offbeat launch, while one is killed and returns.
 
-    python benchmarks/lost_trainer.py --models gpt2   # GossipTrainer and distilbert/distilgpt2
+    python benchmarks/lost_trainer.py --models gpt2   # DistributedTrainer and distilbert/distilgpt2
     python benchmarks/lost_trainer.py --models cnn    # Lightning, and a CNN with BatchNorm
 
 Each model trains undisturbed with three seeds, and with the first seed again while the first
@@ -56,7 +56,7 @@ def save_tokens(path: Path) -> None:
 def train_gpt2(folder: Path, seed: int) -> tuple[nn.Module, float]:
     from transformers import AutoModelForCausalLM, TrainingArguments
 
-    from offbeat.integrations.transformers import GossipTrainer
+    from offbeat.integrations.transformers import DistributedTrainer
 
     rows = [{"input_ids": one, "labels": one} for one in torch.load(folder.parent / "tokens")]
     model = AutoModelForCausalLM.from_pretrained(GPT2)
@@ -76,7 +76,7 @@ def train_gpt2(folder: Path, seed: int) -> tuple[nn.Module, float]:
     )
     train = [row for index, row in enumerate(rows) if index % 50]
     data = {"train_dataset": train, "eval_dataset": rows[::50]}
-    trainer = GossipTrainer(model, arguments, algorithm="async-diloco", local_steps=4, **data)
+    trainer = DistributedTrainer(model, arguments, algorithm="async-diloco", local_steps=4, **data)
     trainer.train()
     return model, trainer.evaluate()["eval_loss"]
 
@@ -85,7 +85,7 @@ def train_cnn(folder: Path, seed: int) -> tuple[nn.Module, float]:
     import lightning
     from race_problems import load_fashion
 
-    from offbeat.integrations.lightning import GossipStrategy
+    from offbeat.integrations.lightning import DistributedStrategy
 
     class Classifier(lightning.LightningModule):
         def __init__(self) -> None:
@@ -114,7 +114,7 @@ def train_cnn(folder: Path, seed: int) -> tuple[nn.Module, float]:
     module, (train, held_out) = Classifier(), load_fashion()
     trainer = lightning.Trainer(
         accelerator="cpu",
-        strategy=GossipStrategy(),
+        strategy=DistributedStrategy(),
         max_steps=STEPS["cnn"],
         default_root_dir=folder,
         logger=False,

@@ -26,8 +26,8 @@ from torch.utils.data import DataLoader
 from transformers import TrainingArguments
 
 import offbeat
-from offbeat.integrations.lightning import GossipStrategy
-from offbeat.integrations.transformers import GossipTrainer
+from offbeat.integrations.lightning import DistributedStrategy
+from offbeat.integrations.transformers import DistributedTrainer
 
 RANKS = 5
 SLOWDOWN = 4
@@ -97,7 +97,7 @@ def train_with_trainer(model, data, method):
         report_to="none",
         use_cpu=True,
     )
-    GossipTrainer(model, settings, train_dataset=data, **method).train()
+    DistributedTrainer(model, settings, train_dataset=data, **method).train()
 
 
 def train_with_lightning(model, data, method):
@@ -118,7 +118,7 @@ def train_with_lightning(model, data, method):
             return offbeat.DistributedOptimizer(self, inner, **method)
 
     trainer = Trainer(
-        strategy=GossipStrategy(), accelerator="cpu", devices=RANKS, max_epochs=EPOCHS
+        strategy=DistributedStrategy(), accelerator="cpu", devices=RANKS, max_epochs=EPOCHS
     )
     trainer.fit(Module(), DataLoader(data, BATCH, shuffle=True))
 

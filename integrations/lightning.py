@@ -3,7 +3,7 @@
 trainer = Trainer(callbacks=[LightningCallback("tcp://host:5555")])
 trainer.fit(module, data)
 
-``GossipStrategy`` instead lets the trainer's own ranks gossip, by ``offbeat.DistributedOptimizer``.
+``DistributedStrategy`` instead trains the trainer's ranks with ``offbeat.DistributedOptimizer``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.imports import import_optional
-from offbeat.integrations.lightning_strategy import GossipStrategy
+from offbeat.integrations.lightning_strategy import DistributedStrategy
 from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.join.run import Run, join
 
@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
     from torch import Tensor
 
-__all__ = ["GossipStrategy", "LightningCallback"]
+__all__ = ["DistributedStrategy", "GossipStrategy", "LightningCallback"]
+
+GossipStrategy = DistributedStrategy  # its name until 0.5.0
 
 try:
     from lightning.pytorch import Callback

@@ -44,7 +44,7 @@ __all__: list[str] = []
 
 log = logging.getLogger("offbeat")
 
-OWNER = "GossipStrategy"
+OWNER = "DistributedStrategy"
 END_EPOCH = "end the epoch"
 
 
@@ -139,7 +139,7 @@ class LightningLoop:
         setup = trainer.optimizers[0]._replica.setup
         if has_hook and trainer.is_global_zero and (setup.is_asynchronous or setup.is_balanced):
             log.warning(
-                "GossipStrategy: on_train_batch_end follows the run's steps, with this rank's "
+                "DistributedStrategy: on_train_batch_end follows the run's steps, with this rank's "
                 "latest batch and outputs. If it must see each batch once, move that code into "
                 "training_step, or pass lock_step=True."
             )

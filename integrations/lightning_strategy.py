@@ -44,10 +44,10 @@ MEAN_HOOKS = ("on_train_epoch_end", "on_train_end", "on_save_checkpoint")  # the
 State = TypeVar("State")
 
 
-class GossipStrategy(DDPStrategy):
+class DistributedStrategy(DDPStrategy):
     """Lightning's "ddp" strategy without the DistributedDataParallel wrapper.
 
-        trainer = Trainer(strategy=GossipStrategy(), devices=4)
+        trainer = Trainer(strategy=DistributedStrategy(), devices=4)
 
     ``configure_optimizers`` must wrap each optimiser in ``offbeat.DistributedOptimizer``.
     Validation uses the mean model. After ``fit`` the module holds it, and the wrappers are closed.
@@ -73,7 +73,7 @@ class GossipStrategy(DDPStrategy):
         super().__init__(**options)
         if self._ddp_kwargs:
             raise ConfigError(
-                f"GossipStrategy: {', '.join(self._ddp_kwargs)} would configure "
+                f"DistributedStrategy: {', '.join(self._ddp_kwargs)} would configure "
                 "DistributedDataParallel, which it does not use. Leave that out."
             )
         self._lock_step = lock_step
@@ -121,8 +121,8 @@ class GossipStrategy(DDPStrategy):
         for optimizer in self.optimizers:
             if not isinstance(optimizer, DistributedOptimizer):
                 raise ConfigError(
-                    f"GossipStrategy: configure_optimizers returned {type(optimizer).__name__}, so "
-                    "each rank would train alone. Wrap it in offbeat.DistributedOptimizer."
+                    f"DistributedStrategy: configure_optimizers returned {type(optimizer).__name__}"
+                    ", so each rank would train alone. Wrap it in offbeat.DistributedOptimizer."
                 )
             optimizer._reopen(self._balance)  # the module may have kept it from an earlier fit
         others = [one for one in trainer.callbacks if not isinstance(one, _FirstHooks)]
@@ -401,23 +401,25 @@ class _FirstHooks(Callback):
     """Calls the strategy before the user's hooks."""
 
     def on_validation_start(self, trainer: Trainer, module: LightningModule) -> None:
-        if isinstance(trainer.strategy, GossipStrategy):  # another trainer may reuse the callbacks
+        if isinstance(
+            trainer.strategy, DistributedStrategy
+        ):  # another trainer may reuse the callbacks
             trainer.strategy._precede_validation_start()
 
     def on_validation_end(self, trainer: Trainer, module: LightningModule) -> None:
-        if isinstance(trainer.strategy, GossipStrategy):
+        if isinstance(trainer.strategy, DistributedStrategy):
             trainer.strategy._precede_validation_end()
 
     def on_train_epoch_start(self, trainer: Trainer, module: LightningModule) -> None:
-        if isinstance(trainer.strategy, GossipStrategy):
+        if isinstance(trainer.strategy, DistributedStrategy):
             trainer.strategy._hide_mean()
 
     def on_train_epoch_end(self, trainer: Trainer, module: LightningModule) -> None:
-        if isinstance(trainer.strategy, GossipStrategy):
+        if isinstance(trainer.strategy, DistributedStrategy):
             trainer.strategy._show_mean("on_train_epoch_end")
 
     def on_train_end(self, trainer: Trainer, module: LightningModule) -> None:
-        if isinstance(trainer.strategy, GossipStrategy):
+        if isinstance(trainer.strategy, DistributedStrategy):
             trainer.strategy._show_mean("on_train_end")
 
 

@@ -7,7 +7,7 @@
 A loop with accelerate needs no callback: ``offbeat.join(address, model, optimizer)`` takes what
 ``accelerator.prepare`` returns.
 
-``GossipTrainer`` instead lets the trainer's own ranks gossip, by ``offbeat.DistributedOptimizer``.
+``DistributedTrainer`` instead trains the trainer's own ranks with ``offbeat.DistributedOptimizer``.
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ from unittest.mock import patch
 
 from offbeat.core.imports import import_optional
 from offbeat.integrations.shuffling import reseed_samplers
-from offbeat.integrations.transformers_trainer import GossipTrainer
+from offbeat.integrations.transformers_trainer import DistributedTrainer
 from offbeat.runtime.join.run import Run, join
 
 if TYPE_CHECKING:
     from torch import Tensor
     from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-__all__ = ["GossipTrainer", "TransformersCallback"]
+__all__ = ["DistributedTrainer", "GossipTrainer", "TransformersCallback"]
+
+GossipTrainer = DistributedTrainer  # its name until 0.5.0
 
 try:
     from transformers import TrainerCallback

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 __all__: list[str] = []
 
-OWNER = "GossipTrainer"
+OWNER = "DistributedTrainer"
 FLAGS = (STOP, "should_epoch_stop", "should_evaluate", "should_save")  # that need all ranks
 METRIC_SCHEDULERS = {"ReduceLROnPlateau", "GreedyLR"}  # an evaluation steps them
 

@@ -69,7 +69,7 @@ class TrainerProgress:
         trainer.control.should_training_stop = saved["has stopped"]
         if (best := trainer.state.best_model_checkpoint) and not Path(best).is_dir():
             log.warning(
-                "GossipTrainer: %s was saved without this machine, so load_best_model_at_end "
+                "DistributedTrainer: %s was saved without this machine, so load_best_model_at_end "
                 "cannot load it here. Put output_dir on a folder that all machines share.",
                 best,
             )

@@ -47,10 +47,10 @@ STATE_FILE = "trainer_state.json"  # the last that a checkpoint gets
 MEAN_EVENTS = ("on_save", "on_evaluate", "on_predict", "on_epoch_end")  # they see the mean model
 
 
-class GossipTrainer(Trainer):
+class DistributedTrainer(Trainer):
     """A ``Trainer`` whose ranks use a method of offbeat, in place of DistributedDataParallel.
 
-        trainer = GossipTrainer(model, args, train_dataset=data, algorithm="dsgd", topology="ring")
+        trainer = DistributedTrainer(model, args, train_dataset=data, algorithm="async-allreduce")
 
     It evaluates and saves the mean model, which the model holds after ``train``. A checkpoint also
     has each rank's own state, from which ``train`` resumes. With an asynchronous method, each
@@ -98,8 +98,8 @@ class GossipTrainer(Trainer):
         super().__init__(*arguments, **options)
         if self.is_fsdp_enabled or self.is_deepspeed_enabled:
             raise ConfigError(
-                "GossipTrainer: fsdp and deepspeed already train one model on all ranks, so there "
-                "is nobody to gossip with. Leave them out of the TrainingArguments."
+                "DistributedTrainer: fsdp and deepspeed already train one model on all ranks, so "
+                "offbeat has no replicas to average. Leave them out of the TrainingArguments."
             )
         self._wrap_optimizer = partial(
             DistributedOptimizer,
@@ -215,7 +215,7 @@ class GossipTrainer(Trainer):
             path = Path(wanted)
             if (path / STATE_FILE).exists() or not (path.is_dir() and _read_step(path)):
                 return str(wanted)
-            log.warning("GossipTrainer: %s is incomplete, so it is not loaded", wanted)
+            log.warning("DistributedTrainer: %s is incomplete, so it is not loaded", wanted)
             folder = path.parent
         complete = [one.parent for one in folder.glob(f"checkpoint-*/{STATE_FILE}")]
         newest = max(filter(_read_step, complete), key=_read_step, default=None)

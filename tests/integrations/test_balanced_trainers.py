@@ -84,7 +84,7 @@ def assert_equal_runs(found, expected):
 def train(folder, method, resume=None, counts_tokens=True, in_step=None, **settings):
     from transformers import Trainer, TrainingArguments
 
-    from offbeat.integrations.transformers import GossipTrainer
+    from offbeat.integrations.transformers import DistributedTrainer
 
     class Model(nn.Module):
         accepts_loss_kwargs = counts_tokens
@@ -117,7 +117,7 @@ def train(folder, method, resume=None, counts_tokens=True, in_step=None, **setti
             use_cpu=True,
             **settings,
         )
-        trainer_class = GossipTrainer if method else Trainer
+        trainer_class = DistributedTrainer if method else Trainer
         trainer = trainer_class(Model(), arguments, train_dataset=Texts(), **method)
         trainer.train(resume and str(resume))
     return SimpleNamespace(
@@ -196,7 +196,7 @@ def fit(folder, where, resume=None, shuffle=True, **settings):
     """``balance`` goes ``where``: to the "optimizer" or the "strategy". None trains by DDP."""
     import lightning.pytorch as pl
 
-    from offbeat.integrations.lightning import GossipStrategy
+    from offbeat.integrations.lightning import DistributedStrategy
 
     class Module(pl.LightningModule):
         def __init__(self):
@@ -224,7 +224,7 @@ def fit(folder, where, resume=None, shuffle=True, **settings):
     saving = pl.callbacks.ModelCheckpoint(folder, "{step}", every_n_train_steps=8, save_top_k=-1)
     with pretend_torchrun(), straggler.timing():
         trainer = pl.Trainer(
-            strategy=GossipStrategy(balance=balance) if where else "ddp",
+            strategy=DistributedStrategy(balance=balance) if where else "ddp",
             accelerator="cpu",
             devices=N,
             precision="64-true",

@@ -1,4 +1,4 @@
-"""Accelerate and ``GossipTrainer`` on real ranks, against their own DDP and a plain loop."""
+"""Accelerate and ``DistributedTrainer`` on real ranks, against their own DDP and a plain loop."""
 
 from contextlib import closing
 from functools import partial
@@ -7,7 +7,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
-from frameworks import pretend_torchrun, run_example
+from frameworks import pretend_torchrun
 from gossip_ranks import flatten, make_problem
 from ranks import RankPool
 from torch import nn
@@ -157,7 +157,7 @@ def test_accelerate_resumes_bitwise(method, precision, pool, tmp_path):
 def make_trainer(method, folder, model, **settings):
     from transformers import Trainer, TrainingArguments
 
-    from offbeat.integrations.transformers import GossipTrainer
+    from offbeat.integrations.transformers import DistributedTrainer
 
     with pretend_torchrun():
         arguments = TrainingArguments(
@@ -175,7 +175,7 @@ def make_trainer(method, folder, model, **settings):
             use_cpu=True,
             **settings,
         )
-        create = partial(GossipTrainer, **describe_method(method)) if method else Trainer
+        create = partial(DistributedTrainer, **describe_method(method)) if method else Trainer
         samples = make_samples()
         trainer = create(model, arguments, train_dataset=samples, eval_dataset=samples[:4])
     trainer._get_train_sampler = lambda *_: torch.utils.data.SequentialSampler(samples)
@@ -310,23 +310,3 @@ def test_the_trainer_refuses_a_method_without_an_optimizer(pool, tmp_path):
             make_trainer("cedas", tmp_path, Regressor())
 
     pool.run(create)
-
-
-# -- The examples --------------------------------------------------------------------------------
-
-
-def test_the_accelerate_example_learns_and_resumes_under_torchrun(tmp_path):
-    pytest.importorskip("accelerate")
-    run = partial(run_example, "accelerate_gossip.py", N, tmp_path)
-    assert float(run().split()[-1]) > 0.9
-    resumed = run("runs/accelerate-gossip/epoch-8")
-    assert resumed.count("accuracy") == 2
-    assert float(resumed.split()[-1]) > 0.9
-
-
-def test_the_trainer_example_learns_and_resumes_under_torchrun(tmp_path):
-    pytest.importorskip("transformers")
-    run = partial(run_example, "trainer_gossip.py", N, tmp_path)
-    loss = float(run().split()[-1])
-    assert loss < 3.6  # it starts at log(256) = 5.5
-    assert float(run("runs/trainer-gossip/checkpoint-30").split()[-1]) == loss

@@ -1,4 +1,4 @@
-"""``GossipStrategy`` with an asynchronous method and a straggler."""
+"""``DistributedStrategy`` with an asynchronous method and a straggler."""
 
 import csv
 import signal
@@ -44,7 +44,7 @@ def fit(folder, resume=None, members=(), callbacks=(), loader=(), lock_step=Fals
     from lightning.pytorch.utilities.exceptions import SIGTERMException
     from torchmetrics import SumMetric
 
-    from offbeat.integrations.lightning import GossipStrategy
+    from offbeat.integrations.lightning import DistributedStrategy
 
     class Module(pl.LightningModule):
         def __init__(self):
@@ -85,7 +85,7 @@ def fit(folder, resume=None, members=(), callbacks=(), loader=(), lock_step=Fals
     data = list(range(SAMPLES))
     with pretend_torchrun(), collect_warnings() as warnings:
         trainer = pl.Trainer(
-            strategy=GossipStrategy(lock_step=lock_step),
+            strategy=DistributedStrategy(lock_step=lock_step),
             accelerator="cpu",
             devices=N,
             logger=pl.loggers.CSVLogger(folder, "", ""),

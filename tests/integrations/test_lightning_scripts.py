@@ -1,4 +1,4 @@
-"""``GossipStrategy`` with moving averages, several optimisers, stages and other world sizes."""
+"""``DistributedStrategy`` with moving averages, several optimisers, stages and other sizes."""
 
 from contextlib import closing
 from functools import partial
@@ -86,9 +86,9 @@ def fit(module, shard, epochs=2, resume=None, save=None, **settings):
     from lightning.pytorch import Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    from offbeat.integrations.lightning import GossipStrategy
+    from offbeat.integrations.lightning import DistributedStrategy
 
-    settings.setdefault("strategy", GossipStrategy() if module.method else "ddp")
+    settings.setdefault("strategy", DistributedStrategy() if module.method else "ddp")
     settings.setdefault("accelerator", "cpu")
     if save:
         saving = ModelCheckpoint(save, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False)
@@ -274,7 +274,7 @@ def test_muon_and_adamw_share_their_rounds_and_resume(method, pool, tmp_path):
 
 def test_the_ddp_strategy_is_refused(pool):
     def fit_under_ddp(rank):
-        with pytest.raises(offbeat.ConfigError, match="with Lightning use GossipStrategy"):
+        with pytest.raises(offbeat.ConfigError, match="with Lightning use DistributedStrategy"):
             fit(make_module(DILOCO), rank, strategy="ddp")
 
     pool.run(fit_under_ddp)

@@ -1,10 +1,10 @@
-"""``GossipStrategy`` with the real Lightning trainer, against plain PyTorch and a plain loop."""
+"""``DistributedStrategy`` with the real trainer, against plain PyTorch and a plain loop."""
 
 from pathlib import Path
 
 import pytest
 import torch
-from frameworks import pretend_torchrun, run_example
+from frameworks import pretend_torchrun
 from portable_weights import seed_linear_layers
 from ranks import RankPool
 from torch import nn
@@ -51,7 +51,7 @@ def fit(rank, folder, method, resume=None, **settings):
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    from offbeat.integrations.lightning import GossipStrategy
+    from offbeat.integrations.lightning import DistributedStrategy
 
     validated = []
 
@@ -73,7 +73,7 @@ def fit(rank, folder, method, resume=None, **settings):
     with pretend_torchrun():
         saving = ModelCheckpoint(folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False)
         trainer = Trainer(
-            strategy=GossipStrategy(),
+            strategy=DistributedStrategy(),
             accelerator="cpu",
             devices=N,
             max_epochs=EPOCHS,
@@ -197,13 +197,7 @@ def test_a_checkpoint_of_release_0_3_0_resumes(pool, tmp_path):
 
 def test_options_of_the_ddp_wrapper_are_refused():
     pytest.importorskip("lightning")
-    from offbeat.integrations.lightning import GossipStrategy
+    from offbeat.integrations.lightning import DistributedStrategy
 
     with pytest.raises(offbeat.ConfigError, match="static_graph would configure"):
-        GossipStrategy(static_graph=True)
-
-
-def test_the_example_learns_under_torchrun(tmp_path):
-    pytest.importorskip("lightning")
-    output = run_example("lightning_gossip.py", N, tmp_path)
-    assert float(output.split("validation accuracy")[1]) > 0.9
+        DistributedStrategy(static_graph=True)

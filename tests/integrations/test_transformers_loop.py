@@ -1,4 +1,4 @@
-"""``GossipTrainer`` with an asynchronous method and a straggler."""
+"""``DistributedTrainer`` with an asynchronous method and a straggler."""
 
 from contextlib import closing
 from functools import partial
@@ -53,14 +53,14 @@ class Stream(IterableDataset):
 def train(rank, folder, resume=None, hooks=(), in_step=None, options=(), **settings):
     from transformers import TrainerCallback, TrainingArguments
 
-    from offbeat.integrations.transformers import GossipTrainer
+    from offbeat.integrations.transformers import DistributedTrainer
 
     class Model(nn.Linear):
         def forward(self, input_ids, labels, num_items_in_batch=None, **rest):
             errors = (super().forward(input_ids / SAMPLES).float() - labels).square()
             return {"loss": errors.sum() / (num_items_in_batch or len(errors))}
 
-    class Recording(GossipTrainer):
+    class Recording(DistributedTrainer):
         def training_step(self, model, inputs, *rest):
             (in_step or (lambda _: straggle()))(self)
             loss = super().training_step(model, inputs, *rest)

@@ -90,6 +90,6 @@ def _refuse_second_layer(wrapper: nn.parallel.DistributedDataParallel, inputs: o
         raise ConfigError(
             "model: it is wrapped in DistributedDataParallel, which averages every gradient in "
             "addition to DistributedOptimizer. Remove that wrapper: with Accelerate leave the "
-            "model out of prepare(), and with Lightning use GossipStrategy. A wrapper over a "
+            "model out of prepare(), and with Lightning use DistributedStrategy. A wrapper over a "
             "subgroup must be passed as the model. To go back to DDP, call optimizer.close()."
         )
