@@ -22,8 +22,9 @@ log = logging.getLogger("offbeat")
 INTERVAL = 50  # all-reduces between two checks
 DIGEST_LEAD = 10  # all-reduces from the request for a digest to its comparison
 ADVICE = (
-    "Give all ranks the same learning rate and the same calls of backward() and step(), accumulate "
-    "inside no_sync(), and load or edit weights on all of them."
+    "The script probably does something on some ranks only. Check that all have the same learning "
+    "rate, and make the same calls of backward() and step(). If you accumulate gradients, do that "
+    "inside no_sync(). If you load or edit weights, do that on all ranks."
 )
 
 

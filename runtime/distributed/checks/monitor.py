@@ -20,14 +20,14 @@ log = logging.getLogger("offbeat")
 LoopName = Literal["batches()", "epoch()"]
 
 COLLECTIVE_IN_LOOP = (
-    "{}: the loop or its loader makes a collective call, such as an all_reduce for a log or "
-    "SyncBatchNorm, but the ranks take unequal numbers of batches. Move it behind the loop over "
-    "the batches, log with optimizer.record(), and use plain BatchNorm."
+    "{}: the loop or its loader makes a collective call, but the ranks take unequal numbers of "
+    "batches. Move the call behind the loop over the batches. If it is an all_reduce for a log, "
+    "use optimizer.record() instead. If the model has SyncBatchNorm, use plain BatchNorm."
 )
 COLLECTIVE_IN_ACCUMULATION = (
-    "balance: the script makes a collective call between two micro-batches, such as an all_reduce "
-    "for a log or SyncBatchNorm, but the ranks have unequal numbers of them. Move it before or "
-    "behind the loop over the micro-batches, and use plain BatchNorm."
+    "balance: the script makes a collective call between two micro-batches, but the ranks have "
+    "unequal numbers of micro-batches. Move the call before or behind the loop over them. If the "
+    "model has SyncBatchNorm, use plain BatchNorm."
 )
 
 

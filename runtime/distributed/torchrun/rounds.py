@@ -40,9 +40,9 @@ IDLE_TIMEOUT = timedelta(days=7)
 JOIN_S = 5.0
 DIGEST_STEPS = 50  # between two comparisons of replicas that hold one model
 DIVERGENCE_ADVICE = (
-    "A slow rank takes several steps within one step(). So wrap every optimiser, make an edit that "
-    "belongs to each step in register_step_post_hook of the wrapped optimiser, and call "
-    "optimizer.synchronize() before all ranks load, swap or edit weights."
+    "The script probably changes the weights outside optimizer.step(). If it clamps them after "
+    "every step, do that in register_step_post_hook of the wrapped optimiser. If it loads or swaps "
+    "weights, call optimizer.synchronize() first. If it has a second optimiser, wrap that too."
 )
 
 
