@@ -19,11 +19,13 @@ from offbeat.runtime.api.figure_style import (
 from offbeat.runtime.api.graph_plots import draw_network
 from offbeat.runtime.api.plots import MAX_TIMELINES, add_timeline_legend, draw_timeline
 from offbeat.runtime.experiment.metrics import HIGHER
+from offbeat.runtime.report.machines import MachineMark
 from offbeat.runtime.report.sections import ReportData
 from offbeat.runtime.studies.fits import FitFigure
 from offbeat.runtime.studies.layout import Setting
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 DPI = 90
@@ -31,6 +33,7 @@ FORMATS = ("png", "svg", "pdf")
 MAX_LISTED_SETTINGS = 60  # along one axis
 MAX_LEGEND_ENTRIES = 14
 REDUNDANT_MEASURES = {"gradients_to_target", "epochs_to_target"}  # nearly the same as steps
+LEFT_COLOUR, RETURNED_COLOUR = "#d55e00", "#009e73"  # as in report.js
 LOG_AXIS_RATIO = 5.0  # an axis is logarithmic if its values differ by more than this
 
 
@@ -105,6 +108,7 @@ def _draw_progress(data: ReportData, metric: str | None = None) -> "Figure | Non
                 axes.fill_between(curve["at"], *extremes, color=colour, alpha=0.15, lw=0)
         if data["target"] is not None and data["target"]["metric"] == metric:
             axes.axhline(data["target"]["level"], color="0.5", ls=":", lw=1)
+        _draw_marks(axes, data["marks"], x)
         axes.set_xlabel(data["columns"][x]["label"])
         axes.grid(alpha=0.25)
     if is_log:
@@ -115,6 +119,25 @@ def _draw_progress(data: ReportData, metric: str | None = None) -> "Figure | Non
     if selection := _describe_selection(data):
         figure.suptitle(selection, fontsize=9)
     return figure
+
+
+def _draw_marks(axes: "Axes", marks: list[MachineMark], x: str) -> None:
+    """Draw a labelled line where a machine has left or returned."""
+    for mark in marks:
+        if x in mark["at"]:
+            at, colour = mark["at"][x], LEFT_COLOUR if mark["has_left"] else RETURNED_COLOUR
+            axes.axvline(at, color=colour, ls="--", lw=1)
+            axes.text(
+                at,
+                0.98,
+                escape_text(mark["label"]),
+                transform=axes.get_xaxis_transform(),
+                rotation=90,
+                ha="right" if mark["has_left"] else "left",
+                va="top",
+                color=colour,
+                fontsize=7,
+            )
 
 
 def _draw_measures(data: ReportData) -> "Figure | None":

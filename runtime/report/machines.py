@@ -1,9 +1,12 @@
 """The tables of a training loop's machines, and of who left or joined."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TypedDict
 
 from offbeat.runtime.run.loop_folder import read_events, read_machines
+
+MAX_MARKS = 20  # in one picture; the table of events has the others
 
 
 class MachineTable(TypedDict):
@@ -12,6 +15,31 @@ class MachineTable(TypedDict):
     title: str
     columns: list[tuple[str, int]]  # the heading, and 1 if the column is numeric
     rows: list[list[str | float]]
+
+
+class MachineMark(TypedDict):
+    """Where a machine has left a run or returned to it."""
+
+    label: str
+    has_left: bool
+    at: dict[str, float]  # by the key of an x axis
+
+
+def list_marks(folders: Sequence[Path]) -> list[MachineMark]:
+    """Return the first departures and returns in these runs. Machines record the same events."""
+    marks: dict[tuple[str, int], MachineMark] = {}
+    for folder in folders:
+        absent: set[str] = set()
+        for one in read_events(folder):
+            has_left = one.event == "left"
+            if has_left or (one.event == "joined" and one.machine in absent):
+                absent = absent | {one.machine} if has_left else absent - {one.machine}
+                label = f"{one.machine} {'left' if has_left else 'returned'}"
+                at = {"step": one.step, "time_s": one.time_s}
+                marks.setdefault(
+                    (label, one.step), MachineMark(label=label, has_left=has_left, at=at)
+                )
+    return list(marks.values())[:MAX_MARKS]
 
 
 def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:

@@ -365,8 +365,26 @@ function describeCurves(metric, width) {
         line: { color: cssValue("--soft"), width: 1, dash: "dot" },
       });
     }
+    const marks = DATA.marks.filter((mark) => xKey in mark.at);
+    layout.shapes.push(...marks.map((mark) => makeMachineMark(mark, mark.at[xKey], suffix)));
   });
   return layout;
+}
+
+// Returns a labelled line where a machine has left or returned.
+function makeMachineMark(mark, x, suffix) {
+  const color = mark.has_left ? "#d55e00" : "#009e73";
+  return {
+    type: "line",
+    xref: `x${suffix}`,
+    yref: `y${suffix} domain`,
+    x0: x,
+    x1: x,
+    y0: 0,
+    y1: 1,
+    line: { color, width: 1, dash: "dash" },
+    label: { text: mark.label, textposition: "end", yanchor: mark.has_left ? "bottom" : "top", font: { color, size: 10 } },
+  };
 }
 
 // Returns a setting's line, preceded by its band if it has several seeds.

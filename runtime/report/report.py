@@ -18,7 +18,7 @@ from offbeat.runtime.report import sections
 from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
-from offbeat.runtime.report.machines import tabulate_machines
+from offbeat.runtime.report.machines import list_marks, tabulate_machines
 from offbeat.runtime.report.sections import Column, ReportData
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
@@ -132,6 +132,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         graphs=sections.describe_graphs(runs),
         table=sections.build_summary_table(collection, layout, groups),
         machines=[table for one in folders for table in tabulate_machines(one, MAX_EVENTS)],
+        marks=list_marks(folders),
     )
 
 

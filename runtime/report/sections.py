@@ -20,7 +20,7 @@ from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.collection import RunCollection
-from offbeat.runtime.report.machines import MachineTable
+from offbeat.runtime.report.machines import MachineMark, MachineTable
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.run.records import read_trace_chunks
 from offbeat.runtime.studies import table as tables
@@ -130,6 +130,7 @@ class ReportData(TypedDict):
     graphs: list[GraphScene]
     table: SummaryTable
     machines: list[MachineTable]
+    marks: list[MachineMark]
 
 
 def describe_columns(collection: RunCollection, names: Sequence[str]) -> dict[str, Column]:

@@ -16,6 +16,7 @@ from offbeat.runtime.distributed.reporting import run_log
 from offbeat.runtime.distributed.reporting.run_log import RunLog
 from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.report import recorded, report, watch
+from offbeat.runtime.report.figures import _draw_progress
 
 SETTINGS = {
     "algorithm": "async-allreduce(lr=0.1, compressor='int8', max_grad_norm=None)",
@@ -75,6 +76,18 @@ def test_watch_and_report_show_the_numbers_the_machines_and_the_events(tmp_path)
     machines, events = data["machines"]
     assert machines["rows"] == [["paris", "finished", 30, 3, 30], ["oslo", "finished", 11, 1.1, 11]]
     assert [(row[1], row[-1]) for row in events["rows"]] == [("left", 12), ("joined", 25)]
+
+
+@pytest.mark.wide
+def test_the_picture_marks_where_a_machine_left_and_returned(tmp_path):
+    for name in NAMES:  # each machine records the events of all
+        log = RunLog(tmp_path / name, SETTINGS, NAMES)
+        log.add_event("joined", "oslo", "", 0)
+        lose_and_regain_oslo(log)
+        log.close(True)
+    figure = _draw_progress(report.collect_data([tmp_path / name for name in NAMES]))
+    marks = [(text.get_text(), text.get_position()[0]) for text in figure.axes[0].texts]
+    assert marks == [("oslo left", 12), ("oslo returned", 25)]
 
 
 @pytest.mark.parametrize("figures", [False, pytest.param(True, marks=pytest.mark.wide)])
