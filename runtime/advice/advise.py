@@ -12,7 +12,12 @@ import tomli_w
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.runtime.advice.cluster import has_unequal_workers
 from offbeat.runtime.advice.page import render_page
-from offbeat.runtime.advice.recipe import format_command, format_loop, make_relative
+from offbeat.runtime.advice.recipe import (
+    format_command,
+    format_loop,
+    format_loop_command,
+    make_relative,
+)
 from offbeat.runtime.advice.result import Advice, choose_for_loop, describe_memory, describe_verdict
 from offbeat.runtime.advice.search import Search
 from offbeat.runtime.advice.timing import complete_fixed_cost, complete_fleet, correct_step_time
@@ -50,6 +55,7 @@ def advise(
     progress: Callable[[float], None] | bool = True,
     device: str | None = None,
     on_safe_answer: Callable[[Advice], None] | None = None,
+    on_trials: Callable[[], None] | None = None,
     **settings: Any,
 ) -> Advice:
     """Find the method and settings that reach the loss of your DDP run soonest on a cluster.
@@ -69,6 +75,7 @@ def advise(
         device: What the advised command trains on, such as "cuda". By default it is the task's
             GPU, or CUDA if this machine has it or the task is a count, or else the CPU.
         on_safe_answer: Called with the answer of the clock, before anything is trained.
+        on_trials: Called before the first trial. It is not called if nothing can be trained.
         **settings: Keys of an experiment: ``optimizer``, ``scheduler``, ``weight_decay``, ``seed``,
             the ``topology`` of gossip, and the ``stop`` of an all-reduce run. Of ``work``, only the
             clipping is used.
@@ -114,7 +121,7 @@ def advise(
                     search = Search(trials)
                     _write_advice(search, workload, folder / SAFE, device)
             if minutes:
-                search.run()
+                search.run(on_trials)
     advice = _write_advice(search, workload, folder / WINNER, device)
     _write_file(advice.page, render_page(advice))
     return advice
@@ -175,7 +182,8 @@ def _choose_device(workload: Workload, given: str | None) -> str | None:
 
 def _write_advice(search: Search, workload: Workload, path: Path, device: str | None) -> Advice:
     """Write the user's whole job with the best method so far, and return the advice."""
-    winner = search.winner
+    winner, looped = search.winner, choose_for_loop(search)
+    needs_loop = looped is not winner or winner.settings[0].balance == DIVIDED
     verdict = describe_verdict(search, workload)
     table = workload.describe_run(winner.settings[0], winner.steps, workload.seed)
     head = "".join(f"# {line}\n" for line in textwrap.wrap(verdict, 98))
@@ -184,13 +192,15 @@ def _write_advice(search: Search, workload: Workload, path: Path, device: str | 
         table = {"task": workload.task, **table}
     else:
         head += '# task = "torch:model.py"  # add yours\n'
-        if winner.settings[0].balance != DIVIDED:  # whose command does not read the file
+        if not needs_loop:  # whose command does not read the file
             first = f"# First add your task to {path.name}.\n"
     _write_file(path, head + tomli_w.dumps(files.rewrite_paths(table, make_relative)))
 
     ranking = [*search.plain, *filter(None, [search.merged]), *search.launched, *search.rivals]
-    ranking.sort(key=lambda one: (one is not winner, one.seconds, one.batch_s))
-    looped = choose_for_loop(search)
+    ranking.sort(key=lambda one: (one is not looped, one is not winner, one.seconds, one.batch_s))
+    command = format_loop_command(workload.fleet)
+    if not needs_loop:
+        command = first + format_command(table, path, workload.fleet, device)
     notes = [describe_memory(looped, workload)] if workload.parameters >= LARGE_MODEL else []
     if looped.settings[0].balance == DIVIDED and workload.fleet.fixed_cost is None:
         notes.insert(0, FREE_MICRO_BATCHES)
@@ -203,7 +213,7 @@ def _write_advice(search: Search, workload: Workload, path: Path, device: str | 
         [*workload.notes, *notes],
         page=path.with_name(PAGE),
         experiment=path,
-        command=first + format_command(table, path, workload.fleet, device),
+        command=command,
         code=format_loop(workload, looped.settings[0], looped.steps, looped.replicas),
     )
 

@@ -29,28 +29,17 @@ def make_relative(text: str, reads: Reads) -> str:
 def format_command(table: Table, path: Path, fleet: Fleet, device: str | None) -> str:
     """Return the command that runs the experiment in ``path`` on real processes.
 
-    ``device`` is the kind that they compute on; None for a task that has no choice. A rule that
-    only a training loop has gets the command of the user's script.
+    ``device`` is the kind that they compute on; None for a task that has no choice.
     """
     workers = fleet.workers
     file = shlex.quote(make_relative(str(path), Reads()))
     has_gpus = device not in (None, "cpu")
     if isinstance(ALGORITHMS.parse(table["algorithm"]), Gossip):
-        machines = count_machines(fleet)
-        ranks = f"--nproc-per-node {workers // machines}"
-        comment = "# On several machines, add torchrun's --nnodes and --rdzv-endpoint."
-        if machines > 1:
-            ranks += (
-                f' --nnodes {machines} --rdzv-backend c10d --rdzv-endpoint "${{MASTER_ADDR:?}}"'
-            )
-            comment = "# Run it on each machine, with the first one's address in MASTER_ADDR."
+        ranks, comment = _format_ranks(fleet)
         engine = f'"torch(device={device})"' if has_gpus else "torch"
         command = (
             f'torchrun {ranks} -m offbeat run {file} --engine {engine} --fleet "{workers} real"'
         )
-        if table.get("balance", "").startswith(DIVIDED):
-            command = f"torchrun {ranks} train.py"
-            comment = f"# train.py is your script, with the advised loop.\n{comment}"
     else:
         code = [name for name in files.find_file_options(table) if name.endswith(".py")]
         options = "".join(f" --task {shlex.quote(Path(name).name)}" for name in code)
@@ -65,6 +54,24 @@ def format_command(table: Table, path: Path, fleet: Fleet, device: str | None) -
     if device == "cpu":
         comment += "\n# This trains on CPUs. For GPUs, pass --device cuda to advise."
     return f"{command}\n{comment}"
+
+
+def format_loop_command(fleet: Fleet) -> str:
+    """Return the command of the user's script, for advice that only a training loop can follow."""
+    ranks, comment = _format_ranks(fleet)
+    return (
+        f"torchrun {ranks} train.py\n# train.py is your script, with the advised loop.\n{comment}"
+    )
+
+
+def _format_ranks(fleet: Fleet) -> tuple[str, str]:
+    """Return torchrun's options for a fleet, and a comment on them."""
+    machines = count_machines(fleet)
+    ranks = f"--nproc-per-node {fleet.workers // machines}"
+    if machines == 1:
+        return ranks, "# On several machines, add torchrun's --nnodes and --rdzv-endpoint."
+    ranks += f' --nnodes {machines} --rdzv-backend c10d --rdzv-endpoint "${{MASTER_ADDR:?}}"'
+    return ranks, "# Run it on each machine, with the first one's address in MASTER_ADDR."
 
 
 def format_loop(workload: Workload, setting: Setting, steps: int, replicas: int = 0) -> str | None:

@@ -30,7 +30,7 @@ class Advice:
         notes: What was assumed, and warnings.
         page: The HTML page.
         experiment: The winner's experiment file.
-        command: The shell command that runs it on real processes.
+        command: The shell command that runs the method of the verdict on real processes.
         code: Its training loop with ``DistributedOptimizer``, unless it needs a server.
     """
 

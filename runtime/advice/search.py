@@ -9,6 +9,7 @@ in parallel and without a budget. This one looks for the length that reaches a t
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 
 from offbeat.core.limits import find_memory_limit
@@ -74,14 +75,17 @@ class Search:
         confirmed = [one for one in self.rivals if one.is_confirmed]
         return choose_candidate([self.safe, *confirmed], self._spread)
 
-    def run(self) -> None:
-        """Compare until the result is known or the budget is spent."""
+    def run(self, on_trials: Callable[[], None] | None = None) -> None:
+        """Compare until the result is known or the budget is spent.
+
+        ``on_trials`` is called before the first trial, if there is one.
+        """
         trials = self._trials
         trials.limit_s = trials.budget_s
         self._needed_s = TRIALS_PER_RIVAL * trials.spent_s
         try:
             self._screen_rivals()
-            self.ending = self._find_obstacle() or self._compare_lengths()
+            self.ending = self._find_obstacle() or self._compare_lengths(on_trials)
         except OutOfTime:
             is_underrated = self._needed_s <= trials.budget_s
             minutes = math.ceil((2 * trials.budget_s if is_underrated else self._needed_s) / 60)
@@ -113,7 +117,7 @@ class Search:
             return f"Trials of the other methods need {math.ceil(needed / 1e9):,} GB of memory."
         return ""
 
-    def _compare_lengths(self) -> str:
+    def _compare_lengths(self, on_trials: Callable[[], None] | None) -> str:
         """Finish one length after the other, and return why it stopped before the user's."""
         trials = self._trials
         lengths = [max(self._workload.steps, MIN_STEPS)]
@@ -128,6 +132,8 @@ class Search:
             self._needed_s = start_s + likely_s
             if start_s + least_s > trials.budget_s:
                 raise OutOfTime
+            if on_trials is not None and steps == lengths[0]:
+                on_trials()
             comparison = Comparison(trials, steps)
             if math.isinf(comparison.target):  # a longer warm-up may help
                 ending = f"But DDP itself diverged in {steps:,} steps. Lower the learning rate."

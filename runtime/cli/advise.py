@@ -13,6 +13,9 @@ from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
 
+SHOWN = 5  # the best methods; the page has all
+ARGUMENTS = {"minutes", "folder", "progress", "device", "on_safe_answer", "on_trials"}
+
 
 def advise(
     task: Annotated[
@@ -61,23 +64,17 @@ def advise(
     named = {"fleet": fleet, "optimizer": optimizer, "scheduler": scheduler, "stop": stop}
     given = {key: value for key, value in named.items() if value is not None}
     apply_overrides(table, given, overrides or [])
-    if misplaced := table.keys() & {"minutes", "folder", "progress", "device", "on_safe_answer"}:
+    if misplaced := table.keys() & ARGUMENTS:
         raise ConfigError(
             f'"{min(misplaced)}" is no key of an experiment. Use --minutes, --out or --device.'
         )
-    shown: list[str] = []
+    safe: list[Advice] = []
 
-    def print_notes(advice: Advice) -> None:
-        for note in advice.notes:
-            if note not in shown:
-                shown.append(note)
-                console.print(note, style="yellow", highlight=False)
-
-    def print_safe_answer(advice: Advice) -> None:
-        print_notes(advice)
-        if minutes:
-            print_plain(f"\nThe safe answer: {advice.verdict}\n{advice.command}\n")
-            print_plain(f"Trying other methods for up to {minutes:g} minutes. Ctrl-C stops that.\n")
+    def announce_trials() -> None:
+        print_plain(
+            f"Trying other methods for up to {minutes:g} minutes. Ctrl-C stops that, and gives the "
+            "safe answer."
+        )
 
     try:
         with ProgressBar("advise", console) as bar:
@@ -87,16 +84,28 @@ def advise(
                 folder=out,
                 progress=bar,
                 device=device,
-                on_safe_answer=print_safe_answer,
+                on_safe_answer=safe.append,
+                on_trials=announce_trials,
             )
     except KeyboardInterrupt:
+        if safe:
+            _print_advice(safe[0])
         print_plain("interrupted; finished trials are saved. Run the same command to continue.")
         raise typer.Exit(INTERRUPTED) from None
-    print_notes(advice)
-    headings, *rows = (row[:3] + row[-1:] for row in advice.tabulate())  # the page has them all
-    console.print(build_table(headings, rows, text_columns=2))
-    print_plain(f"\n{advice.verdict}\n\nRun it:\n{advice.command}\n")
-    if advice.code is not None:
-        print_plain(f"Or in your own script, in place of DistributedDataParallel:\n{advice.code}\n")
-    print_plain(f"experiment: {advice.experiment}")
-    print_plain(f"page: {advice.page}")
+    _print_advice(advice)
+    print_plain(f"The whole loop and all {len(advice.ranking)} methods are in {advice.page}")
+
+
+def _print_advice(advice: Advice) -> None:
+    """Print the verdict, how to follow it, the best methods beside DDP, and the assumptions."""
+    print_plain(f"{advice.verdict}\n\nRun it:\n{advice.command}\n")
+    for line in (advice.code or "").splitlines():
+        if "DistributedOptimizer(" in line:
+            print_plain(f"In your own script, in place of DistributedDataParallel:\n{line}\n")
+    headings, *rows = (row[:3] + row[-1:] for row in advice.tabulate())
+    ranked = enumerate(zip(advice.ranking, rows, strict=True))
+    shown = [row for place, (one, row) in ranked if place < SHOWN or one is advice.reference]
+    console.print(build_table(headings, shown, text_columns=2))
+    print_plain("")
+    for note in advice.notes:
+        console.print(note, style="yellow", highlight=False)

@@ -111,6 +111,8 @@ def test_machines_on_a_slow_link_become_replicas(advise):
     assert "one replica per machine" in advice.verdict
     assert "(2, 4)" in advice.code
     assert "--nproc-per-node 4 --nnodes 2" in advice.command
+    assert "train.py" in advice.command  # the experiment file has no replicas
+    assert advice.ranking[0] is merged
 
 
 @pytest.mark.wide
@@ -353,8 +355,26 @@ def test_the_command_takes_an_experiment_file(advise, tmp_path):
     words = ["advise", str(path), "--steps", "32", "--out", str(tmp_path)]
     output = CliRunner().invoke(app, words, catch_exceptions=False).output
     assert "torchrun --nproc-per-node 3" in output
-    assert "torch.optim.Adam(" in output
-    assert "scheduler" not in output
+    page = (tmp_path / "advice.html").read_text()
+    assert "torch.optim.Adam(" in page
+    assert "scheduler" not in page
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("task", "fleet", "has_trials"),
+    [("125M", "4 200ms stragglers=1x4 bandwidth=1Gbit/s", False), (TASK, SLOW, True)],
+)
+def test_the_command_prints_one_verdict_and_announces_only_real_trials(
+    tmp_path, task, fleet, has_trials
+):
+    path = tmp_path / "mine.toml"
+    path.write_text(tomli_w.dumps({"task": task, "fleet": fleet}))
+    words = ["advise", str(path), "--steps", "32", "--out", str(tmp_path)]
+    output = CliRunner().invoke(app, words, catch_exceptions=False).output
+    assert ("Trying other methods" in output) == bool(list_trained(tmp_path)) == has_trials
+    assert len(re.findall("^Use ", output, re.MULTILINE)) == output.count("Run it:") == 1
+    assert len(output.splitlines()) <= 30
 
 
 @pytest.mark.wide
