@@ -8,6 +8,7 @@ A generated part of a page stands between ``<!-- generated: SOURCE ARGUMENTS -->
 """
 
 import argparse
+import difflib
 import re
 import shlex
 import tempfile
@@ -50,11 +51,20 @@ def quote_example(path: str, start: str | None = None, end: str | None = None) -
     return f"<!-- not run: tested as {path} -->\n```{language}\n{code}\n```"
 
 
+def quote_diff(before: str, after: str) -> str:
+    """Return the changes from one file to another as a code block."""
+    old, new = ((ROOT / path).read_text().splitlines() for path in (before, after))
+    lines = list(difflib.unified_diff(old, new, before, after, n=1, lineterm=""))
+    return "\n".join(["```diff", *(line.rstrip() for line in lines), "```"])
+
+
 def generate_part(match: re.Match[str]) -> str:
     """Return a generated part of a page, with its markers."""
     source, *arguments = shlex.split(match[2])
     if source == "example":
         function = quote_example
+    elif source == "diff":
+        function = quote_diff
     else:
         module, name = source.split(".")
         function = getattr(import_module(module), name)
