@@ -16,7 +16,7 @@ def make_data():
     generator = torch.Generator().manual_seed(0)
     inputs, targets = torch.randn(2, SAMPLES, 5, generator=generator, dtype=torch.float64)
     masks = torch.rand(SAMPLES, 5, generator=generator) < 0.6
-    return TensorDataset(inputs, targets, masks)
+    return TensorDataset(inputs, targets, masks, torch.arange(SAMPLES))
 
 
 def make_model():
@@ -24,7 +24,7 @@ def make_model():
     return torch.nn.Linear(5, 5).double()
 
 
-def list_losses(model, inputs, targets, masks):
+def list_losses(model, inputs, targets, masks, indices):
     return (model(inputs) - targets)[masks].square()
 
 
@@ -37,14 +37,16 @@ def main():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = offbeat.DistributedOptimizer(model, optimizer, "allreduce")
     optimizer.resume_at(FIRST_STEP, loader, batches=FIRST_STEP)
+    used = []
     for _ in range(optimizer.run_step, STEPS):
         for batch in optimizer.batches(loader):
+            used.append(batch[3].tolist())
             count = optimizer.weigh_batch(batch[2].sum())
             optimizer.zero_grad()
             (list_losses(model, *batch).sum() / count).backward()
             optimizer.step()
     optimizer.close()
-    torch.save((place, network.state_dict()), Path(sys.argv[1], f"{place[0]}.pt"))
+    torch.save((place, network.state_dict(), used), Path(sys.argv[1], f"{place[0]}.pt"))
     dist.destroy_process_group()
 
 

@@ -128,21 +128,24 @@ def test_launch_resumes_in_the_data_and_takes_the_mean_over_all_tokens(tmp_path)
             launch = [*OFFBEAT, "launch", machines.hosts, "--name", name, *machines.flags]
             machines.spawn(name, [*launch, "--script", script.__file__, "--", tmp_path])
         machines.wait_for_exit("ab")
+    results = [torch.load(tmp_path / f"{rank}.pt") for rank in range(ranks)]
+    places, states, by_rank = zip(*results, strict=True)
+    assert places == ((0, 3), (1, 3), (2, 3))
     data, model = script.make_data(), script.make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     sampler, order = torch.utils.data.DistributedSampler(data, 1, 0), []
-    for epoch in range(3):
+    for epoch in range(4):
         sampler.set_epoch(epoch)
         order += sampler
-    for indices in torch.tensor(order).split(ranks * script.BATCH)[
-        script.FIRST_STEP : script.STEPS
-    ]:
+    batches = torch.tensor(order).view(-1, script.BATCH).tolist()
+    numbers = {batches.index(batch) for own in by_rank for batch in own}
+    assert min(numbers) == ranks * script.FIRST_STEP
+    assert len(numbers) == ranks * (script.STEPS - script.FIRST_STEP)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in zip(*by_rank, strict=True):
         optimizer.zero_grad()
-        script.list_losses(model, *data[indices]).mean().backward()
+        script.list_losses(model, *data[torch.tensor(step).flatten()]).mean().backward()
         optimizer.step()
-    for rank in range(ranks):
-        place, state = torch.load(tmp_path / f"{rank}.pt")
-        assert place == (rank, ranks)
+    for state in states:
         torch.testing.assert_close(state, model.state_dict(), rtol=0, atol=1e-12)
 
 

@@ -1,5 +1,6 @@
 """The commands of the README that start processes, which the fast suite leaves out."""
 
+import json
 import re
 from pathlib import Path
 
@@ -34,5 +35,7 @@ def test_the_script_learns_its_weights(tmp_path, monkeypatch):
 @pytest.mark.soak
 def test_the_core_methods_learn_on_ray(tmp_path):
     pytest.importorskip("ray")
-    output = run_marked_block(tmp_path, "--engine ray")
-    print(output)
+    run_marked_block(tmp_path, "--engine ray")
+    ends = [json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json")]
+    assert len(ends) == 3
+    assert min(end["accuracy"] for end in ends) > 0.85

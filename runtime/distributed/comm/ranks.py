@@ -71,6 +71,11 @@ class Ranks:
         return any(len(ranks.members) > 1 for ranks in self._island)
 
     @property
+    def is_wrapped(self) -> bool:
+        """Whether DDP or ``fully_shard`` writes the gradients, even over this rank alone."""
+        return bool(self._island)
+
+    @property
     def leads_island(self) -> bool:
         """Whether this is the first of the ranks that hold its model."""
         return all(ranks.members[0] == dist.get_rank() for ranks in self._island)

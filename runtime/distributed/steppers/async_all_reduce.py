@@ -140,7 +140,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
 
     def on_gradient(self, index: int) -> None:
         self._reached[index] = None
-        if not self._connection.ranks.is_in_island:
+        if not self._connection.ranks.is_wrapped:
             self._note_version(index)
         elif index == next(iter(self._reached)):
             # DDP and fully_shard write the gradient again, in a callback that this one follows.

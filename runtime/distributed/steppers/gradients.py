@@ -198,12 +198,12 @@ class GradientAverager:
         """Finish the averaging; or, after a reentrant pass, when the pass around it ends."""
         caller = get_autograd_node()
         following = [node for node, _ in caller.next_functions if node] if caller else []
-        if not following and self._ranks.is_in_island:  # queue it behind the island's callback
-            call_after_backward(self._make_callback(is_last=True))
-            return
         if not following:
             self._overlaps = self._overlaps is not False
-            self._complete()
+            if self._ranks.is_wrapped:  # queue it behind the wrapper's callback
+                call_after_backward(self._make_callback(is_last=True))
+            else:
+                self._complete()
             return
         callback = self._make_callback()
 

@@ -293,7 +293,7 @@ def make_ragged_batch(rank, step):
 
 def train_with_weights(rank, algorithm, island, options):
     model = wrapped = make_model()
-    if island > 1:
+    if island:
         wrapped = DistributedDataParallel(model, process_group=dist.new_subgroups(island)[0])
     plain = torch.optim.SGD(model.parameters(), lr=0.1)
     drawn = []
@@ -321,7 +321,7 @@ def train_with_weights(rank, algorithm, island, options):
 @WIDE
 @pytest.mark.parametrize("algorithm", ["allreduce", "async-allreduce"])
 @pytest.mark.parametrize(
-    ("island", "options"), [(1, {}), (2, {}), (1, {"balance": "micro-batches"})]
+    ("island", "options"), [(0, {}), (1, {}), (2, {}), (0, {"balance": "micro-batches"})]
 )
 def test_weighted_batches_give_the_mean_over_all_tokens(pool, algorithm, island, options):
     results = pool.run(train_with_weights, algorithm, island, options)
@@ -369,7 +369,7 @@ def test_a_weight_that_comes_late_or_is_left_out_is_an_error(pool, is_late, text
 
 def clip_own_gradient(rank, is_scaled, island, clips):
     model = make_model()
-    if island > 1:
+    if island:
         model = DistributedDataParallel(model, process_group=dist.new_subgroups(island)[0])
     plain = torch.optim.SGD(model.parameters())
     scaler = torch.amp.GradScaler("cpu", enabled=is_scaled)
@@ -391,6 +391,6 @@ def clip_own_gradient(rank, is_scaled, island, clips):
 
 @WIDE
 @pytest.mark.parametrize("clips", [False, True])
-@pytest.mark.parametrize(("is_scaled", "island"), [(True, 1), (False, 2), (True, 2)])
+@pytest.mark.parametrize(("is_scaled", "island"), [(True, 0), (False, 1), (False, 2), (True, 2)])
 def test_clipping_before_the_mean_gets_a_warning(pool, is_scaled, island, clips):
     assert sum(pool.run(clip_own_gradient, is_scaled, island, clips)) == clips
