@@ -4,13 +4,13 @@ torchrun, Slurm and systemd signal every process. If a worker died of that, torc
 error in the script, wherever that is. Workers still end with their loader or their script.
 """
 
-import ctypes
 import multiprocessing
 import os
 import signal
 from functools import cache, partial
 from multiprocessing.util import Finalize
 from types import FrameType
+from typing import Any
 
 from offbeat.runtime.distributed.torch_internals import call_in_loader_workers
 
@@ -22,13 +22,13 @@ def protect_loader_workers() -> None:
 
 @cache
 def _protect_workers_of(pid: int) -> None:
-    is_exiting = multiprocessing.RawValue(ctypes.c_bool, False)
+    is_exiting = multiprocessing.RawValue("b", False)
     # At exit, multiprocessing calls this, sends the workers SIGTERM, and waits for them.
     Finalize(None, setattr, (is_exiting, "value", True), exitpriority=0)
     call_in_loader_workers(partial(_defer_sigterm, is_exiting))
 
 
-def _defer_sigterm(is_exiting: ctypes.c_bool) -> None:
+def _defer_sigterm(is_exiting: Any) -> None:
     def exit_if_due(number: int, frame: FrameType | None) -> None:
         if is_exiting.value:
             os._exit(0)
