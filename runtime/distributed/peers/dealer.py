@@ -164,9 +164,14 @@ class LedgerDealer:
 
     def _has_missed_step(self) -> bool:
         """Return whether the model that the machine has copied is beyond the script's step."""
-        script = self._session.script
-        is_taken = self.is_lock_step and self._state.turn_step >= self.position.step
-        return self._session.is_skipped or script.is_behind or bool(script.pending and is_taken)
+        session, step = self._session, self.position.step
+        if session.is_skipped or session.script.pending is None:
+            return session.is_skipped
+        if self.is_lock_step:
+            return session.script.is_behind or self._state.turn_step >= step
+        # A batch now would take the model past a meeting, at which all must evaluate the same.
+        has_met = session.island.share(lambda: session.member.ledger.met > step)
+        return session.script.is_behind or has_met
 
     def _give_void_batch(self, feed: Feed, count: int) -> Shares:
         """Yield a batch whose result is undone, since a script may need one in its first step."""
