@@ -8,11 +8,12 @@ import torch
 
 from offbeat.runtime.distributed.place import find_place
 
+LAYERS = "Linear", "Conv1D"  # the latter is the linear layer of GPT-2
 LAYER_S = 0.01
 
 
 def pause(module, inputs):
-    if isinstance(module, torch.nn.Linear) and torch.is_grad_enabled():
+    if type(module).__name__ in LAYERS and torch.is_grad_enabled():
         time.sleep(LAYER_S * (4 if find_place()[0] == 1 else 1))
 
 
