@@ -20,7 +20,7 @@ from pathlib import Path
 from common import finish, where
 
 HERE = Path(__file__).parent
-ROOT_FILE = "runtime/root.py"  # becomes offbeat/__init__.py
+ROOT_FILES = {"runtime/root.py": "offbeat/__init__.py", "runtime/main.py": "offbeat/__main__.py"}
 
 
 def lay_out(revision: str, into: Path) -> Path:
@@ -32,7 +32,7 @@ def lay_out(revision: str, into: Path) -> Path:
     subprocess.run(["tar", "-x", "-C", into], input=archive.stdout, check=True)
     project = tomllib.loads((into / "pyproject.toml").read_text())
     sources = project["tool"]["hatch"]["build"]["targets"]["wheel"]["sources"]
-    for source, target in {**sources, ROOT_FILE: "offbeat/__init__.py"}.items():
+    for source, target in (sources | ROOT_FILES).items():
         link = into / "import" / target
         link.parent.mkdir(parents=True, exist_ok=True)
         link.symlink_to(into / source)
