@@ -7,6 +7,7 @@ them on Linux.
 
 import ctypes
 import io
+import mmap
 import multiprocessing
 import os
 import platform
@@ -342,6 +343,18 @@ def get_address_space_limit() -> int | None:
         return None
     limit = resource.getrlimit(resource.RLIMIT_AS)[0]
     return None if limit == resource.RLIM_INFINITY else limit
+
+
+def map_memory(nbytes: int) -> mmap.mmap:
+    """Return a block of zeros that goes back to the system when it is dropped.
+
+    It has huge pages if the system offers them, since those are filled several times faster.
+    """
+    block = mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        with suppress(OSError):  # the kernel has none
+            block.madvise(mmap.MADV_HUGEPAGE)
+    return block
 
 
 def retain_freed_memory() -> bool:

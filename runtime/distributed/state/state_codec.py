@@ -7,7 +7,6 @@ written and read tensor by tensor, so no step holds the GIL for long, and no siz
 import hashlib
 import io
 import math
-import mmap
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 from pathlib import Path, PurePath
@@ -20,6 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core.errors import ConfigError, PeerError
+from offbeat.core.system import map_memory
 from offbeat.runtime.distributed.state.shards import is_sharded
 
 MAPPINGS = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}
@@ -81,7 +81,7 @@ class StateLayout:
         """Return memory for ``write``. A large block goes back to the system once it is dropped."""
         if self.nbytes < LARGE_BYTES:
             return np.zeros(self.nbytes, np.uint8)
-        return np.frombuffer(mmap.mmap(-1, self.nbytes, access=mmap.ACCESS_COPY), np.uint8)
+        return np.frombuffer(map_memory(self.nbytes), np.uint8)
 
     def write(self, data: NDArray[np.uint8] | None) -> None:
         """Copy the state into ``data``. With None, only help another process to gather shards."""
