@@ -333,10 +333,8 @@ class PeerSession:
                 self._mean, size = outcome.mean, 0 if outcome.mean is None else len(outcome.mean)
                 return Duty.APPLY, (outcome._replace(mean=None), size)
             elif served := self._choose_requests(now_s, wait.began_s):
-                self._served = served
-                return Duty.SERVE, None if served[0].results is not None else served[
-                    0
-                ].request.frozen
+                self._served, first = served, served[0]
+                return Duty.SERVE, first.request.frozen if first.results is None else None
             elif self._is_save_due(now_s, wait.is_turn):
                 return Duty.SAVE, None
             elif (value := wait.decide()) is not None or member.ledger.has_ended:
