@@ -334,6 +334,9 @@ class PeerSession:
                 return Duty.APPLY, (outcome._replace(mean=None), size)
             elif served := self._choose_requests(now_s, wait.began_s):
                 self._served, first = served, served[0]
+                for request in served:
+                    member.healer.snapshots.accept(request.node)
+                self._exchange.wake()
                 return Duty.SERVE, first.request.frozen if first.results is None else None
             elif self._is_save_due(now_s, wait.is_turn):
                 return Duty.SAVE, None

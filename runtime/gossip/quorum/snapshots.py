@@ -17,7 +17,8 @@ from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 from offbeat.runtime.gossip.quorum.views import Position
 
-WANT, CHUNK, NEXT, CANCEL, FAILED = KINDS = "want", "chunk", "next", "cancel", "failed"
+KINDS = "want", "accepted", "chunk", "next", "cancel", "failed"
+WANT, ACCEPTED, CHUNK, NEXT, CANCEL, FAILED = KINDS
 CHUNKS = 16  # of a large snapshot, so that its receiver has to store few results meanwhile
 MIN_CHUNK_BYTES = 2**18
 
@@ -141,6 +142,9 @@ class SnapshotExchange:
             self._send_chunk(sender, *decode_item(head, tuple[int, int]))
         elif kind == NEXT:  # this node has given the transfer up, or has been restarted
             self._send(sender, FAILED, number, "")
+        elif kind == ACCEPTED and is_reply:
+            decode_item(head, int)
+            self._choose_sender(sender)
         elif kind == CHUNK and is_reply:
             self._take_chunk(sender, decode_item(head, ChunkHead), b"" if data is None else data)
         elif kind == FAILED and is_reply:
@@ -180,6 +184,11 @@ class SnapshotExchange:
     def _ask_for_chunk(self, node: int) -> None:
         self._send(node, NEXT, self._number, (self.received_bytes, self.chunk_bytes))
 
+    def _choose_sender(self, node: int) -> None:
+        for other in sorted(self.asked - {node}):
+            self._send(other, CANCEL, self._number, 0)
+        self.sender, self.asked = node, {node}
+
     def _take_chunk(self, sender: int, head: ChunkHead, data: Any) -> None:
         if self.is_complete or head.start != self.received_bytes:
             return  # it was asked for twice
@@ -187,9 +196,8 @@ class SnapshotExchange:
         if head.start + len(data) > head.nbytes or head.since not in (b"", last):
             raise PeerError(f"node {sender} sent a chunk that is not of the requested snapshot")
         if self._file is None:
-            for other in sorted(self.asked - {sender}):
-                self._send(other, CANCEL, self._number, 0)
-            self.sender, self.asked, self._request = sender, {sender}, None
+            self._choose_sender(sender)
+            self._request = None
             self.received = self.received if head.since else []
             self._file = self._open_file()
         self._file.write(data)
@@ -202,6 +210,10 @@ class SnapshotExchange:
             self.head = self._file = None
 
     # -- Serving ---------------------------------------------------------------------------------
+
+    def accept(self, node: int) -> None:
+        """Tell a node that its snapshot is being made, so that it asks nobody else meanwhile."""
+        self._send(node, ACCEPTED, self._numbers[node], 0)
 
     def offer(self, node: int, snapshot: Snapshot) -> None:
         """Start to send a snapshot to a node that has ``wanted`` it."""

@@ -390,6 +390,9 @@ def stall(rank, place):
     script = Script(f"{LATE}(max_delay=8)", pauses_s=[0.005] * N)
     with nobody_late():
         script.run_until(4).optimizer.synchronize()
+    changed = script.optimizer._replica.stepper.rounds.mailbox.changed
+    with changed:  # the thread may be asleep until a deadline of ``nobody_late``
+        changed.notify_all()
 
     def stay(here):
         if (rank, here) == (0, place):

@@ -50,7 +50,7 @@ class Node:
         place = me, cluster.n, cluster.quorum, position, cluster.random.getrandbits(62)
         layout = [Layout(cluster.compressor, SIZES)], np.dtype("f8")
         self.rounds = QuorumRounds(self, *place, *layout, is_checkpoint=is_checkpoint)
-        self.copies = snapshots.SnapshotExchange(max_chunk_bytes=150)
+        self.copies = snapshots.SnapshotExchange(max_chunk_bytes=50)
         self.healer = Healer(deque(), position, self.copies, max_backlog=50)
         self.model_position = position
         self.is_frozen = False
@@ -123,7 +123,7 @@ class Node:
 
     def heal(self):
         copies, chance, before = self.copies, self.cluster.random, self.model_position
-        if copies.sender not in (None, *self.sessions) and chance.random() < 0.02:
+        if copies.sender not in (None, *self.sessions) and chance.random() < self.cluster.gives_up:
             copies.forget(copies.sender)  # its link has stayed down for too long
         if (taken := self.healer.take_snapshot()) is None:
             others = sorted(set(self.rounds.members) & set(self.sessions))
@@ -140,6 +140,7 @@ class Node:
 
     def serve(self):
         for request in self.healer.list_requests():
+            self.copies.accept(request.node)
             if self.cluster.random.random() < self.cluster.failing_copies:
                 self.healer.refuse(request, "there is no memory")
             else:
@@ -197,6 +198,9 @@ class Cluster:
         self.stalled = {}  # the ticks for which links have carried heartbeats, but no data
         self.corrupt = set()  # the links whose next message is damaged
         self.failing_copies = 0.0  # their share
+        self.gives_up = (
+            0.02  # how likely a node is to give up a sender whose link is down, per tick
+        )
         self.trains = True
         self.counts = Counter()
         self.nodes = {me: Node(self, me) for me in range(n)}
@@ -290,7 +294,7 @@ class Cluster:
         if chance.random() < 0.3 and (healing := self.run_until_copying()):
             self.counts["in recovery"] += 1
             victim = chance.choice([healing.me, healing.copies.sender])
-            node, event = self.nodes.get(victim), chance.choice(["kill", "reset", "reset"])
+            node, event = self.nodes.get(victim), chance.choice(["kill", "reset", "miss rounds"])
         if node is None:
             self.nodes[victim] = Node(self, victim)
         elif node.is_frozen:
@@ -310,6 +314,11 @@ class Cluster:
             self.cut.clear()
         elif event == "reset":
             self.reset_links(victim)
+        elif event == "miss rounds":
+            node.is_frozen = True
+            self.reset_links(victim)
+            self.run(40 * self.n)
+            node.is_frozen = False
         elif event == "stall":
             self.stalled[frozenset(chance.sample(range(self.n), 2))] = 0
         elif event == "corrupt":
@@ -464,10 +473,11 @@ def test_fresh_nodes_do_not_outvote_one_that_has_trained_more():
 
 def test_a_copy_continues_after_a_lost_link_while_the_others_train():
     cluster = Cluster(0, 3)
+    cluster.gives_up = 0
     cluster.run_until(lambda: len(cluster.nodes[0].dump_model()) > 700)
     cluster.kill(2)
     joiner = cluster.nodes[2] = Node(cluster, 2)
-    cluster.run_until(lambda: joiner.copies.received_bytes > 200)
+    cluster.run_until(lambda: joiner.copies.received_bytes > 50)
     first_chunk, before = joiner.copies.head, cluster.nodes[0].work
     cluster.cut_links([(0, 2), (1, 2)])
     joiner.is_frozen = True
