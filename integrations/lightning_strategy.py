@@ -385,6 +385,9 @@ class DistributedStrategy(DDPStrategy):
         }
 
 
+GossipStrategy = DistributedStrategy  # its name until 0.5.0, also in pickles
+
+
 class _MachineEnvironment(TorchElasticEnvironment):
     """The processes that ``offbeat launch`` has started on this machine."""
 

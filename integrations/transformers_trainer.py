@@ -308,6 +308,9 @@ class DistributedTrainer(Trainer):
         self.lr_scheduler.load_state_dict(load(path.with_name("scheduler.pt")))
 
 
+GossipTrainer = DistributedTrainer  # its name until 0.5.0, also in pickles
+
+
 def _read_step(checkpoint: Path) -> int:
     """Return the step in a checkpoint's name, or 0 if it has another name."""
     number = checkpoint.name.removeprefix("checkpoint-")
