@@ -13,11 +13,13 @@ decode the same bytes, so their results are bitwise identical. Three rules are a
   with a smaller scale, to which they would not fit.
 """
 
+import copy
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import allocate_like, cast, choose_piece_size, view_as
 from offbeat.algorithms.compression.contract import Compressor, is_identity
@@ -52,6 +54,8 @@ class Partition:
         sizes: The lengths of the tensors in the vector.
         dtype: Its type.
         n: The number of nodes.
+        longest: The longest tensor of the model, if the vector is only one of its buckets.
+        scales_entries: Whether entries that the earlier means have rounded to zero get finer steps.
 
     Attributes:
         nbytes: The size of an encoded vector.
@@ -60,9 +64,16 @@ class Partition:
     """
 
     def __init__(
-        self, compressor: Compressor | None, sizes: Sequence[int], dtype: np.dtype, n: int
+        self,
+        compressor: Compressor | None,
+        sizes: Sequence[int],
+        dtype: np.dtype,
+        n: int,
+        longest: int = 0,
+        scales_entries: bool = False,
     ) -> None:
-        self.format = _choose_format(compressor, dtype, max(sizes, default=0))
+        self.format = _choose_format(compressor, dtype, longest or max(sizes, default=0))
+        self.scales_entries = scales_entries and isinstance(self.format, IntegerRows)
         self.n = n
         self.sizes = sizes
         self.d = sum(sizes)
@@ -116,12 +127,52 @@ class PartReducer(Stateful):
         self._format = partition.format
         self._place = [partition.n, -1 if node is None else node, partition.nbytes]
         self._errors: dict[str, Any] = {}  # "sender" and "owner", from their first use on
+        self._shared: set[str] = set()  # those of them that a copy has too
 
-    def encode(self, values: Array) -> Array:
-        """Return the bytes of ``values [d]`` or ``[n, d]``. Exact ones are a view of them."""
+    def copy(self) -> "PartReducer":
+        """Return a reducer with this state. What either does afterwards leaves the other as it is."""
+        self._shared = set(self._errors)
+        other = copy.copy(self)
+        other._errors, other._shared = dict(self._errors), set(self._errors)
+        return other
+
+    def change_nodes(self, partition: Partition, node: int) -> "PartReducer":
+        """Return a copy for other parts of the same vector, which lacks the error of an owner."""
+        other = PartReducer(partition, node)
+        own = self.copy()._errors
+        other._errors = {role: error for role, error in own.items() if role == "sender"}
+        other._shared = set(other._errors)
+        return other
+
+    def clear_errors(self) -> None:
+        """Forget what this node has yet to send. What all nodes share stays."""
+        self._errors = {}
+
+    def dump_scales(self) -> bytes:
+        """Return the state that depends only on the means, for a node that joins."""
+        return b""
+
+    def load_scales(self, data: bytes) -> None:
+        """Load what another node's ``dump_scales`` has returned, or raise PeerError."""
+
+    def encode(self, values: Array, factor: float = 1.0) -> Array:
+        """Return the bytes of ``factor`` times ``values [d]`` or ``[n, d]``.
+
+        Exact ones are a view of the values, if the factor is 1.
+        """
+        if factor != 1:
+            values = values * factor
         if dtype_of(values) != self._format.dtype:
             values = cast(values, self._format.dtype)
         return self._encode_blocks(self.partition.split_blocks(values), "sender")
+
+    @np.errstate(all="ignore")
+    def average_parts(self, parts: Sequence[NDArray | None]) -> NDArray:
+        """Like ``average_part``, given each node's bytes separately. None stands for zeros."""
+        zeros = np.zeros(self.partition.part_bytes[self._place[1]], np.uint8)
+        return to_numpy(
+            self.average_part(np.concatenate([zeros if one is None else one for one in parts]))
+        )
 
     @np.errstate(all="ignore")
     def average_part(self, received: Array) -> Array:
@@ -136,17 +187,23 @@ class PartReducer(Stateful):
         return self._encode_blocks(total, "owner")
 
     @np.errstate(all="ignore")
-    def decode(self, gathered: Array) -> Array:
-        """Return the mean ``[d]``, given the result of each node's ``average_part`` in turn."""
+    def decode(self, gathered: Array, out: Any = None) -> Array:
+        """Return the mean ``[d]``, given the result of each node's ``average_part`` in turn.
+
+        It is written to ``out``, if there is one.
+        """
         mean = self.partition.join_blocks(self._decode_blocks(gathered))
         if self._errors:
             is_lost = ~get_namespace(mean).isfinite(mean.sum())
-            for error in self._errors.values():
+            for role, error in self._errors.items():
                 if is_tensor(error) and is_tensor(is_lost):  # the host does not wait
-                    error.masked_fill_(is_lost, 0)
+                    self._errors[role] = error.masked_fill(is_lost, 0)
                 elif is_lost:
-                    error[...] = 0
-        return mean
+                    self._errors[role] = get_namespace(error).zeros_like(error)
+        if out is None:
+            return mean
+        out[...] = mean
+        return out
 
     def average_all(self, values: Array) -> Array:
         """Return what all nodes receive for their ``values [n, d]``."""
@@ -165,6 +222,9 @@ class PartReducer(Stateful):
             error = get_namespace(blocks).zeros_like(blocks)
         elif is_tensor(error) != is_tensor(blocks):  # as after a restore
             error = to_device(error, blocks.device) if is_tensor(blocks) else to_numpy(error)
+        if role in self._shared:
+            self._shared.remove(role)
+            error = cast(error, self._format.dtype)
         self._errors[role] = error
         rows = allocate_like(blocks, (len(blocks), self._format.nbytes), np.uint8)
         for piece in self._iter_pieces(blocks):
