@@ -57,6 +57,8 @@ MAX_THRESHOLD = 2**31 - 1
 TOP_PAD = -2
 ARENA_MAX = -8
 THREAD_HEAP_BYTES = 2**26
+CUDA_DRIVER = "libcuda.so.1"
+RELAXED_CAPTURE_MODE = 2  # in CUDA's runtime, in its driver and in HIP
 FD_SETSIZE = 1024  # ``select`` takes only descriptors below this
 _TCP_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in Linux's TCP_INFO
 _TCP_SENT = struct.Struct("=200xQQ")  # tcpi_bytes_sent and tcpi_bytes_retrans
@@ -383,6 +385,34 @@ def retain_memory_of_threads() -> None:
         assert mallopt is not None
         mallopt(ARENA_MAX, 1)  # new threads share the main heap, unless others exist already
         mallopt(TOP_PAD, THREAD_HEAP_BYTES)  # with this much to spare, no heap counts as surplus
+
+
+# -- GPUs ----------------------------------------------------------------------------------------
+
+
+def relax_capture_mode(extension: str, is_hip: bool) -> None:
+    """Let this thread allocate and wait while another captures a CUDA graph. torch cannot set this.
+
+    Args:
+        extension: The path of torch's compiled module. A lookup there also searches the libraries
+            that it links, so it finds the very runtime that torch uses. If that is linked
+            statically, the driver's function serves.
+        is_hip: Whether torch was built for AMD's GPUs.
+
+    Raises:
+        OSError: No library has the function, or it has failed.
+    """
+    places = [(extension, "hip")] if is_hip else [(extension, "cuda"), (CUDA_DRIVER, "cu")]
+    for library, prefix in places:
+        name = f"{prefix}ThreadExchangeStreamCaptureMode"
+        try:
+            exchange_mode = getattr(ctypes.CDLL(library), name)
+        except (OSError, AttributeError):
+            continue
+        if status := exchange_mode(ctypes.byref(ctypes.c_int(RELAXED_CAPTURE_MODE))):
+            raise OSError(f"{name} has failed with error {status}")
+        return
+    raise OSError(f"no library has the function {name}")
 
 
 # -- Sockets -------------------------------------------------------------------------------------

@@ -51,6 +51,11 @@ def get_autograd_node() -> Any:
     return torch._C._current_autograd_node()
 
 
+def get_extension_path() -> str:
+    """Return the file of torch's compiled module, which links all its libraries."""
+    return str(torch._C.__file__)
+
+
 def get_version(tensor: Tensor) -> int:
     """Return how often a tensor has been written to, except through ``.data``."""
     return tensor._version

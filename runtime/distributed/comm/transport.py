@@ -34,6 +34,7 @@ from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ComputeError, is_raised_by_script
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
 from offbeat.runtime.distributed.comm.groups import connect_by_gloo, disconnect, get_group_store
+from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
 
 log = logging.getLogger("offbeat")
 
@@ -69,16 +70,23 @@ def measure_item(item: WireItem) -> Size:
 
 
 class ThreadRequest:
-    """A ``function`` that runs on a thread of its own, with the methods of a backend's request."""
+    """A ``function`` that runs on a thread of its own, with the methods of a backend's request.
 
-    def __init__(self, function: Callable[[], None]) -> None:
+    On a GPU it uses the caller's stream, so the two need no events to share tensors. A new stream
+    for each request would also get a new cache of device memory.
+    """
+
+    def __init__(self, function: Callable[[], None], device: torch.device) -> None:
         self._error: Exception | None = None
+        self._device = device
+        self._stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
         self._thread = threading.Thread(target=self._run, args=(function,), daemon=True)
         self._thread.start()
 
     def _run(self, function: Callable[[], None]) -> None:
         try:
-            function()
+            with use_device_on_thread(self._device, self._stream):
+                function()
         except Exception as error:
             self._error = error
 
@@ -162,6 +170,8 @@ class Transport:
             sums, gathers and all-to-alls.
 
     Attributes:
+        device: Where tensors must be for the group to send them.
+        model_device: The model's device.
         waited_s: The time for which the host has waited for other ranks.
         counts_stream_waits: Whether that includes a GPU's waiting, for which the host must stop.
         waiting: Since when it has been waiting and for which ranks, or None if it is not.
@@ -178,6 +188,7 @@ class Transport:
         self.index = dist.get_rank(group)
         self.ranks = dist.get_process_group_ranks(group)
         self.device = torch.device("cpu") if host_backend else choose_wire_device(group, device)
+        self.model_device = device
         self._dtype = dtype
         self._has_host_backend = host_backend is not None
         self._side: Transport | None = None
@@ -338,7 +349,7 @@ class Transport:
             store = dist.PrefixStore(f"offbeat/threads/{name.item()}", get_group_store(self.group))
             with self.waiting_for(None):
                 gloo = connect_by_gloo(self.group, store)
-            self._side = type(self)(self.group, self.device, self._dtype, gloo)
+            self._side = type(self)(self.group, self.model_device, self._dtype, gloo)
         return self._side
 
     def close_for_threads(self) -> None:
@@ -351,7 +362,7 @@ class Transport:
         """Run a ``function`` that makes collectives. No other may start until it is finished."""
         assert self._has_host_backend
         exchange = PostedTransfers(self.group, {})
-        exchange.requests = [ThreadRequest(function)]
+        exchange.requests = [ThreadRequest(function, self.model_device)]
         self._posted.append(exchange)
         return exchange
 

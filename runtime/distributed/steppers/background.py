@@ -7,6 +7,7 @@ import time
 import weakref
 from types import FrameType
 
+import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError, OffbeatError
@@ -15,6 +16,7 @@ from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE, START
 from offbeat.runtime.distributed.comm.groups import find_shortest_pause_s
+from offbeat.runtime.distributed.comm.thread_device import select_device_for_thread
 from offbeat.runtime.distributed.reporting.status import MIN_REFRESH_S
 from offbeat.runtime.distributed.steppers.base import RoundStepper, Stepper
 
@@ -42,7 +44,8 @@ class BackgroundThread:
         self._stalled_polls = 0
         self._due_s: dict[str, float] = {}
         self._stopped = threading.Event()
-        arguments = weakref.ref(self), self._stopped, find_shortest_pause_s()
+        device = connection.transport.model_device
+        arguments = weakref.ref(self), self._stopped, find_shortest_pause_s(), device
         self._thread = threading.Thread(target=_run, args=arguments, name="offbeat", daemon=True)
         self._thread.start()
         _running.add(self)
@@ -133,8 +136,13 @@ class BackgroundThread:
 
 
 def _run(
-    reference: "weakref.ref[BackgroundThread]", stopped: threading.Event, shortest_s: float
+    reference: "weakref.ref[BackgroundThread]",
+    stopped: threading.Event,
+    shortest_s: float,
+    device: torch.device,
 ) -> None:
+    # It works on the script's tensors, so a stream of its own would race with the script's kernels.
+    select_device_for_thread(device)
     while not stopped.is_set() and (owner := reference()) is not None:
         pause_s = owner.poll()
         del owner
