@@ -14,14 +14,16 @@ decode the same bytes, so their results are bitwise identical. Three rules are a
 """
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+import typing
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import allocate_like, cast, choose_piece_size, view_as
+from offbeat.algorithms.compression.arrays import DEVICE_CHUNK, allocate_like, cast, view_as
 from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.algorithms.compression.halves import BF16
 from offbeat.algorithms.compression.integers import Integers
@@ -31,6 +33,12 @@ from offbeat.core.state import Stateful
 from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
 
 __all__: list[str] = []
+
+HOST_PIECE = 2**17  # entries at a time: more leave the cache, and fewer need too many calls
+MIN_LOOPED_ENTRIES = 2**13  # a shorter part is decoded for all nodes in one call
+
+# Returns the values of a slice of blocks, given two scratch arrays. It may return the first.
+ReadPiece = Callable[[slice, Any, Any], Any]
 
 
 def can_partition(compressor: Compressor) -> bool:
@@ -44,6 +52,32 @@ def _choose_format(compressor: Compressor | None, dtype: np.dtype, longest: int)
         block = min(compressor.block, max(4, longest + -longest % 4))
         return IntegerRows(dtype, compressor.bits, block)
     return BFloat16Rows(dtype) if isinstance(compressor, BF16) else RowFormat(dtype)
+
+
+def _allocate_scratch(like: Array, shape: tuple[int, int], dtype: np.dtype) -> Any:
+    """Like ``allocate_like``, but a large array starts at a cache line, which NumPy's need not."""
+    if is_tensor(like) or shape[0] * shape[1] < MIN_LOOPED_ENTRIES:
+        return allocate_like(like, shape, dtype)
+    nbytes = shape[0] * shape[1] * dtype.itemsize
+    memory = np.empty(nbytes + 64, np.uint8)
+    start = -memory.ctypes.data % 64
+    return memory[start : start + nbytes].view(dtype).reshape(shape)
+
+
+def _scale_into(target: Any, values: Any, factor: float) -> None:
+    if factor == 1:
+        target[...] = values
+    elif target.dtype == values.dtype:
+        get_namespace(values).multiply(values, factor, out=target)
+    else:
+        target[...] = values * factor
+
+
+def _move_beside(data: Any, like: Array) -> Any:
+    """Return ``data`` as an array if ``like`` is one, and otherwise as a tensor."""
+    if is_tensor(data) == is_tensor(like):
+        return data
+    return to_device(data, like.device) if is_tensor(like) else to_numpy(data)
 
 
 class Partition:
@@ -87,6 +121,7 @@ class Partition:
                 padded += end - start + -size % block
                 start = end
         self._padded = padded
+        self._run_ends = [place.stop for _, place in self._runs]
         self.nbytes = padded // block * self.format.nbytes
         ends = [j * (padded // block) // n * self.format.nbytes for j in range(n + 1)]
         self.parts = [slice(*pair) for pair in pairwise(ends)]
@@ -106,12 +141,20 @@ class Partition:
                 padded[..., place] = values[..., entries]
         return padded.reshape(-1, self.format.block)
 
-    def join_blocks(self, blocks: Array) -> Array:
-        """Invert ``split_blocks`` for one vector."""
-        padded = blocks.reshape(-1)
-        if len(self._runs) <= 1:
-            return padded[: self.d]
-        return get_namespace(padded).concatenate([padded[place] for _, place in self._runs])
+    def list_segments(self, blocks: slice) -> list[tuple[slice, slice]]:
+        """Return each run of the vector's entries in ``blocks``, and its place among theirs."""
+        first, last = blocks.start * self.format.block, blocks.stop * self.format.block
+        segments = []
+        for index in range(bisect_right(self._run_ends, first), len(self._runs)):
+            entries, place = self._runs[index]
+            start, stop = max(first, place.start), min(last, place.stop)
+            if start >= last:
+                break
+            shift = entries.start - place.start
+            segments.append(
+                (slice(start + shift, stop + shift), slice(start - first, stop - first))
+            )
+        return segments
 
 
 class PartReducer(Stateful):
@@ -128,25 +171,31 @@ class PartReducer(Stateful):
         self._place = [partition.n, -1 if node is None else node, partition.nbytes]
         self._errors: dict[str, Any] = {}  # "sender" and "owner", from their first use on
         self._shared: set[str] = set()  # those of them that a copy has too
+        # Whether a mean has overflowed since an error was written, if only a device knows that.
+        self._overflows: dict[str, Any] = {}
 
     def copy(self) -> "PartReducer":
-        """Return a reducer with this state. What either does afterwards leaves the other as it is."""
+        """Return a reducer with this state. Nothing that either does changes the other."""
         self._shared = set(self._errors)
         other = copy.copy(self)
         other._errors, other._shared = dict(self._errors), set(self._errors)
+        other._overflows = dict(self._overflows)
         return other
 
     def change_nodes(self, partition: Partition, node: int) -> "PartReducer":
         """Return a copy for other parts of the same vector, which lacks the error of an owner."""
         other = PartReducer(partition, node)
-        own = self.copy()._errors
-        other._errors = {role: error for role, error in own.items() if role == "sender"}
-        other._shared = set(other._errors)
+        if "sender" in self._errors:
+            other._errors["sender"] = self._errors["sender"]
+            other._shared.add("sender")
+            self._shared.add("sender")
+        if "sender" in self._overflows:
+            other._overflows["sender"] = self._overflows["sender"]
         return other
 
     def clear_errors(self) -> None:
         """Forget what this node has yet to send. What all nodes share stays."""
-        self._errors = {}
+        self._errors, self._shared, self._overflows = {}, set(), {}
 
     def dump_scales(self) -> bytes:
         """Return the state that depends only on the means, for a node that joins."""
@@ -155,11 +204,15 @@ class PartReducer(Stateful):
     def load_scales(self, data: bytes) -> None:
         """Load what another node's ``dump_scales`` has returned, or raise PeerError."""
 
+    @np.errstate(all="ignore")
     def encode(self, values: Array, factor: float = 1.0) -> Array:
         """Return the bytes of ``factor`` times ``values [d]`` or ``[n, d]``.
 
         Exact ones are a view of the values, if the factor is 1.
         """
+        if values.ndim == 1 and not self._format.is_exact:
+            count = self.partition.nbytes // self._format.nbytes
+            return self._encode_pieces(self._read_vector(values, factor), values, count, "sender")
         if factor != 1:
             values = values * factor
         if dtype_of(values) != self._format.dtype:
@@ -169,20 +222,30 @@ class PartReducer(Stateful):
     @np.errstate(all="ignore")
     def average_parts(self, parts: Sequence[NDArray | None]) -> NDArray:
         """Like ``average_part``, given each node's bytes separately. None stands for zeros."""
-        zeros = np.zeros(self.partition.part_bytes[self._place[1]], np.uint8)
-        return to_numpy(
-            self.average_part(np.concatenate([zeros if one is None else one for one in parts]))
-        )
+        node = self._place[1]
+        nbytes = self.partition.nbytes if node < 0 else self.partition.part_bytes[node]
+        by_node = [None if one is None else one.reshape(-1, self._format.nbytes) for one in parts]
+        return self._average_rows(by_node, nbytes // self._format.nbytes)
 
     @np.errstate(all="ignore")
     def average_part(self, received: Array) -> Array:
         """Return the bytes of its part's mean, given that part from each node in turn."""
         if not len(received):
             return received
-        n = self.partition.n
-        by_node = self._decode_blocks(received).reshape(n, -1, self._format.block)
+        n, block = self.partition.n, self._format.block
+        rows = received.reshape(-1, self._format.nbytes)
+        count = len(rows) // n
+        if not is_tensor(rows) and count * block >= MIN_LOOPED_ENTRIES:
+            return self._average_rows(list(rows.reshape(n, count, -1)), count)
+        if self._format.is_exact:
+            blocks = view_as(received, self._format.dtype)
+        else:
+            blocks = allocate_like(rows, (len(rows), block), self._format.dtype)
+            for piece in self._list_pieces(rows, len(rows)):
+                self._format.decode(rows[piece], blocks[piece])
+        by_node = blocks.reshape(n, count, block)
         # NumPy adds in the order of the nodes, except that it adds single numbers pairwise.
-        total = by_node.sum(0) if by_node.shape[1:] != (1, 1) else by_node.cumsum(0)[-1]
+        total = by_node.sum(0) if count * block > 1 else by_node.cumsum(0)[-1]
         total *= 1 / n
         return self._encode_blocks(total, "owner")
 
@@ -190,67 +253,165 @@ class PartReducer(Stateful):
     def decode(self, gathered: Array, out: Any = None) -> Array:
         """Return the mean ``[d]``, given the result of each node's ``average_part`` in turn.
 
-        It is written to ``out``, if there is one.
+        It is written to ``out``, if there is one. If that is on a device, pass the bytes from the
+        host where possible: an owner on the host then need not ask the device about overflows.
         """
-        mean = self.partition.join_blocks(self._decode_blocks(gathered))
-        if self._errors:
-            is_lost = ~get_namespace(mean).isfinite(mean.sum())
-            for role, error in self._errors.items():
-                if is_tensor(error) and is_tensor(is_lost):  # the host does not wait
-                    self._errors[role] = error.masked_fill(is_lost, 0)
-                elif is_lost:
-                    self._errors[role] = get_namespace(error).zeros_like(error)
+        if self._format.is_exact:
+            if out is None:
+                return view_as(gathered, self._format.dtype)
+            out[...] = view_as(_move_beside(gathered, out), self._format.dtype)
+            return typing.cast(Array, out)
+        rows = gathered.reshape(-1, self._format.nbytes)
+        if self._errors and len(rows):
+            self._clear_after_overflow(rows)
         if out is None:
-            return mean
-        out[...] = mean
-        return out
+            out = allocate_like(rows, (self.partition.d,), self._format.dtype)
+        rows = _move_beside(rows, out)
+        pieces = self._list_pieces(rows, len(rows))
+        scratch = self._allocate_piece(rows, len(rows))
+        is_contiguous = out.is_contiguous() if is_tensor(out) else out.flags.c_contiguous
+        can_write = is_contiguous and out.dtype == scratch.dtype
+        for piece in pieces:
+            blocks = scratch[: piece.stop - piece.start]
+            segments = self.partition.list_segments(piece)
+            entries, place = segments[0]
+            if can_write and place.stop == len(blocks) * self._format.block:
+                blocks, segments = out[entries].reshape(blocks.shape), []
+            self._format.decode(rows[piece], blocks)
+            for entries, place in segments:
+                out[entries] = blocks.reshape(-1)[place]
+        return typing.cast(Array, out)
 
     def average_all(self, values: Array) -> Array:
         """Return what all nodes receive for their ``values [n, d]``."""
         return self.decode(self.average_part(self.encode(values)))
 
-    def _iter_pieces(self, blocks: Array) -> Iterator[slice]:
-        count = max(1, choose_piece_size(blocks) // self._format.block)
-        return (slice(first, first + count) for first in range(0, len(blocks), count))
+    def _count_piece_blocks(self, like: Array) -> int:
+        is_on_host = not is_tensor(like) or like.device.type == "cpu"
+        return max(1, (HOST_PIECE if is_on_host else DEVICE_CHUNK) // self._format.block)
 
-    @np.errstate(all="ignore")
+    def _list_pieces(self, like: Array, count: int) -> list[slice]:
+        """Divide ``count`` blocks into pieces of a size that suits the device of ``like``."""
+        size = self._count_piece_blocks(like)
+        return [slice(first, min(first + size, count)) for first in range(0, count, size)]
+
+    def _allocate_piece(self, like: Array, count: int) -> Any:
+        """Return scratch memory for the longest of those pieces."""
+        shape = min(count, self._count_piece_blocks(like)), self._format.block
+        return _allocate_scratch(like, shape, self._format.dtype)
+
+    def _read_vector(self, values: Any, factor: float) -> ReadPiece:
+        """Return a function that reads blocks of ``factor * values``, with their padding."""
+
+        def read_piece(piece: slice, scratch: Any, spare: Any) -> Any:
+            flat = scratch.reshape(-1)
+            segments = self.partition.list_segments(piece)
+            entries, place = segments[0]
+            if place.stop == len(flat) and factor == 1 and values.dtype == flat.dtype:
+                return values[entries].reshape(scratch.shape)
+            for entries, place in segments:
+                _scale_into(flat[place], values[entries], factor)
+                if gap := -place.stop % self._format.block:
+                    flat[place.stop : place.stop + gap] = 0
+            return scratch
+
+        return read_piece
+
+    def _average_rows(self, by_node: Sequence[NDArray | None], count: int) -> NDArray:
+        """Return the bytes of the mean of each node's ``count`` rows, a piece at a time."""
+        present = [rows for rows in by_node if rows is not None]
+        dtype, is_exact = self._format.dtype, self._format.is_exact
+
+        def read_piece(piece: slice, total: NDArray, spare: NDArray) -> NDArray:
+            partial: Any = 0.0
+            for index, rows in enumerate(present):
+                if is_exact:
+                    term = rows[piece].view(dtype)
+                else:
+                    term = spare if index else total
+                    self._format.decode(rows[piece], term)
+                partial = np.add(partial, term, out=total) if index else term
+            if (
+                self._format.block == 1
+            ):  # these formats keep a zero's sign, and NumPy's sum has no -0
+                partial = np.add(partial, 0.0, out=total)
+            return np.multiply(partial, 1 / self.partition.n, out=total)
+
+        like = np.empty(0, np.uint8)
+        if not is_exact:
+            return to_numpy(self._encode_pieces(read_piece, like, count, "owner"))
+        mean = np.empty((count, 1), dtype)
+        for piece in self._list_pieces(like, count):
+            read_piece(piece, mean[piece], like)
+        return mean.reshape(-1).view(np.uint8)
+
     def _encode_blocks(self, blocks: Array, role: str) -> Array:
         if self._format.is_exact:
             return view_as(blocks.reshape(-1), np.uint8)
-        error = self._errors.get(role)
-        if error is None:
-            error = get_namespace(blocks).zeros_like(blocks)
-        elif is_tensor(error) != is_tensor(blocks):  # as after a restore
-            error = to_device(error, blocks.device) if is_tensor(blocks) else to_numpy(error)
-        if role in self._shared:
-            self._shared.remove(role)
-            error = cast(error, self._format.dtype)
-        self._errors[role] = error
-        rows = allocate_like(blocks, (len(blocks), self._format.nbytes), np.uint8)
-        for piece in self._iter_pieces(blocks):
-            values, owed = blocks[piece], error[piece]
-            owed += values
-            sent = owed * (values != 0)
-            self._format.encode(sent, rows[piece])
-            owed -= sent
+        return self._encode_pieces(lambda piece, *_: blocks[piece], blocks, len(blocks), role)
+
+    def _encode_pieces(self, read_piece: ReadPiece, like: Array, count: int, role: str) -> Array:
+        """Return the bytes of ``count`` blocks plus the error of ``role``, and update it."""
+        lib = get_namespace(like)
+        rows = allocate_like(like, (count, self._format.nbytes), np.uint8)
+        if not count:
+            return rows.reshape(-1)
+        old, new = self._open_error(role, like, count)
+        scratches = [self._allocate_piece(like, count) for _ in range(3)]
+        for piece in self._list_pieces(like, count):
+            rounded, spare, masked = [scratch[: piece.stop - piece.start] for scratch in scratches]
+            values = read_piece(piece, rounded, spare)
+            is_sent = values != 0
+            sent = owed = lib.add(old[piece], values, out=new[piece])
+            if is_tensor(is_sent) or not is_sent.all():
+                sent = masked
+                sent[...] = is_sent
+                sent *= owed
+            self._format.encode(sent, rows[piece], rounded, spare)
+            owed -= rounded
+        self._errors[role] = new
+        self._shared.discard(role)
+        self._overflows.pop(role, None)
         return rows.reshape(-1)
 
-    def _decode_blocks(self, data: Array) -> Array:
-        if self._format.is_exact:
-            return view_as(data, self._format.dtype)
-        rows = data.reshape(-1, self._format.nbytes)
-        blocks = allocate_like(rows, (len(rows), self._format.block), self._format.dtype)
-        for piece in self._iter_pieces(blocks):
-            self._format.decode(rows[piece], blocks[piece])
-        return blocks
+    def _open_error(self, role: str, like: Array, count: int) -> tuple[Any, Any]:
+        """Return the error of ``role`` beside ``like``, and the memory for its next value."""
+        shape, dtype = (count, self._format.block), self._format.dtype
+        old, overflow = self._errors.get(role), self._overflows.get(role)
+        if old is None or (overflow is not None and not is_tensor(like) and overflow):
+            new = _allocate_scratch(like, shape, dtype)
+            new[...] = 0
+            return new, new
+        old = _move_beside(old, like)  # as after a restore
+        if overflow is not None and is_tensor(old):
+            fill = old.masked_fill if role in self._shared else old.masked_fill_
+            new = fill(overflow, 0)
+            return new, new
+        return old, _allocate_scratch(like, shape, dtype) if role in self._shared else old
+
+    def _clear_after_overflow(self, rows: Any) -> None:
+        """Clear the errors if ``rows`` are not finite; for a device's rows, at their next use."""
+        size = self._count_piece_blocks(rows) * self._format.block  # has_overflow reads one number
+        overflow = self._format.has_overflow(rows[:size])
+        for first in range(size, len(rows), size):
+            overflow |= self._format.has_overflow(rows[first : first + size])
+        for role, error in list(self._errors.items()):
+            if is_tensor(overflow):
+                self._overflows[role] = overflow | self._overflows.get(role, False)
+            elif overflow:
+                self._errors[role] = get_namespace(error).zeros_like(error)
 
     def state(self) -> dict[str, Any]:
         """Return a copy of the errors, as arrays."""
         errors = {role: np.array(to_numpy(error)) for role, error in self._errors.items()}
+        for role, overflow in self._overflows.items():
+            if overflow:
+                errors[role][...] = 0
         return {"place": np.array(self._place), **errors}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the errors. They are cleared if ``state`` is empty, or of another node or size."""
         errors = {key: np.array(to_numpy(value)) for key, value in state.items()}
         is_own = bool(errors) and errors.pop("place").tolist() == self._place
+        self.clear_errors()
         self._errors = errors if is_own else {}

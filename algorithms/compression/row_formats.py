@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 
 from offbeat.algorithms.compression.absmax import STEPS
-from offbeat.algorithms.compression.arrays import cast, view_as
-from offbeat.core.array_types import Array
+from offbeat.algorithms.compression.arrays import allocate_like, cast, view_as
 from offbeat.core.tensors import get_namespace, is_tensor
 
 __all__: list[str] = []
@@ -22,11 +21,38 @@ INFINITY = 0x7F800000
 BFLOAT16_NAN = 0x7FC0
 
 
-def _widen(upper: Array) -> Array:
-    """Return the float32 values of bfloat16 numbers, which are given as int16."""
-    bits = cast(upper, np.int32)
-    bits <<= 16
-    return view_as(bits, np.float32)
+def _borrow_bits(scratch: Any) -> Any:
+    """Return int32 numbers of the shape of ``scratch``, in its memory if they fit exactly."""
+    if scratch.itemsize == 4:
+        return view_as(scratch, np.int32)
+    return allocate_like(scratch, scratch.shape, np.int32)
+
+
+def clip_integers(numbers: Any, low: int, high: int) -> Any:
+    """Return ``numbers.clip(low, high)``, without the microseconds that NumPy's checks take."""
+    if is_tensor(numbers):
+        return numbers.clip(low, high)
+    return np.minimum(np.maximum(numbers, low), high)
+
+
+def find_row_maxima(blocks: Any) -> Any:
+    """Return the largest of each row of the contiguous integers ``blocks [m, block]``."""
+    if is_tensor(blocks):
+        return blocks.amax(1)
+    starts = np.arange(0, blocks.size, blocks.shape[1])
+    return np.maximum.reduceat(blocks.reshape(-1), starts)  # a third faster than max(1)
+
+
+def spread_rows(numbers: Any, scratch: Any) -> Any:
+    """Return ``numbers [m]`` as an operand for ``[m, block]``, which may use such a ``scratch``.
+
+    NumPy is faster if it repeats them once than if it broadcasts twice along rows this short.
+    """
+    if is_tensor(numbers):
+        return numbers[:, None]
+    spread = _borrow_bits(scratch)
+    spread[...] = numbers[:, None]
+    return spread
 
 
 class RowFormat:
@@ -39,13 +65,17 @@ class RowFormat:
         self.dtype = dtype
         self.nbytes = dtype.itemsize
 
-    def encode(self, blocks: Any, rows: Any) -> None:
-        """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and round them alike in place."""
-        view_as(rows, self.dtype)[...] = blocks
+    def encode(self, blocks: Any, rows: Any, rounded: Any, scratch: Any) -> None:
+        """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and their values to ``rounded``."""
+        view_as(rows, self.dtype)[...] = rounded[...] = blocks
 
     def decode(self, rows: Any, blocks: Any) -> None:
         """Write the values of ``rows [m, nbytes]`` to ``blocks [m, block]``."""
         blocks[...] = view_as(rows, self.dtype)
+
+    def has_overflow(self, rows: Any) -> Any:
+        """Return whether a value of ``rows`` is not finite, as a boolean on their device."""
+        return ~get_namespace(rows).isfinite(view_as(rows, self.dtype)).all()
 
 
 class BFloat16Rows(RowFormat):
@@ -57,18 +87,30 @@ class BFloat16Rows(RowFormat):
         super().__init__(dtype)
         self.nbytes = 2
 
-    def encode(self, blocks: Any, rows: Any) -> None:
+    def encode(self, blocks: Any, rows: Any, rounded: Any, scratch: Any) -> None:
         upper = view_as(rows, np.int16)
         if is_tensor(blocks):
             upper[...] = view_as(blocks.float().bfloat16(), np.int16)
         else:
             bits = blocks.astype(np.float32, copy=False).view(np.int32)
-            upper[...] = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16
+            carried = np.right_shift(bits, 16, out=_borrow_bits(rounded))
+            carried &= 1
+            carried += bits
+            carried += 0x7FFF
+            carried >>= 16
+            upper[...] = carried
             upper[np.isnan(blocks)] = BFLOAT16_NAN  # the carry can turn a NaN into zero
-        self.decode(rows, blocks)
+        self.decode(rows, rounded)
 
     def decode(self, rows: Any, blocks: Any) -> None:
-        blocks[...] = _widen(view_as(rows, np.int16))
+        bits = _borrow_bits(blocks)
+        bits[...] = view_as(rows, np.int16)
+        bits <<= 16
+        if blocks.itemsize != 4:
+            blocks[...] = view_as(bits, np.float32)
+
+    def has_overflow(self, rows: Any) -> Any:
+        return (view_as(rows, np.int16) & MAGNITUDE >> 16).max() >= INFINITY >> 16
 
 
 class IntegerRows(RowFormat):
@@ -85,28 +127,56 @@ class IntegerRows(RowFormat):
         self.bits = bits
         self.block = block
         self.nbytes = block * bits // 8 + 2
+        self.top_level = STEPS[bits]
 
-    def encode(self, blocks: Any, rows: Any) -> None:
-        lib = get_namespace(blocks)
-        single = blocks if self.dtype == np.float32 else cast(blocks, np.float32)
-        # Magnitudes have the order of their bits, in which a NaN is beyond infinity.
-        largest = lib.amax(view_as(single, np.int32) & MAGNITUDE, 1).clip(max=INFINITY)
-        exact = view_as(view_as(largest, np.float32) * (1 / STEPS[self.bits]), np.int32)
-        upper = (exact.clip(min=SMALLEST_NORMAL) + 0xFFFF) >> 16
-        view_as(rows, np.int16)[:, -1] = upper
-        steps = _widen(upper)[:, None]
-        blocks /= steps
-        levels = cast(lib.round(blocks, out=blocks), np.int8)
-        blocks *= steps
-        if self.bits == 4:
-            pairs = view_as(levels + 8, np.int16)
-            levels = cast(pairs | pairs >> 4, np.int8)
-        view_as(rows, np.int8)[:, :-2] = levels
+    def encode(self, blocks: Any, rows: Any, rounded: Any, scratch: Any) -> None:
+        steps = self._choose_steps(self._find_magnitudes(blocks, rounded), 16)
+        view_as(rows, np.int16)[:, -1] = steps >> 16
+        self._write_levels(blocks, spread_rows(steps, scratch), rows, rounded)
 
     def decode(self, rows: Any, blocks: Any) -> None:
+        steps = view_as(spread_rows(self.read_steps(rows), blocks), np.float32)
+        get_namespace(rows).multiply(steps, self.read_levels(rows), out=blocks)
+
+    def has_overflow(self, rows: Any) -> Any:
+        largest = (self.read_steps(rows) & MAGNITUDE).max().reshape(1)
+        return ~get_namespace(rows).isfinite(view_as(largest, np.float32) * self.top_level)[0]
+
+    def read_steps(self, rows: Any) -> Any:
+        """Return the bits of each row's step as a float32, in int32."""
+        return cast(view_as(rows, np.int16)[:, -1], np.int32) << 16
+
+    def read_levels(self, rows: Any) -> Any:
+        """Return the levels ``[m, block]`` as int8, which may be a view of ``rows``."""
+        if self.bits == 8:
+            return view_as(rows, np.int8)[:, :-2]
+        pairs = cast(rows[:, :-2], np.int16)
+        pairs |= pairs * 16
+        pairs &= 0x0F0F
+        levels = view_as(pairs, np.int8)
+        levels -= 8
+        return levels
+
+    def _find_magnitudes(self, blocks: Any, scratch: Any) -> Any:
+        """Return the bits of ``abs(blocks)``. They have its order, with a NaN beyond infinity."""
+        single = blocks if self.dtype == np.float32 else cast(blocks, np.float32)
+        lib = get_namespace(blocks)
+        return lib.bitwise_and(view_as(single, np.int32), MAGNITUDE, out=_borrow_bits(scratch))
+
+    def _choose_steps(self, magnitudes: Any, dropped: int) -> Any:
+        """Return the bits of each block's step, rounded up so that ``dropped`` of them are zero."""
+        largest = view_as(find_row_maxima(magnitudes), np.float32)
+        exact = view_as(largest * (1 / self.top_level), np.int32) & MAGNITUDE
+        return (clip_integers(exact, SMALLEST_NORMAL, INFINITY) + (2**dropped - 1)) & -(2**dropped)
+
+    def _write_levels(self, blocks: Any, steps: Any, rows: Any, rounded: Any) -> None:
+        lib = get_namespace(blocks)
+        steps = view_as(steps, np.float32)
+        lib.divide(blocks, steps, out=rounded)
+        levels = cast((lib.round if is_tensor(blocks) else np.rint)(rounded, out=rounded), np.int8)
+        rounded *= steps
         if self.bits == 4:
-            pairs = cast(rows[:, :-2], np.int16)
-            blocks[...] = view_as((pairs | pairs << 4) & 0x0F0F, np.int8) - 8
-        else:
-            blocks[...] = view_as(rows, np.int8)[:, :-2]
-        blocks *= _widen(view_as(rows, np.int16)[:, -1:])
+            levels += 8
+            levels = view_as(levels, np.int16)
+            levels |= levels >> 4
+        view_as(rows, np.int8)[:, :-2] = levels

@@ -1,5 +1,7 @@
 """The arithmetic of the all-reduce by parts."""
 
+import tracemalloc
+
 import numpy as np
 import pytest
 import torch
@@ -7,7 +9,9 @@ from devices import DEVICES, count_transfers, simulate_named_device  # noqa: F40
 from quantised_reference import PlainMean
 
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.algorithms.compression.partition import Partition, PartReducer
+from offbeat.algorithms.compression.arrays import allocate_like
+from offbeat.algorithms.compression.partition import HOST_PIECE, Partition, PartReducer
+from offbeat.core.tensors import to_numpy
 
 EACH_COMPRESSOR = pytest.mark.parametrize("compressor", ["int8", "int4", "bf16"])
 SIZES = [130, 0, 256, 7, 384, 1]
@@ -125,3 +129,89 @@ def test_only_the_same_node_takes_over_saved_errors(n, node):
     np.testing.assert_array_equal(
         restored.encode(values), continued if (n, node) == (3, 0) else fresh
     )
+
+
+def run_round(nodes, values, factor=1.0, device=None):
+    """Return each node's mean, as the training loop computes it: only bytes leave ``device``."""
+    partition = nodes[0].partition
+    sent = [
+        to_numpy(node.encode(row, factor)).tobytes()
+        for node, row in zip(nodes, values, strict=True)
+    ]
+    received = [np.frombuffer(b"x" + data, np.uint8, offset=1) for data in sent]  # not aligned
+    pairs = zip(nodes, partition.parts, strict=True)
+    gathered = np.concatenate([node.average_parts([r[at] for r in received]) for node, at in pairs])
+    if device is not None:
+        gathered = torch.from_numpy(gathered).to(device)
+    outs = [allocate_like(row, row.shape, partition.format.dtype) for row in values]
+    for node, out in zip(nodes, outs, strict=True):
+        node.decode(gathered, out)
+    return outs
+
+
+@EACH_COMPRESSOR
+@pytest.mark.parametrize("factor", [1.0, 0.3])
+def test_tensors_that_straddle_the_pieces_equal_the_plain_reference(compressor, factor):
+    sizes = [HOST_PIECE - 1, 3, 2 * HOST_PIECE, 5, HOST_PIECE + 77]
+    plain = PlainMean(compressor, sizes)
+    nodes = [make_reducer(compressor, sizes, 3, node=i) for i in range(3)]
+    for values in draw(2, 3, sum(sizes)):
+        values[:, 1000:2000:3] = 0
+        values.flags.writeable = False
+        expected = plain(factor * values)
+        np.testing.assert_array_equal(run_round(nodes, values, factor), [expected] * 3)
+
+
+@pytest.mark.parametrize("compressor", ["identity", "bf16", "int4"])
+@pytest.mark.parametrize("present", [[], [1], [0, 2]])
+def test_a_missing_part_counts_as_zeros(compressor, present):
+    first, second = (make_reducer(compressor, SIZES, 3, node=1) for _ in range(2))
+    part = make_reducer(compressor, SIZES, 3).encode(draw(sum(SIZES)))[first.partition.parts[1]]
+    zeros = np.concatenate([part if i in present else 0 * part for i in range(3)])
+    found = first.average_parts([part if i in present else None for i in range(3)])
+    np.testing.assert_array_equal(found, second.average_part(zeros))
+
+
+@pytest.mark.parametrize("is_original_kept", [False, True])
+def test_a_copy_rolls_a_round_back(is_original_kept):
+    first, cancelled, second = draw(3, 2, sum(SIZES))
+    plain = PlainMean("int4", SIZES)
+    nodes = [make_reducer("int4", SIZES, 2, node=i) for i in range(2)]
+    run_round(nodes, first)
+    plain(first)
+    kept, used = [node.copy() for node in nodes], nodes
+    if is_original_kept:
+        kept, used = used, kept
+    run_round(used, cancelled)
+    run_round(used, np.inf * cancelled)
+    np.testing.assert_array_equal(run_round(kept, second)[0], plain(second))
+
+
+@EACH_COMPRESSOR
+@pytest.mark.parametrize("name", DEVICES)
+def test_an_overflow_on_a_device_clears_the_errors_of_owners_on_the_host(compressor, name):
+    first, second = draw(2, 3, sum(SIZES))
+    first[1, 0] = np.inf
+    nodes = [make_reducer(compressor, SIZES, 3, node=i) for i in range(3)]
+    run_round(nodes, torch.tensor(first).to(name), device=name)
+    assert not any(node.state()[role].any() for node in nodes for role in ("sender", "owner"))
+    gathered = nodes[0].copy().encode(torch.tensor(second[0]).to(name))
+    with count_transfers() as moved:
+        nodes[0].copy().decode(gathered)
+    assert moved.bytes_moved == moved.synchronizations == 0
+    means = run_round(nodes, torch.tensor(second).to(name), device=name)
+    np.testing.assert_array_equal(to_numpy(means[2]), PlainMean(compressor, SIZES)(second))
+
+
+def test_a_round_allocates_little_besides_its_errors():
+    sizes = [1021 * 1021, 1021] * 4
+    values, out = draw(2, sum(sizes))
+    reducer = make_reducer("int4", sizes, 4, node=0)
+    reducer.encode(values)
+    tracemalloc.start()
+    try:
+        reducer.decode(reducer.encode(values, 0.3), out)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 0.3 * values.nbytes  # the bytes are 0.13 of them
