@@ -7,6 +7,7 @@ them on Linux.
 
 import ctypes
 import io
+import math
 import mmap
 import multiprocessing
 import os
@@ -48,6 +49,8 @@ SHORT_TEMP_FOLDER = "/tmp"
 MAX_TEMP_FOLDER_BYTES = 56  # the whole path of a Unix socket has at most 103 bytes on macOS
 MACOS_MAX_OPEN_FILES = 10240  # OPEN_MAX; the hard limit there is "unlimited", but cannot be set
 CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+CGROUP_ROOT = "/sys/fs/cgroup"
+OWN_CGROUPS = "/proc/self/cgroup"
 CPU_INFO = "/proc/cpuinfo"
 VECTOR_INSTRUCTIONS = ("avx512f", "avx2", "avx", "sve", "asimd")  # flags there, the widest first
 PR_SET_PDEATHSIG = 1  # option of prctl(2)
@@ -337,6 +340,33 @@ def read_container_memory_limits() -> list[int]:
         with suppress(OSError, ValueError):  # no such controller, or "max"
             limits.append(int(Path(path).read_bytes()))
     return limits
+
+
+def count_usable_cores() -> int:
+    """Return how many cores this process's affinity mask and its control groups' quotas allow."""
+    has_mask = hasattr(os, "sched_getaffinity")
+    cores = len(os.sched_getaffinity(0)) if has_mask else os.cpu_count() or 1
+    for folder in _list_cgroup_folders("cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError, ValueError):  # the other version's files, or "max"
+                text = b" ".join((folder / name).read_bytes() for name in names)
+                quota, period = map(int, text.split())
+                if quota > 0:
+                    cores = min(cores, math.ceil(quota / period))
+    return cores
+
+
+def _list_cgroup_folders(controller: str) -> list[Path]:
+    """Return the folders of this process's control group and its ancestors, in both versions."""
+    folders = []
+    with suppress(OSError):
+        for line in Path(OWN_CGROUPS).read_text(encoding="utf-8", errors="replace").splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or controller in controllers.split(","):
+                root = Path(CGROUP_ROOT, controller if controllers else "")
+                group = Path(path.lstrip("/"))
+                folders += [root / one for one in (group, *group.parents)]
+    return folders
 
 
 def get_address_space_limit() -> int | None:

@@ -21,7 +21,6 @@ from offbeat.core.logs import Reminder, log_event
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
 from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, Neighbour
 from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
 from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
@@ -115,6 +114,7 @@ class PeerLinks:
             joins=True,
             now_s=time.monotonic(),
             resend_s=sockets.PIECE_S,
+            takes_whole=True,
         )
         with ExitStack() as stack:
             self._wake = stack.enter_context(closing(system.Wakeup()))
@@ -144,7 +144,11 @@ class PeerLinks:
         return self._protocol.bytes_out
 
     def send(self, sends: Iterable[Send]) -> None:
-        """Queue messages, whose arrays are of uint8."""
+        """Queue messages, whose arrays are of uint8.
+
+        A contiguous array is not copied, and must not change until its receiver has it. On a fast
+        link, a message of up to ``wire.WHOLE_BYTES`` is not copied by the receiver either.
+        """
         self._outgoing.extend([(send, self._events_read[send.to]) for send in sends])
         if self._outgoing:
             self._wake.set()
@@ -214,8 +218,7 @@ class PeerLinks:
             self._sockets.send_outbox()
             if protocol.error is not None:
                 raise protocol.error
-            left_s = FEED_S if protocol.held else tick_s - time.monotonic()
-            sockets.wait(self._sockets.router, self._wake, left_s)
+            self._sockets.wait(self._wake, tick_s - time.monotonic())
 
     def _forward_inputs(self, now_s: float) -> None:
         protocol = self._protocol

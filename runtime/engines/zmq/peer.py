@@ -41,7 +41,6 @@ from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settin
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
 from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, DrivenPolicy, StandalonePolicy
 from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.messages import Stage
 from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, Neighbour, get_incarnation
 from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
@@ -350,9 +349,7 @@ class PeerProcess:
                     "its model is not the run's. Start it again where it can reach them."
                 )
             if not self.from_node:
-                due_s = now_s + FEED_S if self.protocol.held else self.protocol.due_s()
-                left_s = min(tick_s, due_s) - time.monotonic()
-                sockets.wait(self.sockets.router, self._wake, left_s)
+                self.sockets.wait(self._wake, min(tick_s, self.protocol.due_s()) - time.monotonic())
 
     def request_poll(self) -> None:
         """Have the node's report read now, and not at the next tick. Any thread may call it."""

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import zmq
 
+from offbeat.core.system import Wakeup
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
 from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
@@ -15,6 +16,7 @@ from offbeat.runtime.engines.zmq.routes.direct import TransportRoute
 from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.host_lookup import HostLookup, find_host_name
+from offbeat.runtime.engines.zmq.transport.io_threads import choose_stream_count
 from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
 
@@ -25,6 +27,9 @@ MAX_REPLIES = 2**16  # read from one DEALER at a time, where few are expected
 
 class PeerSockets(Listener):
     """Listens for neighbours, and connects to each with one socket for data and one for heartbeats.
+
+    The socket for data has as many TCP streams as the neighbour's address specifies. Otherwise it
+    begins with one, and gets more while the link is fast and cores are left to encrypt them.
 
     Args:
         peers: The names and addresses of all nodes.
@@ -46,11 +51,14 @@ class PeerSockets(Listener):
         neighbours: int,
         folder: Path | None,
     ) -> None:
-        super().__init__(liveness, most_bytes, neighbours, folder, peers[me].name)
+        super().__init__(liveness, most_bytes, neighbours, folder, peers[me].name, connects=True)
         self._peers = peers
         self._dealers: dict[tuple[int, bool], zmq.Socket] = {}  # by neighbour and "for heartbeats"
         self._retry_at_s: dict[int, float] = {}  # for neighbours that rejected the key
         self._routes: dict[int, TransportRoute] = {}
+        self._stream_counts: dict[int, int] = {}  # of each neighbour's socket for data
+        self._max_streams: dict[int, int] = {}
+        self._first_stream: dict[int, int] = {}  # numbers the streams to all neighbours in turn
         self._broken: set[int] = set()  # neighbours whose messages in flight may have been lost
         self.lookups: dict[int, HostLookup] = {}  # for neighbours whose endpoints have names
         self._addresses: dict[int, str] = {}  # to which their sockets connect
@@ -62,6 +70,7 @@ class PeerSockets(Listener):
         for j in protocol.neighbours:
             self._routes[j] = make_outgoing_route(self._peers[j].endpoint, self._folder, self._name)
             endpoint = self._routes[j].endpoint
+            self._plan_streams(protocol, j)
             if (name := find_host_name(endpoint)) is not None:
                 sockets.check_port(endpoint)
                 self.lookups[j] = HostLookup(name)
@@ -69,7 +78,7 @@ class PeerSockets(Listener):
             for for_heartbeats in (False, True):
                 dealer = sockets.make_socket(self.context, zmq.DEALER, self._liveness)
                 if not for_heartbeats:
-                    sockets.allow_slow_link(dealer, len(self._routes[j].streams))
+                    sockets.allow_slow_link(dealer, self._max_streams[j])
                 dealer.reconnect_ivl, dealer.reconnect_ivl_max = RECONNECT_MS
                 dealer.linger = linger_ms
                 if self.own is not None and self._folder is not None:
@@ -82,7 +91,16 @@ class PeerSockets(Listener):
                     events = sockets.FAILED | zmq.EVENT_DISCONNECTED
                 self.limiter.watch(dealer, events, (j, for_heartbeats), endpoint if name else "")
                 self._connect(j, for_heartbeats)
-        self.listen(protocol, bind, 0)
+        self.listen(protocol, bind, 0, protocol.takes_whole)
+
+    def _plan_streams(self, protocol: PeerProtocol, j: int) -> None:
+        route = self._routes[j]
+        self._first_stream[j] = sum(self._max_streams.values())
+        self._stream_counts[j] = self._max_streams[j] = len(route.streams)
+        if route.may_add_streams:
+            self._max_streams[j] = choose_stream_count(self.cores, len(protocol.neighbours))
+            if protocol.takes_whole:  # on a long link, the streams share each message's pieces
+                protocol.whole_to.add(j)
 
     def post(self, j: int, for_heartbeats: bool, frames: list[Buffer]) -> bool:
         """Send to neighbour ``j``; return False if its socket cannot take the message now."""
@@ -107,12 +125,17 @@ class PeerSockets(Listener):
 
     def room(self, j: int) -> int:
         """Return how many more messages the connection to neighbour ``j`` can take."""
-        if len(self._routes[j].streams) == 1:
+        if self._max_streams[j] == 1:
             return WINDOW
         posted = any(
             to == j and not for_heartbeats for to, for_heartbeats, _ in self.protocol.outbox
         )
         return int(not posted and sockets.is_writable(self._dealers[j, False]))
+
+    def wait(self, wake: Wakeup, seconds: float) -> None:
+        """After ``send_outbox``, wait for a message, for ``wake``, or for room for a held one."""
+        full = [self._dealers[neighbour.number, False] for neighbour in self.protocol.held]
+        sockets.wait(self.router, wake, seconds, full)
 
     def reconnect(self, j: int, for_heartbeats: bool) -> None:
         """Replace the connection to neighbour ``j``, dropping its queued messages."""
@@ -130,15 +153,35 @@ class PeerSockets(Listener):
         for stream in self._streams(j, for_heartbeats):
             with suppress(zmq.ZMQError):  # ZeroMQ may already have dropped the endpoint
                 self._dealers[j, for_heartbeats].disconnect(stream)
+        if not for_heartbeats:
+            self._stream_counts[j] = len(self._routes[j].streams)
 
     def _connect(self, j: int, for_heartbeats: bool) -> None:
-        for stream in self._streams(j, for_heartbeats):
-            sockets.connect(self._dealers[j, for_heartbeats], stream)
+        self._open_streams(j, for_heartbeats, 0)
         if not for_heartbeats:
             self._broken.add(j)
 
+    def _open_streams(self, j: int, for_heartbeats: bool, first: int) -> None:
+        dealer = self._dealers[j, for_heartbeats]
+        for index, stream in enumerate(self._streams(j, for_heartbeats)[first:], first):
+            # With a core to spare, the heartbeats have a thread that carries no data.
+            number = -1 if for_heartbeats else self._first_stream[j] + index
+            self.threads.assign_outgoing(dealer, number)
+            sockets.connect(dealer, stream)
+
+    def _add_streams(self) -> None:
+        """Add one stream to each fast link.
+
+        The neighbour puts it on the thread with the fewest connections, and would miscount if
+        several came at once.
+        """
+        for j, count in self._stream_counts.items():
+            if count < self._max_streams[j] and self.protocol.neighbours[j].link.is_fast:
+                self._stream_counts[j] += 1
+                self._open_streams(j, False, count)
+
     def _streams(self, j: int, for_heartbeats: bool) -> list[str]:
-        streams = self._routes[j].streams[: 1 if for_heartbeats else None]
+        streams = self._routes[j].list_streams(1 if for_heartbeats else self._stream_counts[j])
         if j not in self.lookups:
             return streams
         ports = [stream.rpartition(":")[2] for stream in streams if j in self._addresses]
@@ -166,6 +209,7 @@ class PeerSockets(Listener):
                 self.protocol.neighbours[j], now_s
             ):
                 lookup.refresh(now_s)  # a machine that returns may have another address
+        self._add_streams()
         for j in [j for j, when_s in self._retry_at_s.items() if now_s >= when_s]:
             del self._retry_at_s[j]
             for for_heartbeats in (False, True):

@@ -37,6 +37,7 @@ from offbeat.runtime.engines.zmq.protocol.worker import MustRestart, WorkerProto
 from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.engines.zmq.transport.io_threads import IoThreads
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.run.prometheus import Exporter
 from offbeat.runtime.run.signals import Abandoned, exit_after_sigterm
@@ -107,7 +108,9 @@ class Worker:
             resend_s=sockets.PIECE_S,
             streams=len(self._route.streams),
         )
-        self._context = zmq.Context()
+        cores = 1 if self.own is None else system.count_usable_cores()
+        self._threads = IoThreads(cores, incoming=0, outgoing=len(self._route.streams))
+        self._context = self._threads.context
         self._leaving = False
         self._computing = False
         self._runner: Runner | None = None
@@ -150,7 +153,8 @@ class Worker:
         return socket
 
     def _connect(self) -> None:
-        for stream in self._route.streams:
+        for index, stream in enumerate(self._route.streams):
+            self._threads.assign_outgoing(self._socket, index)
             sockets.connect(self._socket, stream)
         self._broken = True  # messages in flight may have been lost
 

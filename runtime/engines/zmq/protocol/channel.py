@@ -12,6 +12,8 @@ from typing import Generic, TypeVar
 T = TypeVar("T")  # a sent item
 R = TypeVar("R")  # a received item
 WINDOW = 64  # the most messages in flight, and the most that are buffered out of order
+UNIT_BYTES = 2**20  # a longer message counts as several, for the window and acknowledgements
+WINDOW_BYTES = WINDOW * UNIT_BYTES
 MAX_QUEUED = 2**16  # messages waiting for room in the window
 AHEAD = 1  # messages queued on each stream, if a channel uses several
 FEED_S = 0.005  # between checks for room on such streams
@@ -23,6 +25,8 @@ RATE_MARGIN = 4  # by which a link may become slower than measured
 MAX_TRANSFER_S = 120.0
 TIMED_BYTES = 2**16  # a smaller message shows the latency, and not the rate
 TIMED_ACKNOWLEDGEMENTS = 4
+FAST_BYTES = 2**23  # a channel is fast if it carries these within ``FAST_S``
+FAST_S = 1.0
 
 
 class Full(RuntimeError):
@@ -46,6 +50,10 @@ class ReliableChannel(Generic[T, R]):
         ack_s: How long an acknowledgement may wait for an outgoing message to carry it.
         max_queued: The capacity of the send queue.
         count_bytes: Returns the size of a sent item.
+        window_bytes: No further message is transmitted while this many bytes are in flight.
+
+    Attributes:
+        is_fast: Whether its latest large messages have travelled at 8 MiB per second or more.
 
     >>> a, b = ReliableChannel(resend_s=1.0), ReliableChannel(resend_s=1.0)
     >>> a.send("x")
@@ -66,7 +74,9 @@ class ReliableChannel(Generic[T, R]):
         ack_s: float = 0.05,
         max_queued: int = MAX_QUEUED,
         count_bytes: Callable[[T], int] = lambda item: 0,
+        window_bytes: float = float("inf"),
     ) -> None:
+        self._window_bytes = window_bytes
         self._count_bytes = count_bytes
         self._max_queued = max_queued
         self._initial_timeout_s = resend_s
@@ -74,6 +84,7 @@ class ReliableChannel(Generic[T, R]):
         # Sending
         self._queue: deque[T] = deque()  # not transmitted yet
         self._in_flight: deque[T] = deque()  # transmitted but not acknowledged
+        self._bytes_in_flight = 0
         self._base = 0  # the last sequence number that the other side has acknowledged
         self._timeout_s = resend_s
         self._resend_at_s = 0.0  # when the oldest message in flight is retransmitted
@@ -81,6 +92,9 @@ class ReliableChannel(Generic[T, R]):
         self._recover_until = 0  # the newest message in flight when a loss was detected
         self._advanced_s = 0.0  # since when the oldest message in flight has been the oldest
         self._rates: deque[float] = deque(maxlen=TIMED_ACKNOWLEDGEMENTS)  # in bytes per second
+        self._timed_bytes = 0  # acknowledged since ``is_fast`` was last set
+        self._timed_s = 0.0  # the time that they took
+        self.is_fast = False
         self._counted_s = 0.0  # when ``count_wait`` was last called
         self.waited_s = 0.0  # what it has counted since the last acknowledgement
         # Receiving
@@ -110,7 +124,8 @@ class ReliableChannel(Generic[T, R]):
     @property
     def open(self) -> bool:
         """Whether a message is waiting and the window has room for it."""
-        return bool(self._to_resend or (self._queue and len(self._in_flight) < WINDOW))
+        has_room = len(self._in_flight) < WINDOW and self._bytes_in_flight < self._window_bytes
+        return bool(self._to_resend or (self._queue and has_room))
 
     def send(self, item: T) -> None:
         """Queue ``item``.
@@ -144,12 +159,13 @@ class ReliableChannel(Generic[T, R]):
             self._to_resend = self._to_resend[limit:]
             self.resends += len(due)
         limit = min(WINDOW, len(flight) + limit - len(due))
-        while self._queue and len(flight) < limit:
+        while self._queue and len(flight) < limit and self._bytes_in_flight < self._window_bytes:
             if not flight:
                 self._resend_at_s = now_s + self._timeout_s
                 self._advanced_s = now_s
             item = self._queue.popleft()
             flight.append(item)
+            self._bytes_in_flight += self._count_bytes(item)
             due.append((self._base + len(flight), item))
         if due:
             self._unacknowledged = 0
@@ -196,8 +212,9 @@ class ReliableChannel(Generic[T, R]):
         nbytes = 0
         for _ in range(count):
             nbytes += self._count_bytes(self._in_flight.popleft())
+        self._bytes_in_flight -= nbytes
         if nbytes >= TIMED_BYTES:
-            self._rates.append(nbytes / max(now_s - self._advanced_s, self._ack_s))
+            self._record_transfer(nbytes, now_s - self._advanced_s)
         self._advanced_s, self.waited_s = now_s, 0.0
         if self._base < self._recover_until:
             first = acknowledged + 1
@@ -208,6 +225,14 @@ class ReliableChannel(Generic[T, R]):
         self._base = acknowledged
         self._timeout_s = self._initial_timeout_s
         self._resend_at_s = now_s + self._timeout_s
+
+    def _record_transfer(self, nbytes: int, took_s: float) -> None:
+        self._rates.append(nbytes / max(took_s, self._ack_s))
+        self._timed_bytes += nbytes
+        self._timed_s += took_s
+        if self._timed_bytes >= FAST_BYTES or self._timed_s > FAST_S:
+            self.is_fast = self._timed_bytes * FAST_S >= FAST_BYTES * self._timed_s
+            self._timed_bytes, self._timed_s = 0, 0.0
 
     def count_wait(self, now_s: float, max_gap_s: float) -> None:
         """Note that the other side should be acknowledging now, as a heartbeat of it shows.
@@ -227,11 +252,11 @@ class ReliableChannel(Generic[T, R]):
         transfer_s = sum(map(self._count_bytes, self._in_flight)) / rate
         return self.waited_s > stall_s + min(transfer_s, MAX_TRANSFER_S)
 
-    def receive(self, sequence: int, item: R, now_s: float) -> list[R]:
+    def receive(self, sequence: int, item: R, now_s: float, nbytes: int = 0) -> list[R]:
         """Take an incoming message, and return those that can now be delivered in order."""
         if not self._unacknowledged:
             self._unacknowledged_since_s = now_s
-        self._unacknowledged += 1
+        self._unacknowledged += nbytes // UNIT_BYTES or 1
         ahead = sequence - self.acknowledged
         if ahead == 1:
             self.acknowledged = sequence

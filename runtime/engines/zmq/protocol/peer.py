@@ -53,6 +53,7 @@ from offbeat.core.logs import LogEvent
 from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import (
     WINDOW,
+    WINDOW_BYTES,
     Full,
     ReliableChannel,
     describe_stall,
@@ -133,6 +134,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         joins: Whether the method allows a node to join running ones.
         now_s: The current time.
         resend_s: The retransmission timeout; None derives it from ``liveness``.
+        takes_whole: Whether it accepts large messages that are not in pieces.
 
     Attributes:
         outbox: (neighbour, whether it is a heartbeat, frames) of the messages to send.
@@ -145,6 +147,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         requests: Received requests from non-peers.
         counts: How often each kind of error and event occurred, for the status.
         room: Returns how many messages the connection to a neighbour can take.
+        whole_to: The neighbours that get such messages while their links are fast.
         stall_s: ``Liveness.stall_s``. A transport that does not lose messages sets it.
     """
 
@@ -164,6 +167,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         joins: bool,
         now_s: float,
         resend_s: float | None = None,
+        takes_whole: bool = False,
     ) -> None:
         self.run = run
         self._settings = text
@@ -174,7 +178,9 @@ class PeerProtocol(PacedSender[Neighbour]):
         self._may_join = joins
         self._nonce = nonce
         self._resend_s = resend_s or liveness.resend_s
-        self._reader = wire.Reader(run, kinds)
+        self.takes_whole = takes_whole
+        self.whole_to: set[int] = set()
+        self._reader = wire.Reader(run, kinds, takes_whole)
         self.stage = Stage.WAITING_TO_RESTORE if saved else Stage.WAITING
         self.round = 0
         self._heartbeats_sent = 0
@@ -216,7 +222,10 @@ class PeerProtocol(PacedSender[Neighbour]):
     def _reset_channel(self, neighbour: Neighbour) -> None:
         """Replace the channel to ``neighbour``, and drop its undelivered messages."""
         neighbour.link = ReliableChannel(
-            resend_s=self._resend_s, ack_s=self.liveness.tick_s, count_bytes=wire.Frames.count_bytes
+            resend_s=self._resend_s,
+            ack_s=self.liveness.tick_s,
+            count_bytes=wire.Frames.count_bytes,
+            window_bytes=WINDOW_BYTES,
         )
         neighbour.assembly = Assembly(self._kinds)
         neighbour.hears_me = False
@@ -307,8 +316,10 @@ class PeerProtocol(PacedSender[Neighbour]):
         body = messages.GossipMessage(
             envelope.kind, envelope.number, envelope.serial, len(envelope.items)
         )
+        # On a slow link, a long frame would outlast the timeout of its connection.
+        may_be_whole = neighbour.link.is_fast and envelope.to in self.whole_to
         try:
-            for part in split_message("said", body, arrays):
+            for part in split_message("said", body, arrays, may_be_whole):
                 neighbour.link.send(part)
         except Full:
             fields = {"address": neighbour.name, "why": "full"}
@@ -451,7 +462,8 @@ class PeerProtocol(PacedSender[Neighbour]):
         self._update_link(neighbour, now_s)
 
         neighbour.link.acknowledge(head.acknowledged, now_s)
-        for delivered in neighbour.link.receive(head.sequence, message, now_s):
+        nbytes = sum(array.nbytes for array in message.arrays.values() if array is not None)
+        for delivered in neighbour.link.receive(head.sequence, message, now_s, nbytes):
             try:
                 whole = neighbour.assembly.take(delivered)
                 if whole is not None:

@@ -10,6 +10,10 @@ Arrays of up to ``INLINE_BYTES`` are embedded in the header, since a separate fr
 than a copy. Arrays larger than ``PIECE_BYTES`` follow in messages of kind "piece", which the
 receiver copies into one buffer. That is twice as fast as one long frame, and does not block
 other messages.
+
+Between the machines of ``offbeat launch``, a message of up to ``WHOLE_BYTES`` may instead be sent
+*whole*, with a frame for every array that is not embedded. The receiver tells that from the number
+of frames, and uses them without a copy.
 """
 
 import math
@@ -34,6 +38,7 @@ MAX_STREAMS = 16  # parallel connections of one channel
 MAX_RANK = 4
 INLINE_BYTES = 2**12  # 32 such arrays and a body still fit in a header
 PIECE_BYTES = 2**20
+WHOLE_BYTES = 2**23
 CODED_SLACK = (1.25, 2**16)  # a compressed array may be this factor and these bytes above raw size
 DTYPES = ("<f4", "<f8", "<f2", "bf16", "<i2", "<i4", "<i8", "|u1")
 _NUMPY = {name: np.dtype("<u2" if name == "bf16" else name) for name in DTYPES}
@@ -54,7 +59,7 @@ class Array(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     shape: Annotated[tuple[Counter, ...], Meta(max_length=MAX_RANK)]
     codec: Literal["raw", "coded"]
     nbytes: Counter
-    """The size on the wire. Above ``PIECE_BYTES`` the array is sent in pieces."""
+    """The size on the wire. Above ``PIECE_BYTES`` the array is sent in pieces, unless whole."""
     data: bytearray | None = None
     """The bytes of a small array. Others are in the next frame, or in pieces."""
 
@@ -140,7 +145,10 @@ PIECE = Kind(Piece)
 
 
 def split_message(
-    kind: str, body: Body, arrays: Mapping[str, NDArray | bytes] | None = None
+    kind: str,
+    body: Body,
+    arrays: Mapping[str, NDArray | bytes] | None = None,
+    may_be_whole: bool = False,
 ) -> list[Frames]:
     """Encode a message, and return it followed by the pieces of its large arrays.
 
@@ -148,12 +156,16 @@ def split_message(
         kind: The message kind.
         body: Its fields.
         arrays: Name -> an array, or the bytes of a compressed one.
+        may_be_whole: Whether to use no pieces, if the arrays have at most ``WHOLE_BYTES``.
     """
+    arrays = arrays or {}
+    sizes = (memoryview(value).nbytes for value in arrays.values())
+    frame_bytes = WHOLE_BYTES if may_be_whole and sum(sizes) <= WHOLE_BYTES else PIECE_BYTES
     headers = []
     frames = []
     pieces = []
     inline_bytes = min(INLINE_BYTES, PIECE_BYTES)
-    for name, value in (arrays or {}).items():
+    for name, value in arrays.items():
         if isinstance(value, np.ndarray):
             flat = np.ascontiguousarray(value).data.cast("B")
             dtype: Any = value.dtype.str  # the receiver checks that it is one of DTYPES
@@ -164,7 +176,7 @@ def split_message(
         headers.append(header)
         if flat.nbytes <= inline_bytes:
             header.data = bytearray(flat)
-        elif flat.nbytes <= PIECE_BYTES:
+        elif flat.nbytes <= frame_bytes:
             frames.append(flat)
         else:
             for offset in range(0, flat.nbytes, PIECE_BYTES):
@@ -194,6 +206,7 @@ class Reader:
     Args:
         run: The run's identifier; "" if it is not known yet.
         kinds: The valid messages.
+        takes_whole: Whether it accepts large arrays that are not in pieces.
 
     >>> from offbeat.runtime.engines.zmq.protocol.wire import *
     >>> reader = Reader("", {"piece": PIECE})
@@ -203,8 +216,9 @@ class Reader:
     offbeat.core.errors.BadHeader: the header cannot be read: Expected `array`, got `int`
     """
 
-    def __init__(self, run: str, kinds: Mapping[str, Kind]) -> None:
+    def __init__(self, run: str, kinds: Mapping[str, Kind], takes_whole: bool = False) -> None:
         self.run = run
+        self._takes_whole = takes_whole
         self.kinds = {**kinds, "piece": PIECE}
         self._bodies = {
             name: msgspec.msgpack.Decoder(kind.body) for name, kind in self.kinds.items()
@@ -241,7 +255,8 @@ class Reader:
             if not self._in_pieces:
                 raise BadArray("no array of this run is large enough to come in pieces")
             return Received(head, body, {}, [], part)
-        arrays, missing = _decode_arrays(head, kind.arrays, rest)
+        frame_bytes = WHOLE_BYTES if self._takes_whole and _is_whole(head, rest) else PIECE_BYTES
+        arrays, missing = _decode_arrays(head, kind.arrays, rest, frame_bytes)
         return Received(head, body, arrays, missing)
 
 
@@ -266,8 +281,13 @@ def _describe_versions(theirs: int) -> str:
     return f"it uses version {theirs} of the protocol, but this side uses version {VERSION}"
 
 
+def _is_whole(head: Header, frames: Sequence[Buffer]) -> bool:
+    sizes = [header.nbytes for header in head.arrays if header.data is None]
+    return len(sizes) == len(frames) and sum(sizes) <= WHOLE_BYTES
+
+
 def _decode_arrays(
-    head: Header, specs: Mapping[str, ArraySpec], frames: Sequence[Buffer]
+    head: Header, specs: Mapping[str, ArraySpec], frames: Sequence[Buffer], frame_bytes: int
 ) -> tuple[dict[str, NDArray | None], list[Array]]:
     """Return views of a message's arrays by name, and the headers of those still to come."""
     by_name: dict[str, NDArray | None] = {}
@@ -278,7 +298,7 @@ def _decode_arrays(
         if spec is None or header.name in by_name:
             raise BadArray(f'{head.kind} has no array "{header.name}", or has it twice')
         check(header, spec, head.kind)
-        if header.nbytes > PIECE_BYTES:
+        if header.nbytes > frame_bytes:
             by_name[header.name] = None
             missing.append(header)
             continue

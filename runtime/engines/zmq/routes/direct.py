@@ -45,14 +45,23 @@ class TransportRoute:
         return self._plain
 
     @property
-    def streams(self) -> list[str]:
-        """One endpoint per stream, spelled differently because ZeroMQ ignores duplicates.
+    def may_add_streams(self) -> bool:
+        """Whether it is a direct TCP route whose address does not specify the streams."""
+        return self.address.startswith("tcp://") and not self._suffix
 
-        >>> TransportRoute("tcp://host:5555?streams=3").streams
+    @property
+    def streams(self) -> list[str]:
+        """One endpoint for each stream that the address specifies."""
+        return self.list_streams(self._count)
+
+    def list_streams(self, count: int) -> list[str]:
+        """Return ``count`` endpoints, spelled differently because ZeroMQ ignores duplicates.
+
+        >>> TransportRoute("tcp://host:5555").list_streams(3)
         ['tcp://host:5555', 'tcp://host:05555', 'tcp://host:005555']
         """
         host, colon, port = self.endpoint.rpartition(":")
-        return [f"{host}{colon}{'0' * k}{port}" for k in range(self._count)]
+        return [f"{host}{colon}{'0' * k}{port}" for k in range(count)]
 
     def open(self, endpoint: str, claim: RunLock, suspect_after_s: float) -> str:
         """Route traffic to this process, which listens at ``endpoint``.

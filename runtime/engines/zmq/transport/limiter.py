@@ -37,7 +37,8 @@ POLL_INTERVAL_S = 0.1
 ALERT_POLL_INTERVAL_S = 0.01  # while data is unread or a connection is new
 POLL_COST_FACTOR = 50  # the interval is at least this many times the CPU time of one poll
 MAX_POLL_INTERVAL_S = 1.0
-ALERT_BYTES = 2**16  # unread bytes that shorten the interval
+ALERT_BYTES = 2**16  # unread bytes that shorten the interval, at least
+ALERT_DIVISOR = 4  # or those that one node may have in flight, divided by this
 RESEND_ALLOWANCE = 16  # retransmissions that pile up at a process that is busy for hours
 MAX_LARGE_ARRAYS = 4  # full-size arrays in one message
 EXTRA_BYTES = 2 * wire.MAX_HEADER  # allowance for a node's rare messages, such as its hello
@@ -171,6 +172,8 @@ class ConnectionLimiter:
         self._max_unread = needs + EXTRA_BYTES  # unread bytes of one connection
         # The total includes closed connections.
         self._max_total_unread = nodes * needs + 2 * EXTRA_BYTES
+        # A correct node has a part of a message unread all the time.
+        self._alert_bytes = max(ALERT_BYTES, needs // ALERT_DIVISOR)
         self._rate = HEARTBEAT_BYTES / min(heartbeat_s, DEFAULT_HEARTBEAT_S)
         self._encryption_bytes = 33 if keyed else 0  # encryption overhead per frame, in bytes
         free_files = system.raise_open_file_limit() - system.count_open_files()
@@ -366,7 +369,7 @@ class ConnectionLimiter:
                 self._poll()
             took_s = time.thread_time() - before_s
             now_s = time.monotonic()
-            alert = now_s < self._alert_until_s or self._total_unread > ALERT_BYTES
+            alert = now_s < self._alert_until_s or self._total_unread > self._alert_bytes
             interval_s = ALERT_POLL_INTERVAL_S if alert else POLL_INTERVAL_S
             due_s = now_s + min(MAX_POLL_INTERVAL_S, max(interval_s, POLL_COST_FACTOR * took_s))
 

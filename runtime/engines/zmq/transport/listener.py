@@ -11,8 +11,9 @@ from typing import Any, Protocol
 import zmq
 
 from offbeat.core.logs import LogEvent, RateLimitedLogger
-from offbeat.runtime.engines.zmq.protocol.wire import Buffer
+from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS, Buffer
 from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.engines.zmq.transport.io_threads import IoThreads, count_cipher_cores
 from offbeat.runtime.engines.zmq.transport.limiter import ConnectionLimiter
 from offbeat.runtime.experiment.engines import Liveness
 
@@ -44,18 +45,28 @@ class Listener:
         members: How many processes are expected to connect.
         folder: The folder of keys, or None.
         name: The name of this process's key.
+        connects: Whether this process also connects to its members.
     """
 
     protocol: Receiver
 
     def __init__(
-        self, liveness: Liveness, most_bytes: int, members: int, folder: Path | None, name: str
+        self,
+        liveness: Liveness,
+        most_bytes: int,
+        members: int,
+        folder: Path | None,
+        name: str,
+        connects: bool = False,
     ) -> None:
         self._liveness = liveness
         self._folder = folder
         self._name = name
-        self.context = zmq.Context()
         keyed = folder is not None
+        self.cores = count_cipher_cores(keyed, most_bytes)
+        streams = members * MAX_STREAMS
+        self.threads = IoThreads(self.cores, streams, streams if connects else 0)
+        self.context = self.threads.context
         self.limiter = ConnectionLimiter(
             self.context, most_bytes, members, liveness.heartbeat_s, keyed=keyed
         )
@@ -67,8 +78,10 @@ class Listener:
         """This process's keys."""
         return None if self._folder is None else keys.identity(self._folder, self._name)
 
-    def listen(self, protocol: Receiver, bind: str, events: int) -> None:
+    def listen(self, protocol: Receiver, bind: str, events: int, takes_whole: bool = False) -> None:
         """Bind the socket for ``protocol``, and have the limiter report the monitor ``events``.
+
+        With ``takes_whole``, it accepts large messages that are not in pieces.
 
         Raises:
             ConfigError: The address is unavailable.
@@ -77,6 +90,9 @@ class Listener:
         self.protocol = protocol
         self.router = sockets.make_socket(self.context, zmq.ROUTER, self._liveness)
         sockets.allow_slow_link(self.router)
+        if takes_whole:
+            sockets.allow_whole_messages(self.router)
+        self.threads.assign_incoming(self.router)
         if self.own is not None and self._folder is not None:
             self.authenticator = keys.Authenticator(self.context, self._folder)
             keys.as_server(self.router, self.own)

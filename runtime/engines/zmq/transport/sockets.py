@@ -84,6 +84,11 @@ def allow_slow_link(socket: zmq.Socket, streams: int = 1) -> None:
     socket.heartbeat_timeout = socket.heartbeat_ttl = round(1000 * PIECE_S)
 
 
+def allow_whole_messages(socket: zmq.Socket) -> None:
+    """Let the socket receive the frames of large messages that are not in pieces."""
+    socket.maxmsgsize = wire.WHOLE_BYTES + 2**16
+
+
 def limit_kernel_queue(descriptor: int) -> None:
     """Limit the unsent bytes that the kernel accepts for one stream.
 
@@ -218,11 +223,17 @@ def receive(socket: zmq.Socket, wait: bool = False) -> list[zmq.Frame] | None:
     return frames
 
 
-def wait(socket: zmq.Socket, wake: system.Wakeup, seconds: float) -> None:
-    """Wait for a message on ``socket`` or until ``wake`` is set."""
+def wait(
+    socket: zmq.Socket, wake: system.Wakeup, seconds: float, full: Sequence[zmq.Socket] = ()
+) -> None:
+    """Wait for a message on ``socket``, until ``wake`` is set, or for room on one of ``full``.
+
+    The last call on each of ``full`` must have been an ``is_writable`` that returned False.
+    """
     if seconds <= 0 or int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
         return  # the descriptor is edge-triggered, so EVENTS has to be checked first
-    if wake.fileno() in system.wait_until_readable([socket.fileno(), wake.fileno()], seconds):
+    descriptors = [one.fileno() for one in (socket, wake, *full)]
+    if wake.fileno() in system.wait_until_readable(descriptors, seconds):
         wake.clear()
 
 
