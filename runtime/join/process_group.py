@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from offbeat.core.errors import ComputeError, OffbeatError, is_raised_by_script
+from offbeat.core.interfaces import follow_nccl_interface
 from offbeat.runtime.compute.source import log
 
 if TYPE_CHECKING:
@@ -57,7 +58,9 @@ def _acquire_groups(group: ProcessGroup) -> _OwnGroups:
     else:
         ranks = dist.get_process_group_ranks(group)
         new_group = partial(dist.new_group, ranks, backend="gloo", use_local_synchronization=True)
-        own = _OwnGroups(new_group(timeout=timedelta(seconds=MEET_S)), new_group(timeout=FOREVER))
+        with follow_nccl_interface():
+            heartbeat = new_group(timeout=timedelta(seconds=MEET_S))
+            own = _OwnGroups(heartbeat, new_group(timeout=FOREVER))
     _OWN_GROUPS[group] = own
     return own
 

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError
+from offbeat.core.interfaces import follow_nccl_interface
 from offbeat.runtime.distributed.torch_internals import get_backends, get_group_store, get_timeout
 
 log = logging.getLogger("offbeat")
@@ -62,7 +63,8 @@ def open_host_group() -> dist.ProcessGroup:
     """Return a gloo group of all ranks, which is not the user's. Every rank must call it."""
     world = dist.group.WORLD
     if world not in _host_groups:
-        _host_groups[world] = dist.new_group(backend="gloo", timeout=find_timeout(world))
+        with follow_nccl_interface():
+            _host_groups[world] = dist.new_group(backend="gloo", timeout=find_timeout(world))
     return _host_groups[world]
 
 
@@ -74,7 +76,8 @@ def borrow_group(members: list[list[int]], like: dist.ProcessGroup) -> dist.Proc
     """
     settings = get_group_settings(like)
     spare = _spare_groups.setdefault(dist.group.WORLD, {}).setdefault(repr((members, settings)), [])
-    group = spare.pop() if spare else dist.new_subgroups_by_enumeration(members, **settings)[0]
+    with follow_nccl_interface():
+        group = spare.pop() if spare else dist.new_subgroups_by_enumeration(members, **settings)[0]
     _borrowed[group] = spare
     return group
 
@@ -111,7 +114,8 @@ def connect_by_gloo(group: dist.ProcessGroup, store: dist.Store) -> dist.Process
 
 def connect_ranks(ranks: list[int], store: dist.Store, timeout: timedelta) -> dist.ProcessGroupGloo:
     """Like ``connect_by_gloo``, for ranks that need not be a process group."""
-    gloo = dist.ProcessGroupGloo(store, ranks.index(dist.get_rank()), len(ranks), timeout)
+    with follow_nccl_interface():
+        gloo = dist.ProcessGroupGloo(store, ranks.index(dist.get_rank()), len(ranks), timeout)
     _connections.append(gloo)
     return gloo
 
