@@ -1,5 +1,6 @@
 """Size limits of settings, and memory estimates that are checked before anything is allocated."""
 
+import os
 from collections.abc import Mapping
 
 import psutil
@@ -39,14 +40,15 @@ def check_memory(setting: str, what: str, nbytes: int) -> None:
         nbytes: A lower bound of the memory needed, so that nothing that fits is refused.
     """
     if nbytes > SMALL_BYTES and nbytes > (limit := find_memory_limit()):
+        larger = "raise Slurm's --mem" if "SLURM_JOB_ID" in os.environ else "use a larger machine"
         raise ConfigError(
             f"{setting}: {what} need at least {nbytes / 1e9:,.1f} GB of memory, but this process "
-            f"can use {limit / 1e9:,.1f} GB. Reduce the size, or use a larger machine."
+            f"can use {limit / 1e9:,.1f} GB. Reduce the size, or {larger}."
         )
 
 
 def find_memory_limit() -> int:
-    """Return the smallest of the machine's, the container's and the process's limit, in bytes."""
+    """Return the smallest of the limits of the machine, container, job and process, in bytes."""
     swap = psutil.swap_memory().total
     limits = [psutil.virtual_memory().total + swap]
     limits += [limit + swap for limit in system.read_container_memory_limits()]

@@ -27,7 +27,7 @@ from contextlib import ExitStack, suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 from offbeat.core.errors import ConfigError
 
@@ -48,9 +48,10 @@ PARENT_POLL_S = 0.2  # between two checks of the parent process, where the kerne
 SHORT_TEMP_FOLDER = "/tmp"
 MAX_TEMP_FOLDER_BYTES = 56  # the whole path of a Unix socket has at most 103 bytes on macOS
 MACOS_MAX_OPEN_FILES = 10240  # OPEN_MAX; the hard limit there is "unlimited", but cannot be set
-CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 CGROUP_ROOT = "/sys/fs/cgroup"
 OWN_CGROUPS = "/proc/self/cgroup"
+MOUNTS = "/proc/self/mountinfo"
+UNLIMITED_BYTES = 2**60  # version 1 of cgroups shows no limit as a larger number
 CPU_INFO = "/proc/cpuinfo"
 VECTOR_INSTRUCTIONS = ("avx512f", "avx2", "avx", "sve", "asimd")  # flags there, the widest first
 PR_SET_PDEATHSIG = 1  # option of prctl(2)
@@ -333,12 +334,39 @@ def describe_processor() -> str:
     return f"{name} ({', '.join([platform.machine(), *widest])})"
 
 
+class MemoryLimit(NamedTuple):
+    """A limit on a group of processes, and the bytes that they use and the kernel cannot drop."""
+
+    total: int
+    used: int
+
+
 def read_container_memory_limits() -> list[int]:
-    """Return the memory limits of this process's control group, in bytes; there may be none."""
-    limits = []
-    for path in CGROUP_LIMITS:
-        with suppress(OSError, ValueError):  # no such controller, or "max"
-            limits.append(int(Path(path).read_bytes()))
+    """Return the limits of this process's control groups and Slurm job, in bytes, if it has any."""
+    return [limit.total for limit in _list_memory_limits()]
+
+
+def find_free_memory() -> int:
+    """Return the bytes of host memory that this process can still get, at most."""
+    import psutil
+
+    free = [max(limit.total - limit.used, 0) for limit in _list_memory_limits()]
+    return min([psutil.virtual_memory().available, *free])
+
+
+def _list_memory_limits() -> list[MemoryLimit]:
+    by_folder = {
+        folder: one for folder in _list_memory_cgroups() if (one := _read_cgroup_limit(folder))
+    }
+    limits = list(by_folder.values())
+    if granted := _read_slurm_grant():
+        # A site may let a job's group exceed what Slurm has granted.
+        is_enforced = any(
+            folder.name.startswith("job_") or one.total <= granted
+            for folder, one in by_folder.items()
+        )
+        if not is_enforced:
+            limits.append(MemoryLimit(granted, _measure_slurm_step()))
     return limits
 
 
@@ -367,6 +395,82 @@ def _list_cgroup_folders(controller: str) -> list[Path]:
                 group = Path(path.lstrip("/"))
                 folders += [root / one for one in (group, *group.parents)]
     return folders
+
+
+def _read_lines(path: str | Path) -> list[str]:
+    """Return the lines of one of the kernel's files; none if this system lacks it."""
+    try:
+        return Path(path).read_text(encoding="utf-8", errors="replace").splitlines()
+    except OSError:
+        return []
+
+
+def _list_memory_cgroups() -> list[Path]:
+    """Return the folders of this process's memory control group and of its visible ancestors."""
+    own = {}  # by type of file system
+    for line in _read_lines(OWN_CGROUPS):
+        _, controllers, path = line.split(":", 2)
+        if not controllers or "memory" in controllers.split(","):
+            own["cgroup" if controllers else "cgroup2"] = Path(path)
+    folders = []
+    for line in _read_lines(MOUNTS):
+        fields = [field.replace(r"\040", " ") for field in line.split(" ")]
+        root, top, kind, options = fields[3], Path(fields[4]), fields[-3], fields[-1].split(",")
+        if kind in own and (kind == "cgroup2" or "memory" in options):
+            # A container has only its own part of the tree mounted.
+            is_inside = own[kind].is_relative_to(root) and ".." not in own[kind].parts
+            inner = own[kind].relative_to(root) if is_inside else Path()
+            folders += [top / one for one in (inner, *inner.parents)]
+    return folders
+
+
+def _read_cgroup_limit(folder: Path) -> MemoryLimit | None:
+    """Return a control group's limit, of either version. Cached files do not count as used."""
+
+    def read_number(*names: str) -> int | None:
+        words = [line for name in names for line in _read_lines(folder / name)]
+        return next((int(word) for word in words if word.isdigit()), None)  # it may be "max"
+
+    total = read_number("memory.max", "memory.limit_in_bytes")
+    if total is None:
+        return None
+    pairs = (line.partition(" ") for line in _read_lines(folder / "memory.stat"))
+    counts = {key: int(value) for key, _, value in pairs if value.isdigit()}
+    total = min(total, counts.get("hierarchical_memory_limit", total))  # of hidden ancestors too
+    if total >= UNLIMITED_BYTES:
+        return None
+    cached = sum(
+        counts.get(f"total_{key}", counts.get(key, 0)) for key in ("active_file", "inactive_file")
+    )
+    used = read_number("memory.current", "memory.usage_in_bytes") or 0
+    return MemoryLimit(total, max(used - cached, 0))
+
+
+def _read_slurm_grant() -> int:
+    """Return the bytes that Slurm has granted the job on this machine; 0 for all, or no job."""
+
+    def read_number(name: str) -> int:
+        value = os.environ.get(f"SLURM_{name}", "")
+        return int(value) if value.isdecimal() else 0
+
+    per_unit = [
+        read_number(f"MEM_PER_{unit}") * read_number(f"{unit}S_ON_NODE") for unit in ("CPU", "GPU")
+    ]
+    return 2**20 * max(read_number("MEM_PER_NODE"), *per_unit)
+
+
+def _measure_slurm_step() -> int:
+    """Return the resident bytes of the processes of this job step, as Slurm's accounting does."""
+    import psutil
+
+    top = psutil.Process()
+    with suppress(psutil.Error):
+        top = next((one for one in top.parents() if one.name() == "slurmstepd"), top)
+    used = 0
+    for process in (top, *top.children(recursive=True)):
+        with suppress(psutil.Error):  # it has ended, or belongs to another user
+            used += process.memory_info().rss
+    return used
 
 
 def get_address_space_limit() -> int | None:

@@ -27,6 +27,7 @@ from zmq.auth import load_certificate
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.deprecation import accepts_old_arguments, old_names
 from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.system import read_container_memory_limits
 from offbeat.deploy.plan import SERVER, as_run
 from offbeat.deploy.resources import MARGIN
 from offbeat.runtime.cli.launch import check_machines
@@ -283,7 +284,7 @@ def _check_memory(notes: Found, experiment: Experiment, nodes: int, serves: bool
     else:
         needed = nodes * estimate_experiment_memory(experiment, "worker")
         needed += estimate_experiment_memory(experiment, "server") if serves else 0
-    total = psutil.virtual_memory().total
+    total = min([psutil.virtual_memory().total, *read_container_memory_limits()])
     text = f"its nodes need about {needed / 2**30:,.1f} of {total / 2**30:,.1f} GiB, without data"
     fix = "give this host fewer slots, or use one with more memory"
     if needed > MARGIN * total:
