@@ -62,7 +62,7 @@ def _make_stepper(
         if not backend.spans_replicas:
             remote = RoundAverager(setup.parameters, optimizers, position, divider, False)
             rounds = backend.open_rounds(remote)
-            rounds.use_updates(remote.connect(rounds, setup.method.compressor))
+            rounds.use_updates(remote.connect(rounds, setup))
         return AllReduceStepper(setup, connection, optimizers, divider, remote)
     if setup.takes_gradients:
         return GradientGossipStepper(setup, connection, optimizers, optimizer)

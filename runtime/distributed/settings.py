@@ -2,12 +2,13 @@
 
 import hashlib
 import logging
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch import nn
-from torch.optim import LBFGS, Optimizer, SparseAdam
+from torch.optim import LBFGS, SGD, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
@@ -30,6 +31,7 @@ from offbeat.runtime.experiment.training import (
     has_outer_rounds,
     is_all_reduce_sgd,
 )
+from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 from offbeat.topologies import TOPOLOGIES, Topology
@@ -60,6 +62,7 @@ class Setup(NamedTuple):
         transfers_on_host: Whether the rounds have gloo connections of their own, on which a thread
             can take part in them.
         is_balanced: Whether a step's micro-batches are divided among the ranks by their speeds.
+        is_adaptive: Whether an optimiser may give small gradients steps as large as the others'.
     """
 
     parameters: LoopParameters
@@ -67,6 +70,7 @@ class Setup(NamedTuple):
     settings: dict[str, Any]
     transfers_on_host: bool = False
     is_balanced: bool = False
+    is_adaptive: bool = False
 
     @property
     def method(self) -> Gossip:
@@ -88,6 +92,16 @@ class Setup(NamedTuple):
         """Whether the method is "allreduce", whose backward passes communicate."""
         method = self.method
         return is_all_reduce_sgd(method) and method.is_plain_sgd and method.optimizer_use == "mean"
+
+    def describe_gradients(self, shapes: Sequence[Sequence[int]], is_compressed: bool) -> Layout:
+        """Return how gradients of tensors with these ``shapes`` are sent, from where they are."""
+        device = self.parameters.device
+        return Layout(
+            self.method.compressor if is_compressed else None,
+            [math.prod(shape) for shape in shapes],
+            None if device.type == "cpu" else device,
+            self.is_adaptive,
+        )
 
     @property
     def has_late_gradients(self) -> bool:
@@ -174,12 +188,24 @@ def make_setup(
         for text in filter(None, [*notes, *graph_notes, *method.list_mode_warnings(False)]):
             log.warning("%s", text)
     settings = describe_settings(network, parameters, optimizer, local_steps)
-    setup = Setup(parameters, network, settings, is_balanced=options.balance is not None)
+    setup = Setup(
+        parameters,
+        network,
+        settings,
+        is_balanced=options.balance is not None,
+        is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
+    )
     _check_outer_options(setup, options)
     _check_balance(setup, options.balance)
     if options.fragments > 1:  # else the settings are those of earlier releases' states
         settings["fragments"] = options.fragments
     return setup
+
+
+def _is_plain_sgd(optimizer: Optimizer, parameters: LoopParameters) -> bool:
+    """Return whether torch's SGD has all ``parameters``, so that no other optimiser follows."""
+    count = sum(p.requires_grad for group in optimizer.param_groups for p in group["params"])
+    return type(optimizer) is SGD and count == len(parameters.trainable)
 
 
 def _check_balance(setup: Setup, balance: object) -> None:

@@ -11,6 +11,7 @@ from collections import defaultdict, deque
 from copy import deepcopy
 from types import SimpleNamespace
 
+import numpy as np
 import torch
 
 from offbeat.runtime.engines.zmq.links import LinkEvent
@@ -165,7 +166,8 @@ class Gloo:
 
     def run_round(self, layout, values, own, edits):
         simulation, parts = self._simulation, self._rounds[next(self._numbers)]
-        parts[self._index] = deepcopy((values, own, edits))
+        vector = None if values is None else np.multiply(*values.read(slice(None)))
+        parts[self._index] = deepcopy((vector, own, edits))
         simulation.wait_until(lambda: len(parts) == self._size)
         simulation.sleep(self._transfer_s * simulation.random.uniform(0.5, 1.5))
         vectors, notes, edited = zip(*(parts[index] for index in range(self._size)), strict=True)

@@ -14,7 +14,7 @@ from offbeat.core.errors import ComputeError, ConfigError, Diverged
 from offbeat.runtime.distributed.checks.collectives import unobserved
 from offbeat.runtime.distributed.comm.exchange_tracker import ExchangeTracker
 from offbeat.runtime.distributed.comm.groups import open_store
-from offbeat.runtime.distributed.comm.ranks import Ranks, find_island
+from offbeat.runtime.distributed.comm.ranks import Ranks, find_island, find_replicating_group
 from offbeat.runtime.distributed.comm.transport import Transport
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.reporting.status import StatusBoard
@@ -29,6 +29,7 @@ class GroupConnection:
         ranks: Those that are the nodes: one of each island.
         all_ranks: The ranks of all nodes.
         island: Those that hold this rank's model with it.
+        island_transport: Connects those, if they all have the whole model and the same gradient.
         store: Keys that ``all_ranks`` share.
         thread_store: The same keys, for requests that are made beside the script.
         counts: The "bytes" that this rank has sent in training, among the node's other counters.
@@ -41,6 +42,9 @@ class GroupConnection:
         names = dict(ranks.gather_with_islands((dist.get_rank(), secrets.token_hex(8))))
         self.all_ranks = sorted(names)
         self.island = find_island(parameters.module)
+        self.island_transport = None
+        if (group := find_replicating_group(parameters.module)) is not None:
+            self.island_transport = Transport(group, parameters.device, parameters.dtype)
         prefix = f"offbeat/{names[self.all_ranks[0]]}"
         self.store = open_store(prefix)
         self.thread_store = open_store(prefix, for_threads=True)

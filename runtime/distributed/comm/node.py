@@ -40,8 +40,7 @@ class DistributedNode(SynchronousNode):
         self._in_flight: dict[tuple[int, str], PostedTransfers] = {}  # by round and part, as posted
         self._by_parts: PartitionedMean | None = None  # unless a transfer has it
         if network.partition is not None and not network.report_fields:
-            sizes = network.partition.sizes
-            self._by_parts = PartitionedMean(transport, self.method.compressor, sizes)
+            self._by_parts = PartitionedMean(transport, network.partition)
         self.is_contribution_mean = False
         """Whether the caller's gradients, which the method all-reduces, are means already."""
 

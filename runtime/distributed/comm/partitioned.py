@@ -2,22 +2,28 @@
 
 A vector is encoded and decoded on its own device, and the parts are added where they arrive. On the
 host NumPy computes, whose calls are cheaper.
+
+The k ranks of an island that DistributedDataParallel joins all have the same vector. So each sends
+only a k-th of it to the other islands, and they put the mean together among themselves.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+import copy
+from collections import deque
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
+from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
 from offbeat.runtime.distributed.comm.transport import PostedTransfers, Transport
+from offbeat.runtime.gossip.node.buckets import StagingBuffer, upload_bytes, view_on_host
 
 if TYPE_CHECKING:
-    from offbeat.algorithms.compression.partition import PartReducer
+    from offbeat.algorithms.compression.partition import Partition
 
 
 def _move(data: Array, device: torch.device) -> Array:
@@ -31,62 +37,113 @@ def _as_tensor(data: Array) -> Tensor:
     return data if is_tensor(data) else torch.from_numpy(data)
 
 
+def count_owners(transport: Transport, island: Transport | None) -> int:
+    """Return the number of parts that a ``PartitionedMean`` with these arguments needs."""
+    return len(transport.ranks) * (1 if island is None else len(island.ranks))
+
+
 class PartitionedMean:
     """Averages a series of vectors over the ranks, with error feedback.
 
     Args:
         transport: Connects the ranks.
-        compressor: "identity", "bf16", "int8" or "int4".
-        sizes: The lengths of the tensors in a vector. Pass them for a model, so that a block never
-            has entries of two. By default a vector is one tensor.
+        partition: The blocks of a vector, in ``count_owners`` parts.
+        island: Connects the ranks that have the same vectors as this one, if there are any.
 
     Attributes:
+        reducer: The arithmetic, and the errors.
+        shares: The bytes that each rank of the island exchanges.
+        part_bytes: The lengths of the parts in this rank's share.
         last_bytes: What this rank has sent for the last vector.
     """
 
     def __init__(
-        self, transport: Transport, compressor: Compressor, sizes: Sequence[int] | None = None
+        self, transport: Transport, partition: "Partition", island: Transport | None = None
     ) -> None:
-        self._transport = transport
-        self._compressor = compressor
-        self._sizes = sizes
-        self._reducer: PartReducer | None = None  # made for the first vector
-        self._restored: Mapping[str, Array] = {}  # until then
+        from offbeat.algorithms.compression.partition import PartReducer
+
+        assert partition.n == count_owners(transport, island)
+        n, parts = len(transport.ranks), partition.parts
+        first = 0 if island is None else island.index * n
+        self.transport = transport
+        self.island = island
+        self.reducer: PartReducer = PartReducer(partition, first + transport.index)
+        self.shares = [
+            slice(parts[j].start, parts[j + n - 1].stop) for j in range(0, len(parts), n)
+        ]
+        self.share = self.shares[first // n]
+        self.part_bytes = partition.part_bytes[first : first + n]
+        self.outgoing, self.incoming = StagingBuffer(), StagingBuffer()
         self.last_bytes = 0
 
-    def average(self, vector: Tensor, header: bytes = b"") -> tuple[Tensor, list[bytes]]:
-        """Return the mean on the vector's device, and each rank's ``header``, all of one length."""
-        pending = self.start(vector, header)
-        return pending(), pending.headers
+    def copy(self) -> "PartitionedMean":
+        """Return one that continues from here, and leaves the errors of this one as they are."""
+        other = copy.copy(self)
+        other.reducer = self.reducer.copy()
+        return other
 
-    def start(self, vector: Array, header: bytes = b"") -> "PendingMean":
-        """Start ``average``. The result must be called before the next start, or ``state``."""
-        transport = self._transport
-        n = len(transport.ranks)
-        if self._reducer is None:
-            from offbeat.algorithms.compression.partition import Partition, PartReducer
+    def start(
+        self,
+        vector: Array | None,
+        header: bytes = b"",
+        factor: float = 1.0,
+        out: Tensor | None = None,
+    ) -> "PendingMean":
+        """Start to average ``factor`` times the ``vector``, which may be None for zeros.
 
-            sizes = self._sizes or [len(vector)]
-            partition = Partition(self._compressor, sizes, dtype_of(vector), n)
-            self._reducer = PartReducer(partition, transport.index)
-            self.restore(self._restored)
-        partition = self._reducer.partition
-        assert vector.shape == (partition.d,)
-        self.last_bytes = partition.count_sent_bytes(transport.index) + (n - 1) * len(header)
-        return PendingMean(transport, self._reducer, _as_tensor(vector), header)
+        The result must be called before the next start, or ``state``.
+
+        Args:
+            vector: This rank's.
+            header: Travels along to all other ranks. It must be equally long on all.
+            factor: The weight of the vector.
+            out: Receives the mean. It may be the vector itself, and is needed without one.
+        """
+        own, others = self.part_bytes[self.transport.index], len(self.part_bytes) - 1
+        self.last_bytes = sum(self.part_bytes) - own + others * (own + len(header))
+        wire = self.transport.device
+        if vector is None:
+            assert out is not None
+            data: Array = np.zeros(sum(self.part_bytes), np.uint8)
+            return PendingMean(self, _move(data, wire), header, out.device, out)
+        assert vector.shape == (self.reducer.partition.d,)
+        data = self.reducer.encode(view_on_host(vector), factor)[self.share]
+        data = self.outgoing.download(data) if wire.type == "cpu" else _move(data, wire)
+        return PendingMean(self, data, header, _as_tensor(vector).device, out)
 
     def state(self) -> dict[str, Tensor]:
         """Return a copy of this rank's errors, on the host."""
-        state = self._restored if self._reducer is None else self._reducer.state()
-        return {key: _as_tensor(value) for key, value in state.items()}
+        return {key: _as_tensor(value) for key, value in self.reducer.state().items()}
 
     def restore(self, state: Mapping[str, Array] | None) -> None:
         """Load the errors. They are cleared if it is empty, or of another rank or world size."""
-        if self._reducer is None:
-            self._restored = dict(state or {})
+        nbytes = self.reducer.partition.nbytes
+        # Before format 5, each rank of an island sent all parts.
+        errors = None if self.island is None else merge_errors(state or {}, self.transport, nbytes)
+        if errors is None:
+            self.reducer.restore(state or {})
         else:
-            self._reducer.restore(state or {})
-            self._restored = {}
+            self.restore_sender_error(errors)
+
+    def restore_sender_error(self, blocks: NDArray) -> None:
+        """Load the ``blocks`` of what ``merge_errors`` has returned."""
+        self.reducer.restore({"place": self.reducer.state()["place"], "sender": blocks})
+
+
+def merge_errors(state: Mapping[str, Array], transport: Transport, nbytes: int) -> NDArray | None:
+    """Return all that a rank has yet to send, as the error of a sender, which fits any parts.
+
+    Return None unless the ``state`` is this rank's, of a vector of ``nbytes`` with a part per rank.
+    """
+    n, index = len(transport.ranks), transport.index
+    if "sender" not in state or state["place"].tolist() != [n, index, nbytes]:
+        return None
+    blocks = np.array(to_numpy(state["sender"]))
+    if "owner" in state:  # it is an error of the mean, which has an n-th of what this rank sends
+        blocks[index * len(blocks) // n : (index + 1) * len(blocks) // n] += n * to_numpy(
+            state["owner"]
+        )
+    return blocks
 
 
 class PendingMean:
@@ -94,49 +151,75 @@ class PendingMean:
 
     All ranks must start the second at the same place among the group's collectives. So that never
     depends on whether the first has ended.
+
+    Args:
+        mean: Has started it.
+        data: The bytes of this rank's share, where the transport needs them.
+        header: Travels with each part.
+        device: Where the mean is decoded.
+        out: Receives it.
+
+    Attributes:
+        headers: Those of all ranks, once it has been called.
     """
 
     def __init__(
-        self, transport: Transport, reducer: "PartReducer", vector: Tensor, header: bytes
+        self,
+        mean: PartitionedMean,
+        data: Array,
+        header: bytes,
+        device: torch.device,
+        out: Tensor | None,
     ) -> None:
-        self._transport = transport
-        self._reducer = reducer
-        self._device = vector.device
-        self._is_gathering = False
+        self._mean = mean
+        self._transport = transport = mean.transport
+        self._device = device
+        self._out = out
+        self._gathered: Tensor | None = None
         self._thread: PostedTransfers | None = None
-        partition = reducer.partition
-        self.headers = [b""] * partition.n
-        self._own_bytes = partition.part_bytes[transport.index]
-        data = _move(reducer.encode(_move(vector, vector.device)), transport.device)
+        self._is_staged = transport.device.type == "cpu" and device.type != "cpu"
+        self.headers = [b""] * len(mean.part_bytes)
         if header:
             tail = _move(np.frombuffer(bytearray(header), np.uint8), transport.device)
-            pieces = [piece for part in partition.parts for piece in (data[part], tail)]
-            data = get_namespace(data).concatenate(pieces)
-        lengths = [nbytes + len(header) for nbytes in partition.part_bytes]
-        with transport.waiting_for(None, stops_host=False):
-            self._start_all_to_all(data, lengths, [lengths[transport.index]] * partition.n)
-
-    def _start_all_to_all(self, data: Array, sent: list[int], received: list[int]) -> None:
+            parts = _as_tensor(data).split(mean.part_bytes)
+            data = torch.cat([piece for part in parts for piece in (part, _as_tensor(tail))])
+        lengths = [nbytes + len(header) for nbytes in mean.part_bytes]
+        received = [lengths[transport.index]] * len(lengths)
         self._sent = _as_tensor(data)
         self._received = self._sent.new_empty(sum(received))
-        self._request = self._transport.start_all_to_all(self._received, self._sent, received, sent)
+        with transport.waiting_for(None, stops_host=False):
+            self._request = transport.start_all_to_all(
+                self._received, self._sent, received, lengths
+            )
 
     def start_gathering(self) -> None:
         """Wait for this rank's part, and start to send its mean to all, unless that is done."""
-        if self._is_gathering:
-            return
-        self._is_gathering = True
-        self._request.wait()
-        partition, own = self._reducer.partition, self._own_bytes
-        n = partition.n
-        received = _move(self._received, self._transport.device)
-        if len(received) > n * own:
-            rows = received.reshape(n, -1)
+        if self._gathered is None:
+            with self._transport.waiting_for(None, stops_host=False):
+                self._request.wait()
+                self._gather(self._average_part())
+
+    def _average_part(self) -> Array:
+        mean, n = self._mean, len(self.headers)
+        own = mean.part_bytes[self._transport.index]
+        rows: Any = view_on_host(self._received).reshape(n, len(self._received) // n)
+        if rows.shape[1] > own:
             self.headers = [row.tobytes() for row in to_numpy(rows[:, own:])]
-            received = rows[:, :own].reshape(-1)
-        mean = self._reducer.average_part(received)
-        self._start_all_to_all(
-            get_namespace(mean).tile(mean, (n,)), [own] * n, partition.part_bytes
+        if is_tensor(rows):
+            return mean.reducer.average_part(rows[:, :own].reshape(-1))
+        return mean.reducer.average_parts([row[:own] for row in rows])
+
+    def _gather(self, part: Array) -> None:
+        mean, n = self._mean, len(self.headers)
+        nbytes = mean.reducer.partition.nbytes
+        self._sent = _as_tensor(get_namespace(part).tile(part, (n,)))
+        if self._is_staged:
+            self._gathered = mean.incoming.reserve(nbytes, self._device)
+        else:
+            self._gathered = self._sent.new_empty(nbytes)
+        self._received = self._gathered[mean.share]
+        self._request = self._transport.start_all_to_all(
+            self._received, self._sent, mean.part_bytes, [len(part)] * n
         )
 
     def _receive(self) -> None:
@@ -157,4 +240,53 @@ class PendingMean:
                 self._receive()
         else:
             self._transport.finish_collective(self._thread)
-        return _as_tensor(self._reducer.decode(_move(self._received, self._device)))
+        mean, gathered = self._mean, self._gathered
+        assert gathered is not None
+        if mean.island is not None:
+            mean.island.share_slices(gathered, mean.shares)
+        data = upload_bytes(gathered, self._device) if self._is_staged else gathered
+        out = None if self._out is None else view_on_host(self._out)
+        return _as_tensor(mean.reducer.decode(_move(data, self._device), out))
+
+
+class PendingBucket(Protocol):
+    """An all-reduce that has started, and may have a second half."""
+
+    def start_gathering(self) -> None:
+        """Start the second half, unless that is done."""
+
+    def __call__(self) -> object:
+        """Wait for the result, and write it where it belongs."""
+
+
+class BucketPipeline:
+    """Runs the halves of ``count`` all-reduces in an order that is the same on all ranks.
+
+    While a bucket's parts travel, the one before is averaged, and the one before that is decoded.
+    The last two do not wait for a successor, so that little is left after the backward pass.
+    """
+
+    def __init__(self, count: int) -> None:
+        self._missing = count
+        self._pending: deque[PendingBucket] = deque()
+
+    def add(self, bucket: PendingBucket) -> None:
+        """Take the next bucket, whose first half has just started."""
+        pending = self._pending
+        if pending:
+            pending[-1].start_gathering()
+        self._finish_all_but(1)
+        pending.append(bucket)
+        self._missing -= 1
+        if self._missing <= 1:
+            self._finish_all_but(1 + self._missing)
+            bucket.start_gathering()
+            self._finish_all_but(1)
+
+    def finish(self) -> None:
+        """Wait for the results of all buckets."""
+        self._finish_all_but(0)
+
+    def _finish_all_but(self, count: int) -> None:
+        while len(self._pending) > count:
+            self._pending.popleft()()

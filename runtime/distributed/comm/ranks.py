@@ -168,6 +168,21 @@ def find_island(model: object) -> list[int]:
     return sorted(ranks)
 
 
+def find_replicating_group(model: nn.Module) -> dist.ProcessGroup | None:
+    """Return the group in which DistributedDataParallel gives several ranks the same gradient.
+
+    Return None if there is none, or if a part of the model is left out of it.
+    """
+    wrappers = [one for one in model.modules() if isinstance(one, DistributedDataParallel)]
+    if len(list_island_groups(model)) != 1 or any(one.parameters_to_ignore for one in wrappers):
+        return None
+    wrapped = {id(p) for wrapper in wrappers for p in wrapper.parameters()}
+    if not wrappers or any(p.requires_grad and id(p) not in wrapped for p in model.parameters()):
+        return None
+    group: dist.ProcessGroup = wrappers[0].process_group
+    return group if dist.get_world_size(group) > 1 else None
+
+
 def list_island_groups(model: nn.Module) -> list[dist.ProcessGroup]:
     """Return the groups that connect the ranks of ``find_island``, in one order on all of them."""
     wrappers = [one for one in model.modules() if isinstance(one, DistributedDataParallel)]

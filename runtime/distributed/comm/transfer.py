@@ -20,6 +20,7 @@ from offbeat.runtime.distributed.comm.partitioned import PartitionedMean, Pendin
 from offbeat.runtime.distributed.comm.transport import PendingGather, PendingSum, Transport
 from offbeat.runtime.experiment.training import has_gradient_rounds, has_outer_rounds
 from offbeat.runtime.gossip.node.all_gather import average_frames
+from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.outer_round import Result, Update
@@ -72,8 +73,10 @@ class CollectiveTransfer:
     def divide(self, fragments: Sequence[Sequence[int]]) -> None:
         """Expect updates of these ``fragments`` in turn, each given by its tensors' sizes."""
         if self._network.partition is not None:
-            compressor = self._network.method.compressor
-            self._by_parts = [PartitionedMean(self._side, compressor, one) for one in fragments]
+            layouts = [Layout(self._network.method.compressor, sizes) for sizes in fragments]
+            form = self._network.dtype, len(self._side.ranks)
+            partitions = [layout.make_partition(layout.sizes, *form) for layout in layouts]
+            self._by_parts = [PartitionedMean(self._side, one) for one in partitions]
 
     def allocate(self, like: Array, buffer_entries: int) -> Array:
         """Return memory for the next update's values, in which it sums them without a copy."""

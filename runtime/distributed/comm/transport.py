@@ -167,7 +167,7 @@ class Transport:
         device: The model's device.
         dtype: The type of its vectors.
         host_backend: Other connections between the same ranks, which it then uses. They serve only
-            sums, gathers and all-to-alls.
+            sums, broadcasts, gathers and all-to-alls.
 
     Attributes:
         device: Where tensors must be for the group to send them.
@@ -306,9 +306,23 @@ class Transport:
         self.add_over_nodes(tensor.div_(len(self.ranks)))
         return tensor
 
-    def start_sum(self, tensor: Tensor) -> "PendingSum":
-        """Start ``add_over_nodes``. Call the result to finish it."""
-        return PendingSum(self, tensor)
+    def start_sum(self, tensor: Tensor, island: "Transport | None" = None) -> "PendingSum":
+        """Start ``add_over_nodes``. Call the result to finish it.
+
+        If the ranks of an ``island`` all have this flat tensor, each sends only its share of it.
+        """
+        return PendingSum(self, tensor, island)
+
+    def list_shares(self, length: int) -> list[slice]:
+        """Return about equally many of so many entries for each node."""
+        n = len(self.ranks)
+        return [slice(j * length // n, (j + 1) * length // n) for j in range(n)]
+
+    def share_slices(self, tensor: Tensor, slices: Sequence[slice]) -> None:
+        """Overwrite each of the ``slices`` of a flat tensor with that of the node of its index."""
+        for source, entries in enumerate(slices):
+            if entries.stop > entries.start:
+                self.broadcast(tensor[entries], source)
 
     def start_collective(
         self, collective: Callable[..., dist.Work], *tensors: Any
@@ -372,6 +386,10 @@ class Transport:
         with self.waiting_for(None, stops_host=False):
             exchange.requests[0].wait()
 
+    def abandon_collectives(self) -> None:
+        """Forget the unfinished ones, which the other ranks will never join."""
+        self._posted.clear()
+
     def count_all_reduce(self, nbytes: int, messages: int = 0) -> dict[str, int]:
         """Return this node's share of an all-reduce's traffic, as the simulator counts it."""
         n = len(self.ranks)
@@ -388,7 +406,10 @@ class Transport:
         """Overwrite ``tensor`` with that of the node ``source``."""
         on_wire = tensor.to(self.device).contiguous()
         with self.waiting_for(None):
-            dist.broadcast(on_wire, self.ranks[source], self.group)
+            if self._has_host_backend:
+                self.group.broadcast(on_wire, source).wait()
+            else:
+                dist.broadcast(on_wire, self.ranks[source], self.group)
         if on_wire is not tensor:
             tensor.copy_(on_wire)
 
@@ -475,13 +496,20 @@ class Transport:
             return dict(zip(coded, _read_bytes(coded), strict=True))
 
 
+def find_share(length: int, island: Transport | None) -> slice:
+    """Return the entries of a vector that this rank of an ``island`` sends; without one, all."""
+    return slice(0, length) if island is None else island.list_shares(length)[island.index]
+
+
 class PendingSum:
     """An all-reduce that has started. Calling it waits, and returns its tensor with the sum."""
 
-    def __init__(self, transport: Transport, tensor: Tensor) -> None:
+    def __init__(self, transport: Transport, tensor: Tensor, island: Transport | None) -> None:
         self._transport = transport
+        self._island = island
         self._tensor = tensor
-        self._on_wire = tensor.to(transport.device)
+        self._share = tensor if island is None else tensor[find_share(len(tensor), island)]
+        self._on_wire = self._share.to(transport.device)
         self._exchange = transport.start_collective(dist.all_reduce, self._on_wire)
 
     def is_complete(self) -> bool:
@@ -490,8 +518,10 @@ class PendingSum:
 
     def __call__(self) -> Tensor:
         self._transport.finish_collective(self._exchange)
-        if self._on_wire is not self._tensor:
-            self._tensor.copy_(self._on_wire)
+        if self._on_wire is not self._share:
+            self._share.copy_(self._on_wire)
+        if self._island is not None:
+            self._island.share_slices(self._tensor, self._island.list_shares(len(self._tensor)))
         return self._tensor
 
 

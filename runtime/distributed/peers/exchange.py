@@ -12,10 +12,8 @@ from contextlib import contextmanager
 from typing import Any
 
 import msgspec
-import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, PeerError, Refused
 from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder
 from offbeat.runtime.distributed.peers.fetching import StateFetcher
@@ -28,9 +26,11 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.engines.zmq.links import CLOSED, LinkEvent
 from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.gossip.node.buckets import WeightedSum
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum import snapshots
-from offbeat.runtime.gossip.quorum.rounds import InvalidMessage, QuorumRounds, decode_item
+from offbeat.runtime.gossip.quorum.attempt import InvalidMessage
+from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, decode_item
 
 log = logging.getLogger("offbeat")
 
@@ -179,7 +179,7 @@ class PeerExchange:
     def _advance_rounds(self, now_s: float) -> None:
         while True:
             try:
-                return self.links.send(self._rounds.advance())
+                return self.links.send(self._rounds.advance(self.links.send))
             except InvalidMessage as error:
                 self._reject(error.node, error, now_s)
 
@@ -264,15 +264,21 @@ class PeerExchange:
     def count_handovers(self, sendable: int) -> int:
         return sendable
 
+    def send_early(self, values: WeightedSum, ready: int) -> None:
+        self._rounds.send_early(values, ready)
+
     def start(
-        self, now_s: float, handovers: Sequence[Handover], values: Array | None, note: RoundNote
+        self,
+        now_s: float,
+        handovers: Sequence[Handover],
+        values: WeightedSum | None,
+        note: RoundNote,
     ) -> None:
         with self._mailbox.changed:
             whole_note = self._member.make_note(now_s, handovers, note)
             self._last_wait = self._describe_wait()
         self._sent_s = now_s
-        array = None if values is None else np.asarray(values)
-        self._rounds.contribute(array, msgspec.msgpack.encode(whole_note))
+        self._rounds.contribute(values, msgspec.msgpack.encode(whole_note))
 
     def take_round(self, now_s: float) -> FinishedRound:
         finished = self._member.take_round(now_s)

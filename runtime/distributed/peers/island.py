@@ -13,9 +13,12 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
+from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import dtype_of
+from offbeat.core.tensors import dtype_of, is_tensor
+from offbeat.runtime.distributed.checks.collectives import unobserved
 from offbeat.runtime.distributed.comm.groups import open_host_group
+from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
 from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, make_fingerprint
@@ -28,6 +31,8 @@ NORM_STEPS = 100  # between two measurements of the norm
 class MachineProcesses:
     """Converts between this process's part of the ``parameters`` and the whole.
 
+    A ``transport`` connects the processes' devices, if each has the whole model.
+
     Attributes:
         is_sharded: Whether a process has only a part of the model.
         shapes: Those of the whole tensors.
@@ -36,7 +41,8 @@ class MachineProcesses:
         norm: That of the model, at a recent fingerprint.
     """
 
-    def __init__(self, parameters: LoopParameters) -> None:
+    def __init__(self, parameters: LoopParameters, transport: Transport | None = None) -> None:
+        self._transport = transport
         self._parameters = parameters
         self._tensors: list[Any] = parameters.parameters()
         self.is_sharded = any(map(is_sharded, self._tensors))
@@ -76,33 +82,58 @@ class MachineProcesses:
             dist.all_reduce(torch.from_numpy(numbers), group=self._group)
         return numbers
 
-    def gather_vector(self, local: Tensor | NDArray) -> NDArray:
-        """Return the whole vector in the first process, and ``zeros`` in the others."""
-        local = torch.as_tensor(local)
-        if not self.is_sharded:
-            return self.zeros if self.rank else local.cpu().numpy()
+    def gather_vector(self, local: Array) -> Array:
+        """Return the whole vector in the first process, and ``zeros`` in the others.
+
+        It is on the device of ``local``, and complete also for another stream.
+        """
+        if self.is_sharded:
+            whole = self._join_shards(torch.as_tensor(local))
+            local = whole if is_tensor(local) else whole.numpy()
+        if is_tensor(local):
+            wait_for_stream(local.device)
+        return self.zeros if self.rank else local
+
+    def _join_shards(self, local: Tensor) -> Tensor:
         from torch.distributed.tensor import DTensor
 
-        pieces = []
-        for p, piece in self._parameters.pair_with(local):
+        whole = local.new_empty(0 if self.rank else len(self.zeros))
+        places = whole.split(self.sizes) if len(whole) else ()
+        for index, (p, piece) in enumerate(self._parameters.pair_with(local)):
             if isinstance(p, DTensor):
                 piece = DTensor.from_local(
                     piece, p.device_mesh, p.placements, shape=p.shape, stride=p.stride()
                 ).full_tensor()
-            if not self.rank:
-                pieces.append(piece.cpu().reshape(-1))
-        return self.zeros if self.rank else torch.cat(pieces).numpy()
+            if places:
+                places[index].copy_(piece.reshape(-1))
+        return whole
 
-    def scatter_vector(self, whole: NDArray | None, size: int) -> Tensor:
-        """Return a copy of this process's part of the first one's vector of that ``size``."""
-        vector = torch.from_numpy(np.array(self.zeros[:size] if whole is None else whole))
-        if self._group is not None:
+    def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
+        """Return this process's part of the first one's vector of that ``size``, maybe as a view.
+
+        The result is on the host, unless it goes ``to_device``, which is that of the model.
+        """
+        parameters = self._parameters
+        device = parameters.device if to_device else torch.device("cpu")
+        if whole is None:
+            vector = torch.empty(size, dtype=parameters.dtype, device=device)
+        elif is_tensor(whole) and whole.is_cuda:
+            vector = whole.clone()  # the memory of the thread's stream must not outlive this call
+            wait_for_stream(whole.device)
+        else:
+            is_writable = is_tensor(whole) or whole.flags.writeable
+            vector = torch.as_tensor(whole if is_writable else np.array(whole)).to(device)
+        if self._transport is not None and device.type != "cpu":
+            with unobserved():
+                self._transport.broadcast(vector)
+        elif self._group is not None:
+            vector = vector.cpu()
             dist.broadcast(vector, 0, self._group)
         if not self.is_sharded:
             return vector
         pairs = zip(vector.split(self.sizes), self._tensors, strict=True)
         shards = (get_local(shard_like(piece.view(p.shape), p)) for piece, p in pairs)
-        return torch.cat([shard.cpu().reshape(-1) for shard in shards])
+        return torch.cat([shard.to(device).reshape(-1) for shard in shards])
 
     def _add_by_tensor(self, numbers: Sequence[Tensor]) -> NDArray:
         own = torch.stack(list(numbers)).cpu().double().numpy()

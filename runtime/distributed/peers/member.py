@@ -250,7 +250,7 @@ class RunMember:
         self.requests.snapshot, self.is_restoring = None, False
         self.requests.batches.clear()
         self.mailbox.handovers.clear()
-        self.mailbox.sent, self.mailbox.is_sending = 0, False
+        self.mailbox.sent, self.mailbox.is_sending, self.mailbox.early = 0, False, None
 
     # -- The thread's side -----------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.model.parameters import copy_to_tensor
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round
 from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
@@ -41,7 +42,13 @@ from offbeat.runtime.distributed.peers.member import (
 from offbeat.runtime.distributed.peers.stages import StageInfo, StageIsOver, history
 from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
-from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, choose_queue_limit
+from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
+from offbeat.runtime.distributed.rounds.mailbox import (
+    EarlyUpdate,
+    Handover,
+    RoundMailbox,
+    choose_queue_limit,
+)
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
@@ -117,13 +124,13 @@ class PeerSession:
         self.method = method
         self._connection = connection
         self._position = position
-        self.island = island = MachineProcesses(setup.parameters)
+        self.island = island = MachineProcesses(setup.parameters, connection.island_transport)
         self.state = MachineState(launch, setup, island, optimizers, position, method)
         self.script = self.state.script
         self.replicas, self.index, self.weight = len(launch.names), launch.index, island.size
         self.shapes = island.shapes
-        self.zeros: Array = island.zeros
-        limit = choose_queue_limit(island.zeros.nbytes // setup.fragments)
+        self.dtype = island.zeros.dtype
+        limit = choose_queue_limit(island.zeros.nbytes // setup.fragments, queues=1)
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
         self.free_s = time.monotonic()
         self.has_started = self.is_over = self.is_skipped = False
@@ -218,7 +225,13 @@ class PeerSession:
 
     def distribute(self, whole: Array | None) -> Tensor:
         assert whole is not None
-        return self.island.scatter_vector(np.asarray(whole), len(whole))
+        return self.island.scatter_vector(np.array(whole), len(whole))
+
+    def send_early(self, early: EarlyUpdate | None) -> None:
+        if self.has_started and not (self.is_over or self.island.rank):
+            with self.mailbox.changed:
+                self.mailbox.early = early if self.script.pending is None else None
+            self._exchange.wake()
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         label = HandoverLabel() if source is None else self._examine(source)
@@ -331,6 +344,8 @@ class PeerSession:
             elif mailbox.outcomes and not script.pending and self.applied.met < wait.limit:
                 outcome = member.take_outcome()
                 self._mean, size = outcome.mean, 0 if outcome.mean is None else len(outcome.mean)
+                if size and member.healer.has_backlog:  # the step may overwrite what it gets
+                    self._mean = copy_to_tensor(self._mean)
                 return Duty.APPLY, (outcome._replace(mean=None), size)
             elif served := self._choose_requests(now_s, wait.began_s):
                 self._served, first = served, served[0]
@@ -352,7 +367,8 @@ class PeerSession:
     def _apply(self, outcome: AppliedRound, size: int) -> None:
         before, mean = self.applied, None
         if size and outcome.version != before.version:
-            mean = self.island.scatter_vector(self._mean, size)
+            is_gradient = isinstance(outcome.detail, GradientDetail)
+            mean = self.island.scatter_vector(self._mean, size, to_device=is_gradient)
         self._mean = None
         if outcome.version != before.version and not outcome.is_restored:
             self.round_batches = outcome.batches - before.batches or self.round_batches

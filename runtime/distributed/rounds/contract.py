@@ -6,10 +6,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
+import numpy as np
 from torch import Tensor
 
 from offbeat.core.array_types import Array
-from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox
+from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate, Handover, RoundMailbox
 from offbeat.runtime.distributed.rounds.updates import Updates
 
 
@@ -92,7 +93,7 @@ class Rounds(Protocol):
         index: This one's.
         weight: That of its batches among those of the other replicas.
         shapes: Those of the tensors in what ``collect`` returns for the whole model.
-        zeros: Such a vector of zeros, which takes no memory.
+        dtype: The type of such a vector.
         carries_edits: Whether replaced weights reach the others. Otherwise they count as a fault.
         mailbox: What the script shares with the thread.
         free_s: When the script last stopped waiting for the rounds.
@@ -102,7 +103,7 @@ class Rounds(Protocol):
     index: int
     weight: int
     shapes: list[tuple[int, ...]]
-    zeros: Array
+    dtype: np.dtype
     carries_edits: bool
     mailbox: RoundMailbox
     free_s: float
@@ -135,6 +136,9 @@ class Rounds(Protocol):
 
     def distribute(self, whole: Array | None) -> Tensor:
         """Invert ``collect``."""
+
+    def send_early(self, early: EarlyUpdate | None) -> None:
+        """Offer the thread the buckets that are ready, or withdraw the offer. Any thread may."""
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         """Give the thread an update, and return the rounds that the next batch has to wait for."""

@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
-from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.array_types import Array
+from offbeat.core.tensors import get_device
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import (
@@ -24,7 +23,9 @@ from offbeat.runtime.distributed.rounds.notes import (
     merge_batches,
 )
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.quorum.rounds import Layout, decode_item
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
+from offbeat.runtime.gossip.node.items import load_vector
+from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 
 class LockStepPayload(NamedTuple):
@@ -55,14 +56,14 @@ class PartialSum(msgspec.Struct, array_like=True):
 
 
 class LockStepUpdates(Updates):
-    """The rounds of the replica ``me``, for gradients with tensors of these ``sizes``."""
+    """The rounds of the replica ``me``, for gradients with this ``layout``."""
 
-    def __init__(self, compressor: Compressor | None, me: int, sizes: Sequence[int]) -> None:
+    def __init__(self, layout: Layout, me: int) -> None:
         self.report_lengths = {2}
-        self.layouts = [Layout(compressor, sizes)]
+        self.layouts = [layout]
         self._me = me
         self._sum = PartialSum()
-        self._values: NDArray | None = None
+        self._values: Any = None
         self._last_senders: set[int] = set()  # of the last mean
 
     @property
@@ -74,14 +75,14 @@ class LockStepUpdates(Updates):
 
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
-    ) -> Array | None:
+    ) -> WeightedSum | None:
         payloads: list[LockStepPayload] = [one.payload for one in handovers if one.payload]
         if not payloads:
             return None
         (payload,) = payloads
         note.report = [payload.weight, payload.averaging]
         note.infos, note.speed = [payload.info], payload.speed
-        return payload.values
+        return None if payload.values is None else WeightedSum((payload.values, 1.0))
 
     def make_step(self, finished: FinishedRound, transfer_s: float) -> Step | None:
         total = self._sum
@@ -92,8 +93,11 @@ class LockStepUpdates(Updates):
                 total.weight += note.report[0]
                 total.averaging = round(note.report[1])
         if finished.mean is not None:
-            added: Any = finished.mean * len(finished.notes)
-            self._values = added if self._values is None else self._values + added
+            added: Any = finished.mean
+            added *= len(finished.notes)
+            if self._values is not None:
+                added += load_vector(self._values, get_device(added))
+            self._values = added
         # A machine that has joined in the middle of a batch begins with the next.
         expected = finished.active & self._last_senders if total.averaging else finished.active
         if not total.speeds or not expected.issubset(total.speeds):

@@ -1,6 +1,5 @@
 """What a script and its round thread share."""
 
-import os
 import threading
 from collections import deque
 from collections.abc import Mapping
@@ -33,6 +32,21 @@ class Handover(NamedTuple):
     label: Any = None
 
 
+@dataclass
+class EarlyUpdate:
+    """The buckets that a script has of its next handover, while it computes the others.
+
+    Attributes:
+        payload: As it expects that of the handover to be.
+        ready: The buckets that can be sent.
+        sent: Those that the thread has sent.
+    """
+
+    payload: Any
+    ready: int = 0
+    sent: int = 0
+
+
 class Step(NamedTuple):
     """A ``mean`` that every replica applies, with the ``detail`` that its method needs for that."""
 
@@ -48,7 +62,8 @@ class RoundMailbox:
         max_means: How many means may wait for the script.
         ended_s: When the last round ended.
         handovers: Those that no round has ended with.
-        sent: How many of them are in the round that is under way.
+        early: The beginning of the next one, until the thread enters a round.
+        sent: How many of the handovers are in the round that is under way.
         is_sending: Whether this replica has entered that round.
         rounds: Those that have ended.
         outcomes: What they have left for the script, in the form of the back end. Each has a
@@ -60,6 +75,7 @@ class RoundMailbox:
     max_means: int
     ended_s: float
     handovers: list[Handover] = field(default_factory=list)
+    early: EarlyUpdate | None = None
     sent: int = 0
     is_sending: bool = False
     rounds: int = 0
@@ -83,7 +99,9 @@ class RoundMailbox:
 
     def begin_round(self, count: int) -> list[Handover]:
         """Enter the next round with the first ``count`` handovers, and return them."""
-        self.sent, self.is_sending = count, True
+        if self.early is not None:  # if its script offers it again, that is for another round
+            self.early.sent = 0
+        self.sent, self.is_sending, self.early = count, True, None
         return self.handovers[:count]
 
     def end_round(self, now_s: float) -> None:
@@ -99,8 +117,8 @@ def find_free_memory() -> int:
     return min([psutil.virtual_memory().available, *read_container_memory_limits()])
 
 
-def choose_queue_limit(mean_bytes: int) -> int:
-    """Return how many means a rank may store for its script."""
+def choose_queue_limit(mean_bytes: int, queues: int) -> int:
+    """Return how many means a process may store for its script, if its host has so many queues."""
     free = find_free_memory()
-    share = QUEUE_SHARE / int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    share = QUEUE_SHARE / queues
     return min(max(int(share * free / max(mean_bytes, 1)), MIN_QUEUE), MAX_QUEUE)

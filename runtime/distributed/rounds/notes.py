@@ -33,6 +33,7 @@ class RoundNote(msgspec.Struct, array_like=True):
     report: list[float] = []  # the method's numbers; empty if the replica has no update
     infos: list[BatchInfo] = []  # of the gradients in the values
     speed: Speed = (0.0, 0.0)
+    lead_s: float = 0.0  # by which its first bucket was ready before its last
     frame: bytes = b""  # compressed values that cannot be added on their way
     edited: list[int] = []  # the parameters whose anchors its script has replaced
     frozen: list[int] | None = None  # those that it has frozen, if it says so in this round
@@ -44,6 +45,7 @@ class FinishedRound(NamedTuple):
     Attributes:
         number: The rounds before it.
         mean: The mean over those replicas, with zeros for the ones without values; or None.
+            Whoever takes the round may overwrite it.
         notes: The note of each.
         active: Those of them whose scripts will send further updates.
         edits: For each parameter that any has edited, the mean of the new anchors.

@@ -8,18 +8,17 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.distributed.rounds.lock_step_updates import LockStepUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.node.deadlines import MIN_SLACK_S
 from offbeat.runtime.gossip.node.items import add_vector, compress_message, decode_items
 from offbeat.runtime.gossip.node.outer_round import warn_of_large_frames
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
-from offbeat.runtime.gossip.quorum.rounds import Layout
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
@@ -123,7 +122,7 @@ class OuterUpdates(Updates):
 
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
-    ) -> Array | None:
+    ) -> WeightedSum | None:
         if warmup := self._current_warmup:
             return warmup.make_values(handovers, note, number)
         if not handovers:
@@ -136,7 +135,7 @@ class OuterUpdates(Updates):
         if (error := self.errors[fragment]) is not None:
             values, self.errors[fragment] = values + error, None
         if not self._method.gathers_updates:
-            return values
+            return WeightedSum((values, 1.0))
         note.frame = self._compress(values, fragment, number)
         return None
 

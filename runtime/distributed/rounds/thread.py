@@ -1,8 +1,8 @@
 """The thread that takes part in every round, wherever its replica's script is.
 
-It sends as soon as the script has handed something over. If other replicas are waiting at its
-deadline, it joins the round without an update. It never touches the model: the means wait in the
-mailbox until the script applies them.
+It sends as soon as the script has handed something over, and the buckets of a gradient even before.
+If other replicas are waiting at its deadline, it joins the round without an update. It never
+touches the model: the means wait in the mailbox until the script applies them.
 """
 
 import logging
@@ -10,14 +10,18 @@ import math
 import threading
 import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Protocol
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import OffbeatError
+from offbeat.core.tensors import is_tensor
+from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
+from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
+from offbeat.runtime.gossip.node.buckets import WeightedSum
 
 log = logging.getLogger("offbeat")
 
@@ -66,8 +70,18 @@ class RoundExchange(Protocol):
     def store_step(self, step: Step | None) -> None:
         """Leave for the script what that round has given."""
 
+    def send_early(self, values: WeightedSum, ready: int) -> None:
+        """Send the first ``ready`` buckets of the ``values`` that ``start`` will probably get.
+
+        They count only if it does. Otherwise all replicas send that round's values again.
+        """
+
     def start(
-        self, now_s: float, handovers: Sequence[Handover], values: Array | None, note: RoundNote
+        self,
+        now_s: float,
+        handovers: Sequence[Handover],
+        values: WeightedSum | None,
+        note: RoundNote,
     ) -> None:
         """Send this replica's part of the next round."""
 
@@ -98,8 +112,10 @@ class RoundThread:
 
     def _run(self) -> None:
         exchange, mailbox = self._exchange, self._mailbox
-        with exchange.running():
+        with exchange.running(), ExitStack() as devices:
             try:
+                for device in {one.device for one in self._updates.layouts if one.device}:
+                    devices.enter_context(use_device_on_thread(device))
                 while not exchange.is_over(time.monotonic()):
                     if pause_s := self.advance(time.monotonic()):
                         exchange.sleep(pause_s, self._find_deadline_s(-math.inf))
@@ -117,10 +133,15 @@ class RoundThread:
             self._finish_round(now_s)
             return 0.0
         with mailbox.changed:
-            if (turn_s := self._find_turn_s(now_s)) > now_s:
+            early = None
+            if (turn_s := self._find_turn_s(now_s)) <= now_s:
+                sendable = self._updates.count_sendable(mailbox.handovers, mailbox.rounds)
+                handovers = mailbox.begin_round(exchange.count_handovers(sendable))
+            elif (early := self._take_early_buckets(now_s)) is None:
                 return turn_s - now_s
-            sendable = self._updates.count_sendable(mailbox.handovers, mailbox.rounds)
-            handovers = mailbox.begin_round(exchange.count_handovers(sendable))
+        if early is not None:
+            exchange.send_early(*early)
+            return 0.0
         self._sent_s = now_s
         note = RoundNote()
         values = self._updates.make_values(handovers, note, mailbox.rounds)
@@ -129,10 +150,26 @@ class RoundThread:
 
     def _find_deadline_s(self, requested_s: float) -> float:
         """Return when to join without an update, if another replica waits from ``requested_s``."""
+        with self._mailbox.changed:
+            return self._updates.find_deadline_s(self._read_times(requested_s))
+
+    def _read_times(self, requested_s: float) -> RoundTimes:
         mailbox, joins_early = self._mailbox, self._exchange.joins_early
-        with mailbox.changed:
-            times = RoundTimes(mailbox.ended_s, requested_s, mailbox.batch_began_s, joins_early)
-            return self._updates.find_deadline_s(times)
+        return RoundTimes(mailbox.ended_s, requested_s, mailbox.batch_began_s, joins_early)
+
+    def _take_early_buckets(self, now_s: float) -> tuple[WeightedSum, int] | None:
+        """Return the arguments of ``send_early``, if the script has further buckets for it."""
+        mailbox, early = self._mailbox, self._mailbox.early
+        if early is None or early.sent == early.ready or mailbox.is_sending:
+            return None
+        # The round waits at least until the others would begin to, which is now at the earliest.
+        is_in_time = early.sent or self._updates.may_send_early(self._read_times(now_s), now_s)
+        if not (is_in_time and self._exchange.is_ready):
+            return None
+        if (values := self._updates.make_early_values(early.payload)) is None:
+            return None
+        early.sent = early.ready
+        return values, early.ready
 
     def _find_turn_s(self, now_s: float) -> float:
         """Return when to send this replica's part of the next round, with or without an update."""
@@ -149,5 +186,12 @@ class RoundThread:
             finished = self._exchange.take_round(now_s)
             step = self._updates.make_step(finished, now_s - self._sent_s)
             self._mailbox.end_round(now_s)
-            self._exchange.store_step(step)
+            self._exchange.store_step(step and step._replace(mean=self._settle_mean(step.mean)))
             self._mailbox.changed.notify_all()
+
+    def _settle_mean(self, mean: Array | None) -> Array | None:
+        """Return a mean that the script's stream can read. A device holds only the next one."""
+        if mean is None or not is_tensor(mean):
+            return mean
+        wait_for_stream(mean.device)
+        return mean.cpu() if any(one.mean is not None for one in self._mailbox.outcomes) else mean

@@ -7,11 +7,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.node.outer_round import Result, Update
-from offbeat.runtime.gossip.quorum.rounds import Layout
 
 
 class RoundTimes(NamedTuple):
@@ -58,10 +57,18 @@ class Updates(ABC):
         """Return those of the ``replicas`` without whose updates the next step cannot be taken."""
         return []
 
+    def may_send_early(self, times: RoundTimes, now_s: float) -> bool:
+        """Return whether the next round should wait for an update whose first bucket is ready."""
+        return False
+
+    def make_early_values(self, payload: Any) -> WeightedSum | None:
+        """Return what ``make_values`` will, if the next round gets only this ``payload``."""
+        return None
+
     @abstractmethod
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
-    ) -> Array | None:
+    ) -> WeightedSum | None:
         """Return the values for the round with this ``number``, if any, and fill in the note."""
 
     @abstractmethod

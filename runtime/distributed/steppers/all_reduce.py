@@ -12,6 +12,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.consistency import ConsistencyCheck
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import LOSS
+from offbeat.runtime.distributed.comm.transport import find_share
 from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.scaling import unscale_and_average
@@ -43,13 +44,13 @@ class AllReduceStepper(Stepper):
         self._remote = remote
         method = setup.method  # a DiLoCo's warm-up is not compressed
         is_compressed = is_all_reduce_sgd(method) and not method.exact and remote is None
-        self._compressor = method.compressor if is_compressed else None
         self._averager = GradientAverager(
             setup.parameters,
             connection.transport,
             connection.ranks,
             self._start_averaging,
-            self._compressor,
+            setup.describe_gradients(setup.parameters.shapes, is_compressed),
+            connection.island_transport if remote is None else None,
             connection.counts,
             divider,
             None if remote is None else remote.average,
@@ -95,10 +96,13 @@ class AllReduceStepper(Stepper):
         connection = self._connection
         connection.exchanges.count_exchange()
         self._consistency.count_all_reduce()
-        if self._compressor is None:
+        if self._averager.compressed is None:
             sizes = zip(self._parameters.sizes, self._parameters.dtypes, strict=True)
             nbytes = sum(size * dtype.itemsize for size, dtype in sizes)
-            connection.counts.update(connection.transport.count_all_reduce(nbytes))
+            share = find_share(nbytes, connection.island_transport)
+            connection.counts.update(
+                connection.transport.count_all_reduce(share.stop - share.start)
+            )
         return self._optimizers.get_weight()
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
@@ -126,8 +130,8 @@ class AllReduceStepper(Stepper):
                     optimizer.step()
             else:
                 self._own_step.finish_round([self._parameters.read_gradient()])
-        else:  # the errors of all buckets have the scale that GradScaler now gives up
-            self._averager.load_errors([])
+        elif self._averager.compressed is not None:
+            self._averager.compressed.clear_errors()  # GradScaler now gives up their scale
         return loss
 
     @property
@@ -181,17 +185,19 @@ class AllReduceStepper(Stepper):
 
     def state(self) -> Entry:
         entry: Entry = {} if self._own_step is None else self._own_step.state()
-        if self._compressor is not None:
-            entry["errors"] = self._averager.dump_errors()
+        if self._averager.compressed is not None:
+            entry["errors"] = self._averager.compressed.dump_errors()
         return entry
 
     def restore(self, state: Entry) -> None:
-        self._averager.load_errors(state.get("errors", []))
+        if self._averager.compressed is not None:
+            self._averager.compressed.load_errors(state.get("errors", []))
         if self._own_step is not None:
             self._own_step.restore(state)
 
     def close(self) -> None:
-        self._averager.load_errors([])
+        if self._averager.compressed is not None:
+            self._averager.compressed.close()
         self._own_step = None
         if self._remote is not None:
             self._remote.rounds.close()

@@ -4,16 +4,15 @@ All replicas apply the same means in the same order. Each does so when its scrip
 batches, so a slow one is some steps behind until the replicas meet.
 """
 
-import math
 import threading
 import time
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
-from offbeat.core.parameter_vector import get_dense, get_local
+from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
@@ -34,6 +33,8 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import ROUNDING
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
+from offbeat.runtime.distributed.steppers.early_sender import EarlySender
+from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 from offbeat.runtime.distributed.torch_internals import (
     call_after_backward,
     get_autograd_node,
@@ -66,9 +67,11 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         # Ranks that claim only after a round get one batch of each step, exactly as under DDP.
         self.claims_ahead = bool(method.usual_delay)
         self.rounds = rounds = backend.open_rounds(self)
-        sizes = [math.prod(shape) for shape in rounds.shapes]
-        self._updates = GradientUpdates(method, rounds.replicas, rounds.index, sizes, rounds.zeros)
+        layout = setup.describe_gradients(rounds.shapes, is_compressed=True)
+        self._updates = GradientUpdates(method, rounds.replicas, rounds.index, layout, rounds.dtype)
         rounds.use_updates(self._updates)
+        self._copy = GradientCopy(setup.parameters)
+        self._early = EarlySender(self._copy, rounds, connection, divider)
         self._sample = self._sample_model()  # of the model after the last mean
         self._is_meeting = False
         self._loop_thread: int | None = None  # which draws batches that have unequal steps
@@ -76,7 +79,6 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self._samples = 0
         # The parameters with a new gradient, and its version if that is known to be the last:
         self._reached: dict[int, int | None] = {}
-        self._gradient: Tensor | None = None
         self._layouts: dict[int, int] = {}
         self._has_sent = False
         # With overlap:
@@ -108,6 +110,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self.rounds.catch_up()
         if has_batch:
             self._extrapolate()
+            self._early.expect_batch()
         self.rounds.expect_batch(has_batch)
 
     def count_samples(self, samples: int | None) -> None:
@@ -145,11 +148,15 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         elif index == next(iter(self._reached)):
             # DDP and fully_shard write the gradient again, in a callback that this one follows.
             call_after_backward(lambda: call_after_backward(lambda: self._note_last_version(index)))
-        if self._gradient is not None:
+        if self._copy.has_steps:
             self._connection.warn_once(
                 "step(): two optimisers share a round, so a backward pass between their steps does "
                 "not see the first one's. Detach or freeze what each loss does not train."
             )
+        self._early.add_gradient(index, lambda: self._weigh_share(self._count_batch_samples()))
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self._early.accumulating()
 
     def _note_version(self, index: int) -> None:
         gradient = self._trainable[index].grad
@@ -183,8 +190,10 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
     def end_step(self) -> None:
         if self._layouts or not self._has_sent:
             self._hand_over()
-        self._gradient, self._has_sent = None, False
+        self._has_sent = False
         self._reached.clear()
+        if self._loop_thread is None:  # no call announces the next batch
+            self._early.expect_batch()
 
     def _warn_of_local_clipping(self, indices: set[int]) -> None:
         index = next((index for index in self._reached if index in indices), None)
@@ -199,42 +208,34 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
             )
 
     def _read_gradient(self, indices: set[int], has_overflow: bool) -> None:
-        """Copy the gradients of some parameters, since the script may reset them after a step."""
-        parameters = self._parameters
-        gradients = {at: g for at in indices if (g := self._trainable[at].grad) is not None}
-        for index, gradient in gradients.items():
-            layout = gradient.sparse_dim() if gradient.is_sparse else DENSE
-            self._layouts[index] = OVERFLOW if has_overflow else layout
-        if len(indices) == len(self._trainable) and not has_overflow:
-            self._gradient = parameters.read_gradient()
-            return
-        if self._gradient is None:
-            self._gradient = parameters.allocate().zero_()
-        pieces = parameters.split(self._gradient)
-        for index, gradient in () if has_overflow else gradients.items():
-            pieces[index].copy_(get_dense(gradient))
+        for index in indices:
+            if (gradient := self._trainable[index].grad) is not None:
+                layout = gradient.sparse_dim() if gradient.is_sparse else DENSE
+                self._layouts[index] = OVERFLOW if has_overflow else layout
+        self._copy.read_gradients(indices, has_overflow)
 
     def _hand_over(self) -> None:
         """Send the gradient, and apply the means that the next batch has to wait for."""
         rounds, version = self.rounds, self.rounds.version
-        local, self._gradient = self._gradient, None
-        assert local is not None
+        local = self._copy.complete_vector()
         layouts = dict.fromkeys(range(len(self._trainable)), MISSING) | self._layouts
         unusual = {index: layout for index, layout in layouts.items() if layout != DENSE}
         self._layouts, self._has_sent = {}, True
-        if (given := self._optimizers.given_weight) is None:
-            samples = rounds.count_samples(self._samples)
-        else:
-            samples = round(given * len(self._connection.island))
+        samples = self._count_batch_samples()
         info = BatchInfo(self._position.step, self.steps.read_settings(), unusual, samples > 0)
-        weight, spare_s = self._weigh_share(local, samples)
+        speed, spare_s = (0.0, 0.0), 0.0
+        if (divider := self.divider) is not None:
+            divider.end_work()
+            speed = divider.own_speed
+            spare_s = divider.find_spare_s() if divider.is_dividing else 0.0
+        weight, scale = self._weigh_share(samples)
+        lead_s = self._early.end_batch(weight, scale)
         values = rounds.collect(local)
         gradient = Gradient(values, version, time.monotonic() - rounds.free_s + spare_s, weight)
         self._restore_exact()
         # A rank that has stalled catches up first, because afterwards the rounds expect it again.
         rounds.catch_up()
-        speed = (0.0, 0.0) if self.divider is None else self.divider.own_speed
-        handover = Handover(GradientPayload(gradient, info, speed))
+        handover = Handover(GradientPayload(gradient, info, speed, scale, lead_s))
         model = list(map(get_local, self._trainable))
         needed = rounds.hand_over(handover, UpdateSource(values, model))
         del local, values, gradient, handover
@@ -243,20 +244,18 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
             self._sample = self._sample_model()
         self._warn_of_rounds()
 
-    def _weigh_share(self, gradient: Tensor, samples: int) -> tuple[int, float]:
-        """Make a gradient the mean over its micro-batches, and return its weight.
+    def _count_batch_samples(self) -> int:
+        if (given := self._optimizers.given_weight) is None:
+            return self.rounds.count_samples(self._samples)
+        return round(given * len(self._connection.island))
 
-        Also return by how much ``balance`` has planned this rank's share shorter than the step.
-        """
-        batches = self.rounds.weight
-        if (divider := self.divider) is not None:
-            divider.end_work()
+    def _weigh_share(self, samples: int) -> tuple[int, float]:
+        """Return a gradient's weight, and the factor that makes it its micro-batches' mean."""
+        batches, divider = self.rounds.weight, self.divider
         if divider is None or not divider.is_dividing:
-            return samples or batches, 0.0
-        if divider.taken != divider.nominal:  # the script has divided by the nominal number
-            gradient.mul_(divider.nominal / divider.taken)
+            return samples or batches, 1.0
         weight = (samples or batches * divider.taken) * divider.scale
-        return round(weight), divider.find_spare_s()
+        return round(weight), divider.nominal / divider.taken  # the script has divided by nominal
 
     def _warn_of_rounds(self) -> None:
         connection = self._connection
@@ -303,6 +302,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
 
     def settle(self) -> None:
         self._restore_exact()
+        self.rounds.send_early(None)
         self._is_meeting = True
         self.rounds.begin_meeting()
 
@@ -360,4 +360,5 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self.rounds.close()
         if self._exact is not None:
             self._parameters.write(self._exact)
-        self._exact = self._previous = self._gradient = None
+        self._exact = self._previous = None
+        self._early.close()

@@ -21,7 +21,6 @@ from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Tree, dump_state, load_state
-from offbeat.core.tensors import dtype_of
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.transfer import name_errors
 from offbeat.runtime.distributed.loop.run_position import RunPosition
@@ -95,8 +94,8 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
             setup.seed,
             rounds.index,
             shapes if len(shapes) > 1 else [rounds.shapes],
-            dtype_of(rounds.zeros),
-            None if self._remote is None else self._remote.connect(rounds, None),
+            rounds.dtype,
+            None if self._remote is None else self._remote.connect(rounds, setup),
         )
         rounds.use_updates(self._updates)
         self._access = Access.READ

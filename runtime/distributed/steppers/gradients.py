@@ -2,8 +2,8 @@
 
 So clipping and ``GradScaler`` see the mean gradient, and all ranks decide alike. The parameters are
 divided into buckets, from the last to the first. A bucket's all-reduce starts once it and all
-buckets before it have their gradients, which gives every rank the same order. With a compressor
-that is its first half, and the second halves start when the pass has ended.
+buckets before it have their gradients, which gives every rank the same order. With a compressor,
+``compressed_buckets`` runs its two halves.
 
 A rank whose backward pass did not reach the model, or failed, is *late*: it averages only in
 ``step()``, after the others may have clipped the mean. It then takes their gradient.
@@ -11,7 +11,7 @@ A rank whose backward pass did not reach the model, or failed, is *late*: it ave
 
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
@@ -19,17 +19,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.errors import ComputeError
 from offbeat.core.parameter_vector import get_dense, get_local
-from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import PendingSum, Transport
 from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.distributed.steppers.compressed_buckets import CompressedBuckets
 from offbeat.runtime.distributed.torch_internals import call_after_backward, get_autograd_node
-
-BUCKET_BYTES = 2**24
+from offbeat.runtime.gossip.node.buckets import Layout, divide_into_buckets
 
 # The last bucket has two rows of flags, with a column for each parameter. Their sums are:
 MISSING = 0  # the number of ranks without a gradient
@@ -51,32 +49,6 @@ class Bucket(NamedTuple):
     dtype: torch.dtype
 
 
-class CompressedBucket:
-    """A bucket whose ``count`` gradient entries are being averaged by parts, in ``dtype``.
-
-    Its flags are summed exactly. Calling it waits, and returns the bucket with the results.
-    """
-
-    def __init__(
-        self,
-        transport: Transport,
-        mean: PartitionedMean,
-        bucket: Tensor,
-        count: int,
-        dtype: torch.dtype,
-    ) -> None:
-        self._bucket = bucket
-        self._count = count
-        self.mean = mean.start(bucket[:count].to(dtype))
-        self._flags = transport.start_sum(bucket[count:]) if len(bucket) > count else None
-
-    def __call__(self) -> Tensor:
-        self._bucket[: self._count].copy_(self.mean())
-        if self._flags is not None:
-            self._flags()
-        return self._bucket
-
-
 class GradientAverager:
     """Replaces the parameters' gradients by their mean over the ranks.
 
@@ -86,7 +58,8 @@ class GradientAverager:
         ranks: The same ranks.
         on_start: Called before each averaging. It returns this rank's weight, or None if all are
             equal.
-        compressor: Compresses the gradients, with error feedback; None sends them exactly.
+        layout: Has the compressor of the gradients; None sends them exactly.
+        island: Connects the ranks that have the same gradient as this one, if there are any.
         counts: Receives the "bytes" of compressed gradients.
         divider: With ``balance``, it scales this rank's gradient, and has the last bucket carry
             the ranks' speeds in front of the flags.
@@ -94,6 +67,7 @@ class GradientAverager:
             replaces the gradients by the means over those, and sends the speeds.
 
     Attributes:
+        compressed: Sends the buckets, if there is a compressor.
         follows_backward: Whether it averages in the backward pass, and not in the step. In an
             island DDP or ``fully_shard`` must come first, so there it does only with ``on_means``:
             a machine without an island clips the mean, and so all others must.
@@ -109,7 +83,8 @@ class GradientAverager:
         transport: Transport,
         ranks: Ranks,
         on_start: Callable[[], float | None],
-        compressor: Compressor | None,
+        layout: Layout,
+        island: Transport | None,
         counts: Counter[str],
         divider: MicroBatchDivider | None,
         on_means: Callable[[], None] | None,
@@ -125,11 +100,11 @@ class GradientAverager:
         self._table_size = divider.table_size if divider and not on_means else 0
         self._speeds = torch.empty(0)  # the divider's part of the last bucket
         self._buckets = _divide_into_buckets(parameters)
-        self._by_parts: dict[int, PartitionedMean] = {}  # by bucket
-        if compressor is not None:
-            for number, bucket in enumerate(self._buckets):
-                if any(sizes := [parameters.sizes[index] for index in bucket.indices]):
-                    self._by_parts[number] = PartitionedMean(transport, compressor, sizes)
+        self._island = island
+        self.compressed = None
+        if layout.compressor is not None:
+            sizes = [[parameters.sizes[index] for index in one.indices] for one in self._buckets]
+            self.compressed = CompressedBuckets(transport, island, layout, sizes, parameters.dtype)
         self._is_enabled = True
         self._has_failed_alone = False
         self.follows_backward = on_means is not None or not ranks.is_in_island
@@ -145,7 +120,7 @@ class GradientAverager:
         self._ready: set[int] = set()  # the parameters that its backward pass has reached
         self._callback: weakref.ref[Callable[[], None]] | None = None  # lives as long as that pass
         self._weight: float | None = None
-        self._sums: list[PendingSum | CompressedBucket] = []  # of the buckets that have started
+        self._sums: list[tuple[Tensor, list[PendingSum]]] = []  # the buckets that have started
         self._means: dict[int, Tensor] = {}  # views of those buckets, by parameter
         self._layouts: dict[int, int | None] = {}  # sparse dimensions; None without a gradient
 
@@ -240,9 +215,9 @@ class GradientAverager:
         lengths = [*sizes, self._table_size if totals else 0, flag_count]
         bucket = torch.empty(sum(lengths), dtype=dtype, device=self._parameters.device)
         *pieces, speeds, flags = bucket.split(lengths)
-        by_parts = self._by_parts.get(len(self._sums))
+        is_compressed = self.compressed is not None and any(sizes)
         n, weight = len(self._transport.ranks), self._weight or 1
-        divisor = (n if by_parts is None else 1) / weight / (divider.scale if divider else 1)
+        divisor = (1 if is_compressed else n) / weight / (divider.scale if divider else 1)
         for index, piece in zip(indices, pieces, strict=True):
             share = self._means[index] = piece.view(self._parameters.shapes[index])
             gradient = self._trainable[index].grad
@@ -257,13 +232,21 @@ class GradientAverager:
         if divider and len(speeds):
             self._speeds = speeds
             divider.write_speed(speeds)
-        if by_parts is None:
-            self._sums.append(self._transport.start_sum(bucket))
-        else:
-            wide = self._parameters.dtype
-            self._sums.append(CompressedBucket(self._transport, by_parts, bucket, sum(sizes), wide))
-            self._counts["bytes"] += by_parts.last_bytes
+        self._start_transfer(bucket, sum(sizes), is_compressed)
         return flags
+
+    def _start_transfer(self, bucket: Tensor, count: int, is_compressed: bool) -> None:
+        """Start the all-reduce of a bucket whose first ``count`` entries are gradients."""
+        transport = self._transport
+        if not is_compressed and self._island is None:
+            sums = [transport.start_sum(bucket)]
+        else:  # what follows the gradients is exact, and each rank of an island has its own
+            sums = [transport.start_sum(bucket[count:])] if len(bucket) > count else []
+            if self.compressed is not None and is_compressed:
+                self.compressed.start(len(self._sums), bucket[:count])
+            else:
+                sums.append(transport.start_sum(bucket[:count], self._island))
+        self._sums.append((bucket, sums))
 
     def _write_flags(self, flags: Tensor, weight: float, is_late: bool, is_user: bool) -> None:
         flags.zero_()
@@ -287,11 +270,11 @@ class GradientAverager:
         sums = self._sums
         self._sums = []
         self._ready.clear()
-        for one in sums:
-            if isinstance(one, CompressedBucket):
-                with self._transport.waiting_for(None, stops_host=False):
-                    one.mean.start_gathering()
-        buckets = [wait() for wait in sums]
+        if self.compressed is not None:
+            self._counts["bytes"] += self.compressed.finish()
+        for wait in (wait for _, pending in sums for wait in pending):
+            wait()
+        buckets = [bucket for bucket, _ in sums]
         if self._divider is not None and self._table_size:
             self._divider.read_speeds(self._speeds)
             self._speeds = torch.empty(0)  # or it would keep the whole bucket alive
@@ -376,33 +359,13 @@ class GradientAverager:
             p.grad = None
         self._sum_remaining(is_user=False)
 
-    # -- The compressor's errors -----------------------------------------------------------------
-
-    def dump_errors(self) -> list[dict[str, Tensor]]:
-        """Return this rank's errors for each compressed bucket."""
-        return [mean.state() for mean in self._by_parts.values()]
-
-    def load_errors(self, errors: Sequence[Mapping[str, Tensor]]) -> None:
-        """Load what ``dump_errors`` returned. An empty list clears them."""
-        for number, mean in enumerate(self._by_parts.values()):
-            mean.restore(errors[number] if number < len(errors) else None)
-
 
 def _divide_into_buckets(parameters: LoopParameters) -> list[Bucket]:
     """Return the buckets in their order. The last holds the flags, so it has full precision."""
-    full = []
-    filling = {dtype: Bucket([], dtype) for dtype in (*parameters.dtypes, parameters.dtype)}
-    nbytes = dict.fromkeys(filling, 0)
-    for index in reversed(range(len(parameters.sizes))):
-        dtype = parameters.dtypes[index]
-        filling[dtype].indices.insert(0, index)
-        nbytes[dtype] += parameters.sizes[index] * dtype.itemsize
-        if index and nbytes[dtype] >= BUCKET_BYTES:
-            full.append(filling[dtype])
-            filling[dtype] = Bucket([], dtype)
-            nbytes[dtype] = 0
-    last = filling.pop(parameters.dtype)
-    return [*full, *(bucket for bucket in filling.values() if bucket.indices), last]
+    dtypes = parameters.dtypes
+    nbytes = [size * dtype.itemsize for size, dtype in zip(parameters.sizes, dtypes, strict=True)]
+    *full, last = divide_into_buckets(nbytes, dtypes, parameters.dtype)
+    return [*(Bucket(one, dtypes[one[0]]) for one in full), Bucket(last, parameters.dtype)]
 
 
 def set_gradient(p: Tensor, mean: Tensor, sparse_dims: int) -> None:

@@ -11,7 +11,6 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_finite
@@ -30,6 +29,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     BatchInfo,
     describe_layouts,
 )
+from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
 
 
@@ -59,11 +59,11 @@ class RoundAverager(RoundMethod):
         self._averagings = 0  # in the current batch
         self._is_waiting = self.is_void = False
 
-    def connect(self, rounds: Rounds, compressor: Compressor | None) -> LockStepUpdates:
+    def connect(self, rounds: Rounds, setup: Setup) -> LockStepUpdates:
         """Send by these ``rounds`` from now on, and return its part on their thread."""
         self.rounds = rounds
-        sizes = [math.prod(shape) for shape in rounds.shapes]
-        return LockStepUpdates(compressor, rounds.index, sizes)
+        layout = setup.describe_gradients(rounds.shapes, is_compressed=not self._is_warmup)
+        return LockStepUpdates(layout, rounds.index)
 
     def expect_batch(self, has_batch: bool) -> None:
         """Note whether the script begins a batch now."""

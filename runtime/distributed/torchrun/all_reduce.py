@@ -1,10 +1,15 @@
-"""One round by collectives of gloo: the mean of the ranks' values, and all their notes."""
+"""One round by collectives of gloo: the mean of the ranks' values, and all their notes.
+
+A rank may send buckets before its update is complete. If it then has another update for the round,
+or none, its note says so, and all ranks send their values again.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
 import msgspec
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -12,14 +17,21 @@ from offbeat.algorithms.compression.contract import is_identity
 from offbeat.core.array_types import Array
 from offbeat.runtime.distributed.checks.digests import Digest
 from offbeat.runtime.distributed.comm import groups
-from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
-from offbeat.runtime.distributed.comm.transport import PendingGather, Transport
+from offbeat.runtime.distributed.comm.partitioned import (
+    BucketPipeline,
+    PartitionedMean,
+    PendingMean,
+    count_owners,
+    merge_errors,
+)
+from offbeat.runtime.distributed.comm.transport import PendingGather, Transport, find_share
 from offbeat.runtime.distributed.rounds.notes import RoundNote, Settings
-from offbeat.runtime.gossip.quorum.rounds import Layout
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum, allocate_vector
 
 LENGTH_BYTES = 4
 SPARE_BYTES = 16
 LARGE_BYTES = 2**22  # from here on, copying exact values costs more than a further collective
+BUCKETS = "buckets"  # the key of their errors, if a layout has several
 
 
 class RankNote(msgspec.Struct, array_like=True):
@@ -27,82 +39,201 @@ class RankNote(msgspec.Struct, array_like=True):
 
     update: RoundNote  # with only those settings that have changed
     digest: Digest | None
+    withdraws: bool = False  # the buckets that it has sent early
+
+
+class ExactMean:
+    """An all-reduce in place, of ``factor`` times a bucket's ``values``, that has started."""
+
+    def __init__(
+        self, mean: PartitionedMean, values: Array | None, factor: float, out: Tensor
+    ) -> None:
+        transport = mean.transport
+        self._out = self._on_host = out
+        if not out.is_cpu:
+            self._on_host = mean.incoming.reserve(out.nbytes, out.device).view(out.dtype)
+        share = find_share(len(out), mean.island)
+        if values is None:
+            self._on_host[share].zero_()
+        else:
+            torch.mul(torch.as_tensor(values)[share], factor / len(transport.ranks), out=out[share])
+            if not out.is_cpu:
+                self._on_host[share].copy_(out[share])
+        self._sum = transport.start_sum(self._on_host, mean.island)
+        mean.last_bytes = transport.count_all_reduce(out[share].nbytes)["bytes"]
+
+    def start_gathering(self) -> None:
+        """Do nothing, since gloo runs both halves."""
+
+    def __call__(self) -> None:
+        self._sum()
+        if self._on_host is not self._out:
+            self._out.copy_(self._on_host, non_blocking=self._out.is_cuda)
+
+
+class Attempt:
+    """One transfer of a rank's ``values``, which have this ``layout``.
+
+    Attributes:
+        means: Those of the buckets, with the errors that it leaves.
+        mean: The result, once it has finished.
+        has_one_message: Whether a note can travel with its values.
+        headers: Those of all ranks, if one did.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        means: Sequence[PartitionedMean],
+        dtype: np.dtype,
+        values: WeightedSum | None,
+    ) -> None:
+        self.values = values
+        self.means = [one.copy() for one in means]
+        self.mean = torch.as_tensor(allocate_vector(sum(layout.sizes), dtype, layout.device))
+        self._buckets = layout.list_buckets(dtype.itemsize)
+        self._pipeline = BucketPipeline(len(means))
+        self._sent = 0
+        assert layout.compressor is not None
+        is_large = self.mean.nbytes >= LARGE_BYTES or len(means) > 1
+        self._is_in_place = is_identity(layout.compressor) and is_large
+        self.has_one_message = len(means) == 1 and not self._is_in_place
+        self.headers: list[bytes] = []
+
+    def send(self, ready: int | None = None, header: bytes = b"") -> None:
+        """Send the buckets before number ``ready``, or all, as far as it has not yet."""
+        for bucket in self._buckets[self._sent : ready]:
+            mean, out = self.means[self._sent], self.mean[bucket.entries]
+            values, factor = (
+                (None, 1.0) if self.values is None else self.values.read(bucket.entries)
+            )
+            self._sent += 1
+            if self._is_in_place:
+                self._pipeline.add(ExactMean(mean, values, factor, out))
+            else:
+                pending: PendingMean = mean.start(values, header, factor, out)
+                self._pipeline.add(pending)
+                self.headers = pending.headers
+
+    def finish(self) -> None:
+        """Send the remaining buckets, and wait for the mean."""
+        self.send()
+        self._pipeline.finish()
+
+    @property
+    def sent_bytes(self) -> int:
+        """What this rank has sent in it."""
+        return sum(one.last_bytes for one in self.means)
 
 
 class GlooRounds:
-    """The collectives of one rank's rounds. Each call waits for all ranks.
+    """The collectives of one rank's rounds. Each call may wait for all ranks.
 
     Args:
         transport: Connections that only the round thread uses.
         layouts: The forms that the values can have.
         sizes: The lengths of this rank's parameters.
-        like: Has the type and the device of the values.
+        dtype: The type of the values.
+        island: Likewise connects the ranks that have the same values as this one, if there are any.
 
     Attributes:
         last_bytes: What this rank has sent in the last round.
     """
 
     def __init__(
-        self, transport: Transport, layouts: Sequence[Layout], sizes: Sequence[int], like: Tensor
+        self,
+        transport: Transport,
+        layouts: Sequence[Layout],
+        sizes: Sequence[int],
+        dtype: np.dtype,
+        island: Transport | None,
     ) -> None:
         self._transport = transport
         self._layouts = layouts
         self._sizes = sizes
-        self._like = like
-        self._means = [
-            None if compressor is None else PartitionedMean(transport, compressor, lengths)
-            for compressor, lengths in layouts
-        ]
+        self._dtype = dtype
+        self._island = island
+        self._means = [self._make_means(layout) for layout in layouts]
+        self._early: Attempt | None = None
         self._settings: Settings = {}  # those that all ranks know
         self._lengths = [0, 0]  # of the longest notes in the last two rounds
         self.last_bytes = 0
 
+    def _make_means(self, layout: Layout) -> list[PartitionedMean]:
+        """Return the all-reduce of each bucket."""
+        if layout.compressor is None:
+            return []
+        owners = count_owners(self._transport, self._island)
+        partitions = (
+            layout.make_partition(bucket.sizes, self._dtype, owners)
+            for bucket in layout.list_buckets(self._dtype.itemsize)
+        )
+        return [PartitionedMean(self._transport, one, self._island) for one in partitions]
+
+    def _begin_attempt(self, layout: int, values: WeightedSum | None) -> Attempt:
+        return Attempt(self._layouts[layout], self._means[layout], self._dtype, values)
+
+    def send_early(self, layout: int, values: WeightedSum, ready: int) -> None:
+        """Send the first ``ready`` buckets of the ``values`` that it expects for the next round."""
+        if self._early is None:
+            self._early = self._begin_attempt(layout, values)
+        if values.is_same(self._early.values):
+            self._early.send(ready)
+
     def run_round(
-        self, layout: int, values: Array | None, own: RankNote, edits: Mapping[int, Tensor]
+        self, layout: int, values: WeightedSum | None, own: RankNote, edits: Mapping[int, Tensor]
     ) -> tuple[Tensor | None, list[RankNote], dict[int, Tensor]]:
         """Return the mean of the values, the ranks' notes, and the means of their ``edits``."""
+        attempt, self._early = self._early, None
+        if attempt is not None and not (values and values.is_same(attempt.values)):
+            own.withdraws, attempt.values = True, None
+        elif attempt is None and self._means[layout]:
+            attempt = self._begin_attempt(layout, values)
         for info in own.update.infos:
             pairs = info.settings.items()
             info.settings = {key: one for key, one in pairs if self._settings.get(key) != one}
-        frame = msgspec.msgpack.encode(own)
-        if (by_parts := self._means[layout]) is None:
-            mean, frames = None, PendingGather(self._transport, frame)()
-            self.last_bytes = (len(frames) - 1) * len(frame)
-        else:
-            compressor, sizes = self._layouts[layout]
-            vector = self._like.new_zeros(sum(sizes)) if values is None else torch.as_tensor(values)
-            if compressor is not None and is_identity(compressor) and vector.nbytes >= LARGE_BYTES:
-                mean, frames = self._average_in_place(vector, frame)
-            else:
-                mean, frames = self._average_by_parts(by_parts, vector, frame)
+        frames = self._transfer(attempt, msgspec.msgpack.encode(own))
         notes = [msgspec.msgpack.decode(one, type=RankNote) for one in frames]
+        if any(note.withdraws for note in notes):
+            del attempt  # its memory serves the next
+            attempt = self._begin_attempt(layout, values)
+            attempt.finish()
+            self.last_bytes += attempt.sent_bytes
+        if attempt is not None:
+            self._means[layout] = attempt.means
         known = self._settings
         for info in (info for note in notes for info in note.update.infos):
             self._settings = info.settings = known | info.settings
-        return mean, notes, self._average_edits([note.update.edited for note in notes], edits)
+        means = self._average_edits([note.update.edited for note in notes], edits)
+        return None if attempt is None else attempt.mean, notes, means
 
-    def _average_in_place(self, values: Tensor, frame: bytes) -> tuple[Tensor, list[bytes]]:
-        transport = self._transport
-        frames = PendingGather(transport, frame)
-        transport.add_over_nodes(values)
-        self.last_bytes = transport.count_all_reduce(values.nbytes)["bytes"]
-        return values.div_(len(transport.ranks)), frames()
+    def _transfer(self, attempt: Attempt | None, frame: bytes) -> list[bytes]:
+        """Finish the ``attempt``, if there are values, and return every rank's ``frame``."""
+        if attempt is None:
+            self.last_bytes = (len(self._transport.ranks) - 1) * len(frame)
+            return PendingGather(self._transport, frame)()
+        if attempt.has_one_message:
+            frames = self._send_with_values(attempt, frame)
+        else:
+            attempt.send()
+            pending = PendingGather(self._transport, frame)
+            attempt.finish()
+            frames = pending()
+        self.last_bytes = attempt.sent_bytes
+        return frames
 
-    def _average_by_parts(
-        self, by_parts: PartitionedMean, values: Tensor, frame: bytes
-    ) -> tuple[Tensor, list[bytes]]:
-        """Return the mean and every rank's ``frame``, which travels with the values if it can."""
+    def _send_with_values(self, attempt: Attempt, frame: bytes) -> list[bytes]:
+        """Like ``_transfer``, without a further collective unless a frame has grown."""
         capacity = max(self._lengths) + SPARE_BYTES
-        header = len(frame).to_bytes(LENGTH_BYTES) + frame[:capacity].ljust(capacity)
-        mean, headers = by_parts.average(values, header)
-        self.last_bytes = by_parts.last_bytes
-        lengths = [int.from_bytes(one[:LENGTH_BYTES]) for one in headers]
+        attempt.send(header=len(frame).to_bytes(LENGTH_BYTES) + frame[:capacity].ljust(capacity))
+        attempt.finish()
+        lengths = [int.from_bytes(one[:LENGTH_BYTES]) for one in attempt.headers]
         self._lengths = [self._lengths[-1], max(lengths)]
         if max(lengths) > capacity:
             self._transport.gather_capacity = max(lengths)
-            return mean, PendingGather(self._transport, frame)()
-        pairs = zip(headers, lengths, strict=True)
-        return mean, [one[LENGTH_BYTES:][:length] for one, length in pairs]
+            return PendingGather(self._transport, frame)()
+        pairs = zip(attempt.headers, lengths, strict=True)
+        return [one[LENGTH_BYTES:][:length] for one, length in pairs]
 
     def _average_edits(
         self, edited: Sequence[Sequence[int]], own: Mapping[int, Tensor]
@@ -112,7 +243,7 @@ class GlooRounds:
         if not indices:
             return {}
         lengths = [self._sizes[index] for index in indices]
-        joined = torch.zeros(sum(lengths), dtype=self._like.dtype, device="cpu")
+        joined = torch.from_numpy(np.zeros(sum(lengths), self._dtype))
         pieces = dict(zip(indices, joined.split(lengths), strict=True))
         for index, values in own.items():
             torch.div(values, sum(index in theirs for theirs in edited), out=pieces[index])
@@ -120,19 +251,36 @@ class GlooRounds:
         return pieces
 
     def copy_errors(self) -> list[Any]:
-        """Return the rounding errors of each layout."""
-        return [{} if mean is None else mean.state() for mean in self._means]
+        """Return the rounding errors of each layout, as the last round has left them."""
+        states = [[mean.state() for mean in means] for means in self._means]
+        return [{BUCKETS: one} if len(one) > 1 else next(iter(one), {}) for one in states]
 
     def restore_errors(self, errors: Sequence[Any] | None) -> None:
         """Load what ``copy_errors`` returned."""
-        for index, mean in enumerate(self._means):
-            if mean is not None:
-                mean.restore(errors[index] if errors else None)
+        for index, means in enumerate(self._means):
+            saved = (errors and errors[index]) or {}
+            states = saved.get(BUCKETS, [saved])
+            for number, mean in enumerate(means):
+                mean.restore(states[number] if len(states) == len(means) else None)
+            if BUCKETS not in saved and len(means) > 1:
+                self._divide_errors(saved, means)
+
+    def _divide_errors(self, state: Mapping[str, Any], means: Sequence[PartitionedMean]) -> None:
+        """Load the errors of a state before format 5, whose rounds had no buckets."""
+        partitions = [mean.reducer.partition for mean in reversed(means)]
+        blocks = merge_errors(state, self._transport, sum(one.nbytes for one in partitions))
+        if blocks is not None:
+            ends = np.cumsum([one.nbytes // one.format.nbytes for one in partitions])
+            for mean, piece in zip(reversed(means), np.split(blocks, ends[:-1]), strict=True):
+                mean.restore_sender_error(piece)
 
     def disconnect(self) -> None:
         """Close the connections, so that the other ranks' transfers fail and do not hang."""
-        groups.disconnect(self._transport.group)
-        del self._transport.group
+        self._early = None
+        for transport in filter(None, (self._transport, self._island)):
+            transport.abandon_collectives()
+            groups.disconnect(transport.group)
+            del transport.group
 
     def explaining_errors(self) -> AbstractContextManager[None]:
         """Return a context that turns an error of gloo into a ComputeError."""

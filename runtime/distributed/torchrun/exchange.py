@@ -8,7 +8,7 @@ evaluate. Each rank of an island exchanges its own shard, and its first rank dec
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,14 +16,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from offbeat.core.array_types import Array
 from offbeat.runtime.distributed.checks.digests import Digest
 from offbeat.runtime.distributed.comm import groups
-from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.distributed.torchrun.all_reduce import GlooRounds, RankNote
+from offbeat.runtime.gossip.node.buckets import WeightedSum
 
 MIN_POLL_S, MAX_POLL_S = 0.002, 0.1
 # Ranks are at most two rounds apart, so an old request cannot overwrite a newer one.
@@ -94,7 +93,6 @@ class StoreExchange:
         gloo: Runs the rounds.
         store: Has the requests.
         island: The other threads of this rank's replica, if it has several ranks.
-        device: Where the values are.
         on_round: Receives the notes of each round, and this rank's bytes in it.
         on_full: Called while other ranks wait because the mailbox is full.
     """
@@ -109,7 +107,6 @@ class StoreExchange:
         gloo: GlooRounds,
         store: dist.Store,
         island: IslandThreads | None,
-        device: torch.device,
         on_round: Callable[[Sequence[RankNote], int], None],
         on_full: Callable[[], None],
     ) -> None:
@@ -119,7 +116,6 @@ class StoreExchange:
         self._gloo = gloo
         self._store = store
         self._island = island
-        self._device = device
         self._on_round = on_round
         self._on_full = on_full
         self._is_follower = island is not None and not island.leads
@@ -131,11 +127,8 @@ class StoreExchange:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Use a stream of its own, so that its kernels do not queue behind a slow backward pass."""
-        is_cuda = self._device.type == "cuda"
         try:
-            with torch.cuda.stream(torch.cuda.Stream(self._device)) if is_cuda else nullcontext():
-                yield
+            yield
         finally:
             self._gloo.disconnect()
             if self._island is not None:
@@ -157,8 +150,9 @@ class StoreExchange:
     # -- Waiting for the turn --------------------------------------------------------------------
 
     def _describe_script(self) -> object:
-        script = self._script
-        return len(self._mailbox.handovers), script.due_rounds, script.is_stopped
+        script, early = self._script, self._mailbox.early
+        ready = 0 if early is None else early.ready
+        return len(self._mailbox.handovers), ready, script.due_rounds, script.is_stopped
 
     def _is_listening(self, now_s: float, deadline_s: float) -> bool:
         """Return whether a request would matter now. Only then does it ask the store."""
@@ -253,8 +247,15 @@ class StoreExchange:
             return sendable
         return min(self._leaders_count, len(self._mailbox.handovers))
 
+    def send_early(self, values: WeightedSum, ready: int) -> None:
+        self._gloo.send_early(self._updates.choose_layout(self._mailbox.rounds), values, ready)
+
     def start(
-        self, now_s: float, handovers: Sequence[Handover], values: Array | None, note: RoundNote
+        self,
+        now_s: float,
+        handovers: Sequence[Handover],
+        values: WeightedSum | None,
+        note: RoundNote,
     ) -> None:
         if self._script.is_urgent:  # its update may have to wait for its turn
             self._script.request_rounds(self._store, self._mailbox.rounds + 1)
@@ -276,11 +277,7 @@ class StoreExchange:
         return FinishedRound(self._mailbox.rounds, mean, updates, frozenset(updates), edits)
 
     def store_step(self, step: Step | None) -> None:
-        wait_for_stream(self._device)
         self._script.is_urgent &= bool(self._mailbox.handovers)
         if step is not None:
-            outcomes = self._mailbox.outcomes
             mean = None if step.mean is None else torch.as_tensor(step.mean)
-            if mean is not None and outcomes:
-                mean = mean.cpu()  # a device holds only the next one
-            outcomes.append(Step(mean, step.detail))
+            self._mailbox.outcomes.append(Step(mean, step.detail))

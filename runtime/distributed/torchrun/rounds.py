@@ -1,5 +1,6 @@
 """The script's side of the rounds under torchrun. Each rank has a thread, also within an island."""
 
+import os
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -14,7 +15,7 @@ from torch import Tensor
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
 from offbeat.core.system import retain_memory_of_threads
-from offbeat.core.tensors import is_tensor
+from offbeat.core.tensors import dtype_of, is_tensor
 from offbeat.runtime.distributed.checks.digests import DigestCheck
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -22,7 +23,12 @@ from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
 from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
-from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, choose_queue_limit
+from offbeat.runtime.distributed.rounds.mailbox import (
+    EarlyUpdate,
+    Handover,
+    RoundMailbox,
+    choose_queue_limit,
+)
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
@@ -62,14 +68,11 @@ class StoreRounds:
         self._method = method
         self.replicas, self.index = len(connection.ranks.members), connection.transport.index
         self.shapes = [tuple(shape) for shape in parameters.shapes]
-        # A gradient is compressed where it is.
-        is_on_device = setup.has_late_gradients and not setup.method.exact
-        self._device = parameters.device if is_on_device else torch.device("cpu")
-        self._like = torch.zeros(1, dtype=parameters.dtype, device=self._device)
-        self.zeros: Array = self._like.expand(parameters.dim)
+        self.dtype = dtype_of(torch.empty(0, dtype=parameters.dtype))
         self.free_s = time.monotonic()
         self.version = 0
-        limit = choose_queue_limit(parameters.dim * parameters.dtype.itemsize // setup.fragments)
+        mean_bytes = parameters.dim * parameters.dtype.itemsize // setup.fragments
+        limit = choose_queue_limit(mean_bytes, int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
         self._script = ScriptPlace(partial(getattr, position, "step"))
         self._check = DigestCheck(parameters, connection, "async-allreduce", DIVERGENCE_ADVICE)
@@ -88,7 +91,9 @@ class StoreRounds:
             island = IslandThreads(own_gloo, ranks.leads_island)
         transport = Transport(ranks.group, parameters.device, parameters.dtype, gloo)
         self._updates = updates
-        self._gloo = GlooRounds(transport, updates.layouts, parameters.sizes, self._like)
+        self._gloo = GlooRounds(
+            transport, updates.layouts, parameters.sizes, self.dtype, self._connect_island()
+        )
         # Neither the thread nor its finaliser may keep this object alive.
         self._exchange = StoreExchange(
             self.mailbox,
@@ -97,15 +102,22 @@ class StoreRounds:
             self._gloo,
             dist.PrefixStore(prefix, connection.thread_store),
             island,
-            self._device,
             partial(_record_round, connection, updates, self._check),
             partial(_warn_of_full_mailbox, connection, self.mailbox.max_means),
         )
         thread = RoundThread(self.mailbox, updates, self._exchange)
-        if parameters.device.type == "cpu":
-            retain_memory_of_threads()  # every round frees and allocates whole models
+        retain_memory_of_threads()  # every round frees and allocates large buffers
         thread.start()
         self._stop = weakref.finalize(self, _stop_thread, thread, self.mailbox, self._script, store)
+
+    def _connect_island(self) -> Transport | None:
+        """Return the thread's own connections to the ranks that have the same updates, if any."""
+        connection, parameters = self._connection, self._setup.parameters
+        if (island := connection.island_transport) is None:
+            return None
+        store = dist.PrefixStore(f"shares/{island.ranks[0]}", connection.store)
+        gloo = groups.connect_ranks(island.ranks, store, IDLE_TIMEOUT)
+        return Transport(island.group, parameters.device, parameters.dtype, gloo)
 
     # -- Handing over ----------------------------------------------------------------------------
 
@@ -129,12 +141,16 @@ class StoreRounds:
 
     def collect(self, vector: Array) -> Array:
         if is_tensor(vector):
-            vector = vector.to(self._device)
             wait_for_stream(vector.device)
         return vector
 
     def distribute(self, whole: Array | None) -> Tensor:
         return torch.as_tensor(whole)
+
+    def send_early(self, early: EarlyUpdate | None) -> None:
+        with self.mailbox.changed:
+            self.mailbox.early = early
+            self.mailbox.changed.notify_all()
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         mailbox, script = self.mailbox, self._script
@@ -272,7 +288,6 @@ class StoreRounds:
 
     def restore_errors(self, errors: Sequence[Any] | None) -> None:
         self._gloo.restore_errors(errors)
-        wait_for_stream(self._device)
 
     def finish(self) -> None:
         """Do nothing, since all ranks have just met."""
@@ -281,6 +296,7 @@ class StoreRounds:
         self._stop()
         self.mailbox.outcomes.clear()
         self.mailbox.handovers.clear()
+        self.mailbox.early = None
 
 
 def _stop_thread(

@@ -75,6 +75,7 @@ class GradientRound(Stateful):
         size: The number of nodes in the run.
         nodes: The indices of those that it holds.
         transfer: Connects them with all others.
+        owns_results: Whether it may overwrite the means that the transfer returns.
 
     Attributes:
         number: The rounds that have ended.
@@ -85,8 +86,14 @@ class GradientRound(Stateful):
     """
 
     def __init__(
-        self, method: "AsyncAllReduce", size: int, nodes: Sequence[int], transfer: Transfer
+        self,
+        method: "AsyncAllReduce",
+        size: int,
+        nodes: Sequence[int],
+        transfer: Transfer,
+        owns_results: bool = False,
     ) -> None:
+        self._owns_results = owns_results
         self._method = method
         self._size = size
         self._transfer = transfer
@@ -140,13 +147,16 @@ class GradientRound(Stateful):
             return False
         return bool(self.held_rounds) or started_s < (1 - EARLY_SHARE) * self.deadlines.typical_s
 
-    def find_deadline_s(self, node: int, started_s: float | None) -> float:
-        """Return when ``node`` sends zeros, from the end of the last round. It may be inf."""
+    def find_deadline_s(self, node: int, started_s: float | None, lead_s: float = 0.0) -> float:
+        """Return when ``node`` sends zeros, from the end of the last round. It may be inf.
+
+        The punctual nodes begin to send ``lead_s`` before their gradients are complete.
+        """
         deadlines = self.deadlines
         if self.is_expected(node, started_s) or self.empty_rounds:
             backoff: int = 2 ** min(self.empty_rounds, MAX_BACKOFF)
             return backoff * (deadlines.ready_s + deadlines.find_slack_s(node))
-        return EARLY_SHARE * deadlines.ready_s
+        return EARLY_SHARE * max(deadlines.ready_s - lead_s, 0.0)
 
     def is_usable(self, gradient: Gradient) -> bool:
         """Return whether a gradient that is sent now is part of the sum."""
@@ -165,22 +175,16 @@ class GradientRound(Stateful):
         reports = np.zeros((self._size, len(Report._fields)))
         sums = []
         device = get_device(like)  # restored gradients are on the host
-        for (node, contributor), own in zip(self.contributors.items(), gradients, strict=True):
-            usable = filter(self.is_usable, own)
-            used = [one._replace(values=load_vector(one.values, device)) for one in usable]
-            reports[node] = Report(
-                finished=len(own),
-                gradients=len(used),
-                stale=sum(self.version - one.version > self._method.usual_delay for one in used),
-                dropped=sum(one.samples > 0 for one in own) - len(used),
-                samples=sum(one.samples for one in used),
-                step_s=own[-1].seconds if own else 0.0,
-                transfer_s=contributor.transfer_s,
-            )
-            if used:
-                sums.append(self._add_weighted(contributor, used))
-            else:
+        for node, own in zip(self.contributors, gradients, strict=True):
+            reports[node], terms = self.weigh_gradients(node, own)
+            if not terms:
                 sums.append(get_namespace(like).zeros_like(like if like.ndim == 1 else like[0]))
+                continue
+            first, *others = (load_vector(one.values, device) * factor for one, factor in terms)
+            total: Any = first
+            for product in others:
+                total += product
+            sums.append(total)
         values = sums[0] if like.ndim == 1 else stack_vectors(sums)
         self._transfer.start(Update(self.number, values, [], False, buffers, reports))
 
@@ -193,19 +197,37 @@ class GradientRound(Stateful):
         self.is_sending = True
         return taken
 
-    def _add_weighted(self, contributor: Contributor, gradients: Sequence[Gradient]) -> Array:
+    def weigh_gradients(
+        self, node: int, gradients: Sequence[Gradient]
+    ) -> tuple[Report, list[tuple[Gradient, float]]]:
+        """Return the report of a node that sends these now, and the factor of each usable one."""
+        contributor = self.contributors[node]
+        used = list(filter(self.is_usable, gradients))
+        report = Report(
+            finished=len(gradients),
+            gradients=len(used),
+            stale=sum(self.version - one.version > self._method.usual_delay for one in used),
+            dropped=sum(one.samples > 0 for one in gradients) - len(used),
+            samples=sum(one.samples for one in used),
+            step_s=gradients[-1].seconds if gradients else 0.0,
+            transfer_s=contributor.transfer_s,
+        )
+        terms = list(zip(used, self.find_factors(node, used), strict=True))
+        if used and self._method.weights == "equal":
+            contributor.last_gap, contributor.last_round = self._find_gap(node), self.number
+        return report, terms
+
+    def find_factors(self, node: int, gradients: Sequence[Gradient]) -> list[float]:
+        """Return the factors of these usable ``gradients`` in what ``node`` sends in this round."""
         factor = 1.0
-        if self._method.weights == "equal":
-            gap = self.number - contributor.last_round
-            # One long stall must not give a single gradient the weight of all that it has missed.
-            contributor.last_gap = min(gap, 2 * contributor.last_gap)
-            contributor.last_round = self.number
-            factor = contributor.last_gap / sum(one.samples for one in gradients)
-        first, *others = gradients
-        total: Any = first.values * (factor * first.samples)
-        for one in others:
-            total += one.values * (factor * one.samples)
-        return total
+        if gradients and self._method.weights == "equal":
+            factor = self._find_gap(node) / sum(one.samples for one in gradients)
+        return [factor * one.samples for one in gradients]
+
+    def _find_gap(self, node: int) -> int:
+        contributor = self.contributors[node]
+        # One long stall must not give a single gradient the weight of all that it has missed.
+        return min(self.number - contributor.last_round, 2 * contributor.last_gap)
 
     def receive(
         self, transfers_s: Sequence[float], members: Sequence[int] | None = None
@@ -244,11 +266,15 @@ class GradientRound(Stateful):
 
     def take_held(self) -> Array | None:
         """Return the mean of the held gradients, if any. At a run's end they may be few."""
-        mean = None
+        mean: Any = None
         if self.held is not None and self.held_gradients:
             is_equal = self._method.weights == "equal"
             divisor = self.held_rounds if is_equal else self.held_samples / self._size
-            mean = self.held if divisor == 1 else self.held / divisor
+            mean = self.held
+            if divisor != 1 and self._owns_results:
+                mean /= divisor
+            elif divisor != 1:
+                mean = mean / divisor
             self.version += 1
         self._clear_held()
         return mean

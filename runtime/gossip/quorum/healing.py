@@ -87,6 +87,11 @@ class Healer(Generic[Stored]):
         self.applied = result.position
         return result
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether it still holds the last result that was taken, for a node that may need it."""
+        return bool(self._backlog)
+
     def clear_backlog(self) -> None:
         """Forget the results so far, because no other node can use them."""
         self._backlog.clear()

@@ -1,7 +1,7 @@
 """An all-reduce that continues with whichever nodes are there.
 
 In a round, each member of the view sends a note and one part of its update to each other member,
-which averages that part and sends it to all. There is no further message to confirm the result.
+which averages that part and sends it to all (``attempt``). No further message confirms the result.
 Instead, when the next view begins, its furthest member is the *source* for the others:
 
     at the source's position                       sends its pending update again
@@ -11,6 +11,9 @@ Instead, when the next view begins, its furthest member is the *source* for the 
 The last kind is a member at once, with empty updates, while it copies the model (``healing``).
 Until the copy is complete, its own model is a *spare*. If no member has a better one, as after the
 source was lost, the run continues from that.
+
+A member may send buckets before its update is complete. If that update then changes, comes too late
+or is rejected, the member ends the view. The next view, of the same members, sends the round again.
 
 Invariants, which ``tests/runtime/gossip/test_quorum.py`` checks on random schedules:
 
@@ -24,8 +27,8 @@ Links must be reliable and ordered while they are up, and both ends must learn i
 """
 
 import hashlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -33,10 +36,22 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.contract import Compressor
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError, Refused
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.node.items import Item
+from offbeat.runtime.gossip.quorum.attempt import (
+    MEAN,
+    PART,
+    BucketHead,
+    Label,
+    NoteJudge,
+    RoundAttempt,
+    blaming,
+    view_bytes,
+)
+from offbeat.runtime.gossip.quorum.codec import LayoutCodec, RoundCodec
 from offbeat.runtime.gossip.quorum.views import Position, Presence, Standing, Views, choose_source
 
 if TYPE_CHECKING:
@@ -44,32 +59,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PRESENCE, PART, MEAN, RESULT, STATE = KINDS = "presence", "part", "mean", "result", "state"
-MAX_UNREAD = 8  # messages of one node; a correct one is at most a round ahead
-
-
-class InvalidMessage(PeerError):
-    """A message of this ``node`` cannot be used. The rounds go on once its link is down."""
-
-    def __init__(self, node: int, error: PeerError) -> None:
-        super().__init__(str(error))
-        self.node = node
-
-
-@contextmanager
-def _blaming(node: int) -> Iterator[None]:
-    try:
-        yield
-    except PeerError as error:
-        raise InvalidMessage(node, error) from None
-
-
-class Label(msgspec.Struct, frozen=True, array_like=True):
-    """What all members get of an update."""
-
-    identifier: int
-    has_values: bool
-    note: bytes
+PRESENCE, RESULT, STATE = "presence", "result", "state"
+KINDS = PRESENCE, PART, MEAN, RESULT, STATE
+MAX_UNREAD = 8  # messages of one node for each bucket; a correct one is at most a round ahead
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
@@ -84,17 +76,17 @@ class RoundResult(NamedTuple):
 
     position: Position  # after it
     notes: dict[int, bytes]  # by member, in ascending order
-    mean: NDArray | None  # over the members, with zeros for empty and rejected updates. Read-only.
+    mean: Array | None  # over the members, with zeros for empty and rejected updates
 
 
-class Layout(NamedTuple):
-    """The form of a round's values."""
+class SharedHead(msgspec.Struct, frozen=True, array_like=True):
+    """The first item of a STATE."""
 
-    compressor: Compressor | None  # one that ``can_partition``; None sends exact values
-    sizes: Sequence[int]  # of the tensors in an update
+    position: Position
+    scales: list[bytes]  # of each bucket of each layout
 
 
-class Participant(Protocol):
+class Participant(NoteJudge, Protocol):
     """What uses the rounds. Its *shared state* is small, and depends only on the results."""
 
     @property
@@ -108,14 +100,8 @@ class Participant(Protocol):
     def restore_spare(self) -> Position:
         """Continue from that model, and return a new position for it."""
 
-    def check_note(self, note: bytes) -> None:
-        """Raise PeerError if a member's note is invalid."""
-
     def count_work(self) -> int:
         """Return the batches or the like in all results. The history with the most prevails."""
-
-    def find_rejected(self, notes: Mapping[int, bytes]) -> Collection[int]:
-        """Return whose values to leave out, judging only by the notes and the shared state."""
 
     def apply_result(self, result: RoundResult) -> None:
         """End a round."""
@@ -138,13 +124,6 @@ def decode_item(item: Any, kind: type[T]) -> T:
         return msgspec.msgpack.decode(item, type=kind)
     except (msgspec.MsgspecError, TypeError) as error:
         raise PeerError(f"a {kind.__name__} cannot be read: {error}") from None
-
-
-def _view_bytes(item: Any, nbytes: int) -> NDArray:
-    data = np.frombuffer(b"" if item is None else item, np.uint8)
-    if len(data) != nbytes:
-        raise PeerError(f"a part of an update has {len(data)} bytes, not {nbytes}")
-    return data
 
 
 class QuorumRounds:
@@ -187,10 +166,10 @@ class QuorumRounds:
         self.last_source: int | None = None
         self._participant = participant
         self._me = me
-        self._layouts = layouts
-        self._dtype = dtype
         self._choose_layout = choose_layout
-        self._codecs = self._owners = self._make_reducers((me,))
+        self._codecs = [LayoutCodec(layout, dtype) for layout in layouts]
+        self._owners: tuple[int, ...] = ()  # among which the codecs have divided their parts
+        self._max_unread = MAX_UNREAD * max(len(codec.buckets) for codec in self._codecs)
         self._identifier = nonce
         self.views = Views(me, n, min_members)
         self.position = position
@@ -198,22 +177,17 @@ class QuorumRounds:
         self._must_check_view = True
         self._announced: dict[int, Presence] = {}
         self._source: int | None = None  # while it waits for that node's result or state
-        self._pending: tuple[Label, NDArray | None] | None = None
-        self._last: tuple[Summary, NDArray | None] | None = None
-        # What each node has sent since its last vote, by kind and round:
-        self._inbox: dict[int, dict[tuple[str, int], Sequence[Item]]] = {me: {}}
-        self._labels: dict[int, Label] | None = None  # of this round, once all are there
+        self._pending: tuple[Label, WeightedSum | None] | None = None
+        self._last: tuple[Summary, list[NDArray]] | None = None  # with the bytes of its mean
+        # What each node has sent since its last vote, by kind, round and bucket:
+        self._inbox: dict[int, dict[tuple[str, int, int], tuple[Any, Item]]] = {me: {}}
+        self._attempt: RoundAttempt | None = None  # at the current round, in this view
         self._outbox: list[Send] = []
 
     @property
-    def _codec(self) -> "PartReducer":
-        """Encodes this node's values for the current round, and has their rounding errors."""
+    def _codec(self) -> LayoutCodec:
+        """That of the current round's layout."""
         return self._codecs[self._choose_layout(self.position.rounds)]
-
-    @property
-    def _owner(self) -> "PartReducer":
-        """Averages this node's part of the current round."""
-        return self._owners[self._choose_layout(self.position.rounds)]
 
     # -- Inputs ----------------------------------------------------------------------------------
 
@@ -244,9 +218,12 @@ class QuorumRounds:
         if sender not in self.views.own.links:
             return
         if kind != PRESENCE:
-            if len(self._inbox[sender]) >= MAX_UNREAD:
+            if len(self._inbox[sender]) >= self._max_unread:
                 raise PeerError(f'node {sender} sent "{kind}" for too many rounds at once')
-            self._inbox[sender][kind, number] = items
+            bucket, head = 0, items[0]
+            if kind in (PART, MEAN):
+                bucket, head = msgspec.structs.astuple(decode_item(head, BucketHead))
+            self._inbox[sender][kind, number, bucket] = head, items[1]
             return
         presence = decode_item(items[0], Presence)
         voted = () if presence.vote is None else presence.vote.members
@@ -265,23 +242,44 @@ class QuorumRounds:
     @property
     def is_requested(self) -> bool:
         """Whether another member has begun the current round."""
-        return any((PART, self.position.rounds) in self._inbox[node] for node in self.members)
+        others = (node for node in self.members if node != self._me)
+        if self._attempt is not None:  # it has sent early, and may have read their first buckets
+            return any(node in self._attempt.begun for node in others)
+        return any((PART, self.position.rounds, 0) in self._inbox[node] for node in others)
 
     def list_awaited(self) -> list[int]:
         """Return the members whose messages the round with this node's update still lacks."""
-        key = PART if self._labels is None else MEAN, self.position.rounds
-        others = () if self._pending is None else set(self.members) - {self._me}
-        return sorted(node for node in others if key not in self._inbox[node])
+        if self._pending is None or self._attempt is None:
+            return []
+        return [node for node in self._attempt.list_awaited() if node != self._me]
 
-    def contribute(self, values: NDArray | None, note: bytes) -> None:
+    def send_early(self, values: WeightedSum, ready: int) -> None:
+        """Send the first ``ready`` buckets of the ``values`` that it expects to contribute.
+
+        If it contributes others after all, the round begins again.
+        """
+        if self.is_ready and self._attempt is None:
+            self._attempt = self._begin_attempt(values)
+        if self.is_ready and self._attempt is not None and values.is_same(self._attempt.values):
+            self._attempt.ready = ready
+
+    def contribute(self, values: WeightedSum | NDArray | None, note: bytes) -> None:
         """Take this node's update for the current round, whose ``values`` must not change."""
         assert self._pending is None
         self._identifier += 1
-        data: Any = None if values is None else self._codec.encode(values)
-        self._pending = Label(self._identifier, values is not None, note), data
+        own = WeightedSum((values, 1.0)) if isinstance(values, np.ndarray) else values
+        self._pending = Label(self._identifier, own is not None, note), own
+        if self._attempt is None:
+            return
+        if own is not None and own.is_same(self._attempt.values):
+            self._attempt.complete_update(self._pending[0])
+        else:
+            self.end_view()
 
-    def advance(self) -> list[Send]:
+    def advance(self, flush: Callable[[list[Send]], None] | None = None) -> list[Send]:
         """Do all that is possible, and return the messages. Items are bytes, uint8 arrays or None.
+
+        With ``flush``, it passes on the messages of each bucket before it works on the next.
 
         Raises:
             Refused: This node has started from a checkpoint of another run.
@@ -289,12 +287,16 @@ class QuorumRounds:
         """
         if not self.members and self._has_new_model():
             self.end_view()
-        while self._must_check_view:
-            self._check_view()
-        if self._source is not None:
-            self._catch_up(self._source)
-        if self.members and self._pending is not None:
-            self._advance_round(*self._pending)
+        while True:
+            while self._must_check_view:
+                self._check_view()
+            if self._source is not None:
+                self._catch_up(self._source)
+            if not (self.members and self._advance_round()):
+                break
+            if flush is not None and self._outbox:
+                sends, self._outbox = self._outbox, []
+                flush(sends)
         sends, self._outbox = self._outbox, []
         return sends
 
@@ -302,10 +304,7 @@ class QuorumRounds:
 
     def _send(self, node: int, kind: str, number: int, head: object, data: Item = None) -> None:
         items = msgspec.msgpack.encode(head), data if data is not None and len(data) else None
-        if node == self._me:
-            self._inbox[node][kind, number] = items
-        else:
-            self._outbox.append(Send(node, kind, number, items))
+        self._outbox.append(Send(node, kind, number, items))
 
     def _get_standing(self) -> Standing:
         labels = () if self._last is None else self._last[0].labels.values()
@@ -328,7 +327,7 @@ class QuorumRounds:
         views = self.views
         if views.update_vote(self._get_standing):
             self.members = self.modelless = ()
-            self._source = self._labels = None
+            self._source = self._attempt = None
             self._inbox[self._me] = {}
         standings = views.try_to_begin()
         self._must_check_view = standings is not None  # its seniority has changed
@@ -364,10 +363,12 @@ class QuorumRounds:
             if source != self._me or node == self._me or is_level:
                 continue
             if self._last is not None and one.pending in furthest.last_updates:
-                summary, data = self._last
+                summary, pieces = self._last
+                data = np.concatenate(pieces) if pieces else None
                 self._send(node, RESULT, 0, replace(summary, position=self.position), data)
             else:
-                self._send(node, STATE, 0, self.position, self._participant.dump_shared_state())
+                head = SharedHead(self.position, [one.dump_scales() for one in self._reducers])
+                self._send(node, STATE, 0, head, self._participant.dump_shared_state())
 
     def _continue_from_spare(self) -> None:
         self._last = None
@@ -381,17 +382,18 @@ class QuorumRounds:
         assert self.views.own.vote is not None
         self.members = self.views.own.vote.members
         self._source = None
-        self._owners = self._make_reducers(self.members)
+        if self._owners != self.members:  # else the errors of the owners stay
+            self._owners = self.members
+            for codec in self._codecs:
+                codec.divide_parts(len(self.members), self.members.index(self._me))
 
-    def _make_reducers(self, members: tuple[int, ...]) -> list["PartReducer"]:
-        from offbeat.algorithms.compression.partition import Partition, PartReducer
-
-        partitions = (Partition(*layout, self._dtype, len(members)) for layout in self._layouts)
-        return [PartReducer(one, members.index(self._me)) for one in partitions]
+    @property
+    def _reducers(self) -> list["PartReducer"]:
+        return [reducer for codec in self._codecs for reducer in codec.reducers]
 
     def _clear_errors(self) -> None:
         for codec in self._codecs:
-            codec.restore({})
+            codec.clear_errors()
 
     def _is_in_view(self, node: int) -> bool:
         """Return whether the messages of a member are still those of this node's view."""
@@ -402,84 +404,85 @@ class QuorumRounds:
 
     def _catch_up(self, source: int) -> None:
         inbox = self._inbox[source] if self._is_in_view(source) else {}
-        if items := inbox.pop((RESULT, 0), None):
-            with _blaming(source):
-                nbytes = self._codec.partition.nbytes
-                data = None if items[1] is None else _view_bytes(items[1], nbytes).copy()
-                summary = decode_item(items[0], Summary)
-                if self._me not in summary.labels:
-                    raise PeerError("a result lacks the update of its receiver")
-                for label in summary.labels.values():
-                    self._participant.check_note(label.note)
-            self._enter_view()
-            self._finish_round(summary, data)
-        elif items := inbox.pop((STATE, 0), None):
-            before = self.position
-            try:
-                with _blaming(source):
-                    self.position = decode_item(items[0], Position)
-                    self._participant.load_shared_state(b"" if items[1] is None else items[1])
-            except InvalidMessage:
-                self.position = before
-                raise
-            self._pending = self._last = None
-            self._clear_errors()
-            self._enter_view()
+        if items := inbox.pop((RESULT, 0, 0), None):
+            with blaming(source):
+                self._adopt_result(decode_item(items[0], Summary), items[1])
+        elif items := inbox.pop((STATE, 0, 0), None):
+            with blaming(source):
+                self._adopt_state(decode_item(items[0], SharedHead), items[1])
+        else:
+            return
+        self._owners = ()  # its parts of the rounds that it has missed had other owners
+        self._enter_view()
+
+    def _adopt_result(self, summary: Summary, item: Item) -> None:
+        codec = RoundCodec(self._codec)
+        lengths = [partition.nbytes for partition in codec.partitions]
+        data = None if item is None else view_bytes(item, sum(lengths))
+        if self._me not in summary.labels:
+            raise PeerError("a result lacks the update of its receiver")
+        for label in summary.labels.values():
+            self._participant.check_note(label.note)
+        values = None if self._pending is None else self._pending[1]
+        for bucket, end in enumerate(accumulate(lengths)):
+            if values is not None:  # for the rounding errors that they have left
+                codec.encode(bucket, values)
+            if data is not None:
+                codec.decode(bucket, [data[end - lengths[bucket] : end]])
+        self._finish_round(summary, codec)
+
+    def _adopt_state(self, head: SharedHead, state: Item) -> None:
+        codecs = [codec.copy_empty() for codec in self._codecs]
+        reducers = [reducer for codec in codecs for reducer in codec.reducers]
+        if len(head.scales) != len(reducers):
+            raise PeerError(
+                f"a state has scales of {len(head.scales)} buckets, not {len(reducers)}"
+            )
+        for reducer, scales in zip(reducers, head.scales, strict=True):
+            reducer.load_scales(scales)
+        before, self.position = self.position, head.position
+        try:
+            self._participant.load_shared_state(b"" if state is None else state)
+        except PeerError:
+            self.position = before
+            raise
+        self._codecs = codecs
+        self._pending = self._last = None
 
     # -- A round ---------------------------------------------------------------------------------
 
-    def _take_from_all(self, kind: str) -> dict[int, Sequence[Item]] | None:
-        key = kind, self.position.rounds
-        if not all(key in self._inbox[node] and self._is_in_view(node) for node in self.members):
+    def _begin_attempt(self, values: WeightedSum | None) -> RoundAttempt:
+        place = self.members, self._me, self._participant
+        return RoundAttempt(RoundCodec(self._codec), values, *place, self._take, self._send_bucket)
+
+    def _take(self, node: int, kind: str, bucket: int) -> tuple[Label | None, Item] | None:
+        if not self._is_in_view(node):
             return None
-        return {node: self._inbox[node].pop(key) for node in self.members}
+        return self._inbox[node].pop((kind, self.position.rounds, bucket), None)
 
-    def _advance_round(self, label: Label, data: NDArray | None) -> None:
-        number, partition = self.position.rounds, self._owner.partition
-        if self._labels is None:
-            if (PART, number) not in self._inbox[self._me]:
-                for node, part in zip(self.members, partition.parts, strict=True):
-                    self._send(node, PART, number, label, None if data is None else data[part])
-            if (parts := self._take_from_all(PART)) is None:
-                return
-            self._labels = {node: self._read_label(node, *items) for node, items in parts.items()}
-            if not self._average_part(self._labels, parts):
-                self._finish_round(self._summarize_round(self._labels), None)
-                return
-        if (means := self._take_from_all(MEAN)) is not None:
-            pieces = []
-            for (node, (_, mean)), nbytes in zip(means.items(), partition.part_bytes, strict=True):
-                with _blaming(node):
-                    pieces.append(_view_bytes(mean, nbytes))
-            self._finish_round(self._summarize_round(self._labels), np.concatenate(pieces))
+    def _send_bucket(self, node: int, kind: str, head: BucketHead, data: Item) -> None:
+        if node == self._me:
+            self._inbox[node][kind, self.position.rounds, head.bucket] = head.label, data
+        else:
+            self._send(node, kind, self.position.rounds, head, data)
 
-    def _read_label(self, node: int, head: Item, data: Item) -> Label:
-        """Return the label of a member's part, after a check of that part."""
-        with _blaming(node):
-            label = decode_item(head, Label)
-            if node != self._me:
-                self._participant.check_note(label.note)
-            if label.has_values:
-                _view_bytes(data, self._owner.partition.part_bytes[self.members.index(self._me)])
-        return label
-
-    def _average_part(self, labels: dict[int, Label], parts: dict[int, Sequence[Item]]) -> bool:
-        """Send the mean of this node's part to all, or return False if there are no values."""
-        rejected = self._participant.find_rejected({node: one.note for node, one in labels.items()})
-        if self._me in rejected:
-            self._clear_errors()  # its rounding errors are as wrong as its values
-        used = {node for node, one in labels.items() if one.has_values and node not in rejected}
-        if not used:
+    def _advance_round(self) -> bool:
+        """Do one piece of the round's work, and return whether more may be possible."""
+        if self._attempt is None and self._pending is not None:
+            self._attempt = self._begin_attempt(self._pending[1])
+            self._attempt.complete_update(self._pending[0])
+        if (attempt := self._attempt) is None:
             return False
-        nbytes = self._owner.partition.part_bytes[self.members.index(self._me)]
-        rows = [
-            _view_bytes(data, nbytes) if node in used else np.zeros(nbytes, np.uint8)
-            for node, (_, data) in parts.items()
-        ]
-        mean: Any = self._owner.average_part(np.concatenate(rows))
-        for node in self.members:
-            self._send(node, MEAN, self.position.rounds, None, mean)
-        return True
+        if attempt.advance():
+            return True
+        if not attempt.is_finished:
+            return False
+        if attempt.has_rejected_values:  # their label came late; in the next view all come first
+            self.end_view()
+            return True
+        labels = {node: attempt.labels[node] for node in self.members}
+        self._finish_round(self._summarize_round(labels), attempt.codec)
+        return False
 
     def _summarize_round(self, labels: dict[int, Label]) -> Summary:
         old = self.position
@@ -488,10 +491,12 @@ class QuorumRounds:
         position = Position(old.run, digest, self._participant.count_work(), old.rounds + 1)
         return Summary(position, labels)
 
-    def _finish_round(self, summary: Summary, data: NDArray | None) -> None:
-        mean: Any = None if data is None else self._owner.decode(data)
-        self.position = summary.position
-        self._last = summary, data
-        self._pending = self._labels = None
+    def _finish_round(self, summary: Summary, codec: RoundCodec) -> None:
         notes = {node: label.note for node, label in summary.labels.items()}
-        self._participant.apply_result(RoundResult(summary.position, notes, mean))
+        codec.commit()
+        if self._me in self._participant.find_rejected(notes):
+            self._clear_errors()  # its rounding errors are as wrong as its values
+        self.position = summary.position
+        self._last = summary, codec.pieces
+        self._pending = self._attempt = None
+        self._participant.apply_result(RoundResult(summary.position, notes, codec.mean))

@@ -18,11 +18,13 @@ from offbeat.core.state import Stateful, dump_state, load_state
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.experiment.training import has_outer_rounds
 from offbeat.runtime.gossip.node.all_gather import average_frames
+from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.node.items import Item, decode_items
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node.outer_round import Result, Update
 from offbeat.runtime.gossip.quorum import snapshots
+from offbeat.runtime.gossip.quorum.attempt import InvalidMessage
 from offbeat.runtime.gossip.quorum.fingerprints import (
     Fingerprint,
     find_winning_group,
@@ -30,8 +32,6 @@ from offbeat.runtime.gossip.quorum.fingerprints import (
 )
 from offbeat.runtime.gossip.quorum.healing import Healer
 from offbeat.runtime.gossip.quorum.rounds import (
-    InvalidMessage,
-    Layout,
     QuorumRounds,
     RoundResult,
     decode_item,

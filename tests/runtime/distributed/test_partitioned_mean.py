@@ -21,9 +21,10 @@ from torch import nn
 
 import offbeat
 from offbeat.algorithms.compression.contract import made
+from offbeat.algorithms.compression.partition import Partition
 from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
 from offbeat.runtime.distributed.comm.transport import Transport
-from offbeat.runtime.distributed.steppers import gradients
+from offbeat.runtime.gossip.node import buckets
 
 GPU = "cuda:1"
 PLACES = ["host", "GPU with NCCL's rules", "GPU with gloo"]
@@ -48,9 +49,10 @@ def average_vectors(rank, place, compressor, sizes):
         transport = transport.open_for_threads() if "gloo" in place else transport
         state = {}
         for step, rows in enumerate(steps):
-            mean = PartitionedMean(transport, made(compressor), sizes)
+            mean = PartitionedMean(transport, Partition(made(compressor), sizes, np.dtype("f4"), N))
             mean.restore(state)
-            found, headers = mean.average(rows[rank].to(device), bytes([rank]) * step)
+            pending = mean.start(rows[rank].to(device), bytes([rank]) * step)
+            found, headers = pending(), pending.headers
             state = mean.state()
             assert headers == [bytes([j]) * step for j in range(N)]
             assert found.device == torch.device(device)
@@ -79,7 +81,7 @@ class Loop:
         self.batch = inputs[rank].to(device, dtype), targets[rank].to(device, dtype)
         inner = torch.optim.AdamW(model.parameters(), lr=LR)
         steps = LOCAL_STEPS if "diloco" in method else 1
-        with patch.object(gradients, "BUCKET_BYTES", 40):
+        with patch.object(buckets, "BUCKET_BYTES", 40):
             self.optimizer = offbeat.DistributedOptimizer(
                 model, inner, method, local_steps=steps, group=group
             )

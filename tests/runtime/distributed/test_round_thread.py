@@ -34,6 +34,7 @@ from offbeat.runtime.distributed.torchrun import claims
 from offbeat.runtime.distributed.torchrun import exchange as store_exchange
 from offbeat.runtime.distributed.torchrun import rounds as store_rounds
 from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.gradient_round import Gradient
 from offbeat.runtime.gossip.quorum.views import Position
 
@@ -73,7 +74,7 @@ def connect_by_store(simulation, replicas, transfer_s):
     store._values = dict.fromkeys(store_exchange.REQUEST_KEYS, b"0 0")
     for replica, gloo in zip(replicas, Gloo.connect(simulation, N, transfer_s), strict=True):
         place = store_exchange.ScriptPlace(lambda: 0, follows_clock=True)
-        parts = replica.mailbox, place, replica.updates, gloo, store, None, torch.device("cpu")
+        parts = replica.mailbox, place, replica.updates, gloo, store, None
         exchange = store_exchange.StoreExchange(*parts, on_round=Mock(), on_full=Mock())
         yield exchange, replica.mailbox.handovers.append, partial(place.request_rounds, store)
 
@@ -96,9 +97,10 @@ class Replica:
     def __init__(self, simulation, index, max_delay):
         self.simulation, self.index = simulation, index
         self.mailbox = RoundMailbox(max_means=10**6, ended_s=0.0)
-        zeros = np.zeros(N * BATCHES)
         method = make_part(ALGORITHMS, f"async-allreduce(max_delay={max_delay})")
-        self.updates = GradientUpdates(method, N, index, [len(zeros)], zeros)
+        self.updates = GradientUpdates(
+            method, N, index, Layout(None, [N * BATCHES]), np.dtype("f8")
+        )
         self.means = []
         self.handed_s = []
 
@@ -192,7 +194,7 @@ class Rank:
         transport = self.transport = Mock(index=index, ranks=range(N), waited_s=0.0)
         transport.waiting_for = self.waiting_for
         connection = Mock(transport=transport, store=store, thread_store=store, ranks=ranks)
-        connection.counts = Counter()
+        connection.counts, connection.island_transport = Counter(), None
         connection.board.failure, connection.exchanges.timeout_s = None, 1e3
         self.open_rounds = partial(store_rounds.StoreRounds, setup, connection, self.position)
         with patch.multiple(

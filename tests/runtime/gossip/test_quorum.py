@@ -5,6 +5,7 @@ import json
 import pickle
 import random
 from collections import Counter, deque
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -12,25 +13,23 @@ from msgspec.structs import astuple
 
 from offbeat.algorithms.compression.integers import Integers
 from offbeat.core.errors import PeerError, Refused
+from offbeat.runtime.gossip.node import buckets
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum import snapshots
+from offbeat.runtime.gossip.quorum.attempt import InvalidMessage
 from offbeat.runtime.gossip.quorum.healing import Healer
-from offbeat.runtime.gossip.quorum.rounds import (
-    InvalidMessage,
-    Layout,
-    QuorumRounds,
-    count_majority,
-)
+from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, count_majority
 from offbeat.runtime.gossip.quorum.views import Position
 
-SIZES = [3, 8]
+SIZES = [3, 4, 4]
 EVENTS = ["kill", "freeze", "split", "cut", "repair", "reset", "save"]
 EVENTS += ["stall", "corrupt", "fail", "erase"]
 STALL_TICKS = 30  # after which the transport takes a link down whose data is not acknowledged
 
 
 def make_values(update):
-    return np.sin(update * np.arange(1.0, 12.0))
+    return np.sin(update * np.arange(1.0, 12.0)) * np.where(np.arange(11) % 3, 1, 1e-4)
 
 
 class Node:
@@ -48,8 +47,11 @@ class Node:
             position = Position(saved.run, b"saved" + saved.digest, max(saved.progress, 1))
             self.load_model(data)
         place = me, cluster.n, cluster.quorum, position, cluster.random.getrandbits(62)
-        layout = [Layout(cluster.compressor, SIZES)], np.dtype("f8")
-        self.rounds = QuorumRounds(self, *place, *layout, is_checkpoint=is_checkpoint)
+        layout = [Layout(cluster.compressor, SIZES, scales_entries=True)], np.dtype("f8")
+        with patch.object(buckets, "BUCKET_BYTES", 1 if cluster.has_buckets else 100):
+            self.rounds = QuorumRounds(self, *place, *layout, is_checkpoint=is_checkpoint)
+        self.early = None  # the update that it expects to contribute, and its values
+        self.ready = 0
         self.copies = snapshots.SnapshotExchange(max_chunk_bytes=50)
         self.healer = Healer(deque(), position, self.copies, max_backlog=50)
         self.model_position = position
@@ -163,6 +165,27 @@ class Node:
         self.set_link(other, None)
         self.copies.forget(other)
 
+    def contribute(self):
+        """Send an update, or a further bucket of one that may yet be withdrawn."""
+        cluster, chance = self.cluster, self.cluster.random
+        if self.has_model and cluster.has_buckets and chance.random() < 0.6:
+            if self.early is None:
+                update = next(cluster.updates)
+                self.early, self.ready = (update, WeightedSum((make_values(update), 1.0))), 0
+            self.ready = min(self.ready + 1, len(SIZES))
+            self.rounds.send_early(self.early[1], self.ready)
+            return
+        early, self.early = self.early, None
+        if early and self.has_model and chance.random() < 0.9:
+            update, values = early
+            cluster.counts["early"] += 1
+        else:
+            update = next(cluster.updates) if self.has_model and chance.random() < 0.8 else 0
+            values = make_values(update) if update else None
+            cluster.counts["withdrawn"] += bool(early)
+        self.sent.append(update)
+        self.rounds.contribute(values, b"%d" % update)
+
     def act(self):
         cluster = self.cluster
         if self.has_model:
@@ -170,11 +193,7 @@ class Node:
         else:
             self.heal()
         if self.rounds.is_ready and (cluster.trains or self.rounds.is_requested):
-            update = (
-                next(cluster.updates) if self.has_model and cluster.random.random() < 0.8 else 0
-            )
-            self.sent.append(update)
-            self.rounds.contribute(make_values(update) if update else None, b"%d" % update)
+            self.contribute()
         try:
             sends = self.rounds.advance()
         except InvalidMessage as error:
@@ -192,6 +211,7 @@ class Cluster:
     def __init__(self, seed, n, quorum=None, compressor=None):
         self.random = random.Random(seed)
         self.n, self.quorum, self.compressor = n, quorum or count_majority(n), compressor
+        self.has_buckets = seed >= 40 and seed % 2
         self.updates = itertools.count(1)
         self.models, self.checkpoints, self.sessions = {}, {}, {}
         self.cut = set()
@@ -249,7 +269,7 @@ class Cluster:
         """Return the message with another kind, an item too few, or a damaged item."""
         head, data = send.items
         choices = [("parts", send.items), (send.kind, [head])]
-        if send.kind not in ("mean", "cancel"):  # their heads are empty
+        if send.kind != "cancel":  # its head is empty
             choices.append((send.kind, (b"\xc1", data)))
         if data is not None and send.kind != "chunk":
             choices.append((send.kind, (head, bytes(data) + b"x")))
@@ -378,8 +398,8 @@ def run_schedule(seed):
 
 
 def test_all_live_nodes_end_with_one_model_that_has_no_update_twice():
-    counts = sum(map(run_schedule, range(40)), Counter())
-    faults = "stalled", "invalid", "failed", "in recovery", "spare", "backlog"
+    counts = sum(map(run_schedule, range(52)), Counter())
+    faults = "stalled", "invalid", "failed", "in recovery", "spare", "backlog", "early", "withdrawn"
     assert all(counts[kind] for kind in ("result", "state", "next", *faults)), str(counts)
 
 

@@ -1,0 +1,138 @@
+"""Offers the round thread a gradient's buckets while the backward pass computes the others."""
+
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+
+import torch
+
+from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
+from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
+from offbeat.runtime.distributed.rounds.contract import Rounds
+from offbeat.runtime.distributed.rounds.gradient_updates import GradientPayload
+from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate
+from offbeat.runtime.distributed.rounds.notes import BatchInfo
+from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
+from offbeat.runtime.gossip.node.gradient_round import Gradient
+
+Weight = tuple[int, float]  # a gradient's samples, and the scale of its values
+
+NO_INFO = BatchInfo(0, {}, {}, counts_samples=False)  # it travels only with the handover
+WARNED_MISTAKES = 2  # the first may be due to the number of backward passes, which was a guess
+OFF_IN_ISLANDS = (
+    "async-allreduce: nothing is sent during the backward pass, because DistributedDataParallel or "
+    "fully_shard completes the gradient only at its end."
+)
+OFF_FOR_CHANGES = (
+    "async-allreduce: sending during the backward pass is off, because the gradient or its weight "
+    "changes between backward() and step(). The results are the same, but a step takes longer. "
+    "Common causes are clip_grad_norm_ (use max_grad_norm), GradScaler (use bfloat16), "
+    "weigh_batch() after backward() (call it before), and a varying "
+    "number of backward passes (put all but the last in optimizer.no_sync())."
+)
+
+
+class EarlySender:
+    """Offers the buckets of ``copy`` to the ``rounds``, as soon as the device has written them."""
+
+    def __init__(
+        self,
+        copy: GradientCopy,
+        rounds: Rounds,
+        connection: GroupConnection,
+        divider: MicroBatchDivider | None,
+    ) -> None:
+        self._copy = copy
+        self._rounds = rounds
+        self._connection = connection
+        self._divider = divider
+        self._is_enabled = len(copy.buckets) > 1 and not connection.ranks.is_in_island
+        if len(copy.buckets) > 1 and not self._is_enabled:
+            connection.warn_on_first_rank(OFF_IN_ISLANDS)
+        self._is_accumulating = False
+        self._waiter: ThreadPoolExecutor | None = None  # waits for a GPU, which no other thread may
+        # The current batch:
+        self._weight: Weight | None = None
+        self._offer: EarlyUpdate | None = None
+        self._began_s = 0.0
+        self._waits: list[Future[None]] = []
+
+    def expect_batch(self) -> None:
+        """Prepare for the next backward pass."""
+        if self._is_enabled:
+            self._copy.prepare_forecast()
+
+    @contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """Within the block, no backward pass is the last of its step."""
+        before, self._is_accumulating = self._is_accumulating, True
+        try:
+            yield
+        finally:
+            self._is_accumulating = before
+
+    def add_gradient(self, index: int, weigh: Callable[[], Weight]) -> None:
+        """Note that a backward pass has reached a parameter. ``weigh`` returns the weight."""
+        if not self._is_enabled or self._is_accumulating or self._is_capturing():
+            return
+        copy = self._copy
+        with nullcontext() if self._divider is None else self._divider.excluding():
+            has_more = copy.add_gradient(index)
+        if not has_more:
+            return
+        assert copy.vector is not None
+        if self._weight is None:
+            self._weight = samples, scale = weigh()
+            if copy.is_trusted:
+                gradient = Gradient(copy.vector, self._rounds.version, 0.0, samples)
+                self._offer = EarlyUpdate(GradientPayload(gradient, NO_INFO, (0.0, 0.0), scale))
+        if self._offer is None:
+            return
+        if copy.device.type != "cuda":
+            self._offer_buckets(self._offer, copy.ready)
+            return
+        event, device = torch.cuda.Event(), copy.device
+        event.record(torch.cuda.current_stream(device))
+        self._waiter = self._waiter or ThreadPoolExecutor(1, "offbeat buckets")
+        job = self._offer, copy.ready, event, device
+        self._waits.append(self._waiter.submit(self._offer_after_event, *job))
+
+    def _is_capturing(self) -> bool:
+        """Return whether a CUDA graph records this pass. Its replays will call no hook."""
+        return self._copy.device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+
+    def _offer_after_event(
+        self, offer: EarlyUpdate, ready: int, event: torch.cuda.Event, device: torch.device
+    ) -> None:
+        with use_device_on_thread(device):
+            event.synchronize()
+        self._offer_buckets(offer, ready)
+
+    def _offer_buckets(self, offer: EarlyUpdate, ready: int) -> None:
+        if not offer.ready:
+            self._began_s = time.monotonic()
+        offer.ready = ready
+        self._rounds.send_early(offer)
+
+    def end_batch(self, samples: int, scale: float) -> float:
+        """End the offer of a gradient with this weight, and return for how long it has stood."""
+        copy = self._copy
+        for wait in self._waits:
+            wait.result()
+        lead_s = 0.0 if self._offer is None else time.monotonic() - self._began_s
+        if self._offer is not None:
+            self._rounds.send_early(None)
+        copy.end_batch(has_same_weight=self._weight in (None, (samples, scale)))
+        self._weight, self._offer, self._waits = None, None, []
+        if copy.mistakes >= WARNED_MISTAKES:
+            self._connection.warn_once(OFF_FOR_CHANGES)
+        return lead_s
+
+    def close(self) -> None:
+        """Free the gradient and the thread."""
+        self._copy.discard()
+        self._offer = None
+        if self._waiter is not None:
+            self._waiter.shutdown(wait=False, cancel_futures=True)

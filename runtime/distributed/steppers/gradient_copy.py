@@ -1,0 +1,177 @@
+"""Copies a batch's gradient into one vector, as early as the backward pass allows.
+
+The script of "async-allreduce" may still change its gradient until it calls ``step()``. So a bucket
+that is copied and sent during the backward pass is only a forecast, which ``step()`` compares with
+the gradient, bit by bit. If they differ, the round gets a new vector, and sends everything again.
+
+To make that rare, a forecast is sent only if the last one was right, and it expects as many
+backward passes outside ``no_sync`` as the last step has had.
+"""
+
+from collections import Counter
+from collections.abc import Collection
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from offbeat.core.parameter_vector import get_dense
+from offbeat.core.tensors import PIECE
+from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.gossip.node.buckets import Layout
+
+MAX_PAUSE_STEPS = 1024  # without a forecast, after many wrong ones
+FORGIVING_STEPS = 32  # with right ones, after which the earlier mistakes count half
+
+
+class GradientCopy:
+    """The gradient of the ``parameters`` in the current batch.
+
+    Attributes:
+        vector: The copy so far; None before it has begun.
+        ready: The buckets that the backward pass has copied.
+        is_trusted: Whether they may be sent.
+        mistakes: The recent forecasts that were wrong.
+        has_steps: Whether an optimiser has stepped on the gradient.
+    """
+
+    def __init__(self, parameters: LoopParameters) -> None:
+        self._parameters = parameters
+        self._trainable = parameters.parameters()
+        self.device = parameters.device
+        self.buckets = Layout(None, parameters.sizes).list_buckets(parameters.dtype.itemsize)
+        self._expected = [1] * len(self._trainable)  # backward passes that reach each parameter
+        self._ever_reached: set[int] = set()
+        self._pause_steps = self._skipped_steps = self._right_steps = 0
+        self.is_trusted = False
+        self.mistakes = 0
+        self._begin_batch()
+
+    def _begin_batch(self) -> None:
+        self.vector: Tensor | None = None
+        self.ready = 0
+        self._pieces: list[Tensor] = []
+        self._passes: Counter[int] = Counter()
+        self._forecast: set[int] = set()  # copied parameters that no step has confirmed
+        self._confirmed: set[int] = set()
+        self._is_wrong = self.has_steps = False
+
+    def _use_vector(self, vector: Tensor) -> None:
+        self.vector, self._pieces = vector, self._parameters.split(vector)
+
+    # -- The backward pass -----------------------------------------------------------------------
+
+    def prepare_forecast(self) -> None:
+        """Allocate the vector before a batch, unless that has no forecast."""
+        if self.vector is None and self._skipped_steps >= self._pause_steps:
+            self._use_vector(self._parameters.allocate())
+
+    @torch.no_grad()
+    def add_gradient(self, index: int) -> bool:
+        """Note that a backward pass has reached a parameter, and return whether ``ready`` grew."""
+        self._passes[index] += 1
+        is_last_pass = self._passes[index] == self._expected[index]
+        if not is_last_pass or self.has_steps or self.vector is None:
+            return False
+        before = self.ready
+        for bucket in self.buckets[before:]:
+            if any(self._passes[at] < self._expected[at] for at in bucket.indices):
+                break
+            self._copy_gradients(bucket.indices)
+            self._forecast.update(bucket.indices)
+            self.ready += 1
+        return self.ready > before
+
+    def _copy_gradients(self, indices: Collection[int], are_usable: bool = True) -> None:
+        for index in indices:
+            gradient = self._trainable[index].grad
+            if gradient is None or not are_usable:
+                self._pieces[index].zero_()
+            else:
+                self._pieces[index].copy_(get_dense(gradient))
+
+    # -- The step --------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def read_gradients(self, indices: set[int], has_overflow: bool) -> None:
+        """Copy the gradients of some parameters, since the script may reset them after a step."""
+        self.has_steps = True
+        if self.vector is None and len(indices) == len(self._trainable) and not has_overflow:
+            self.vector, self._confirmed = self._parameters.read_gradient(), indices
+            return
+        if self.vector is None:
+            self._use_vector(self._parameters.allocate())
+        self._confirm(indices, are_usable=not has_overflow)
+
+    def _confirm(self, indices: set[int], are_usable: bool) -> None:
+        """Make the copy of some parameters their gradient, or zero unless they ``are_usable``."""
+        assert self.vector is not None
+        if self._differs(indices & self._forecast, are_usable):
+            self._withdraw()
+        self._pieces = self._pieces or self._parameters.split(self.vector)
+        self._copy_gradients(indices - self._forecast, are_usable)
+        self._forecast -= indices
+        self._confirmed = self._confirmed | indices
+
+    def _differs(self, indices: set[int], are_usable: bool) -> bool:
+        if not indices:
+            return False
+        found = []
+        for index in indices:
+            gradient, piece = self._trainable[index].grad, self._pieces[index]
+            if gradient is None or not are_usable:
+                found.append(piece.any())
+            else:
+                found.append(_find_difference(piece, get_dense(gradient).to(piece.dtype)))
+        return bool(torch.stack(found).any())  # the host waits once
+
+    def _withdraw(self) -> None:
+        """Leave the forecast to the thread, which may be reading it, and continue in a copy."""
+        assert self.vector is not None
+        self._use_vector(self.vector.clone())
+        self._forecast, self._is_wrong = set(), True
+
+    @torch.no_grad()
+    def complete_vector(self) -> Tensor:
+        """Return the vector, with zeros for the parameters that no optimiser has stepped on."""
+        if unread := set(range(len(self._trainable))) - self._confirmed:
+            self._confirm(unread, are_usable=False)
+        assert self.vector is not None
+        return self.vector
+
+    def end_batch(self, has_same_weight: bool) -> None:
+        """Give up the vector, and judge the forecast, which included the gradient's weight."""
+        if self._is_wrong or not has_same_weight:
+            self.mistakes += 1
+            # The first forecast has had to guess the number of passes, so it gets a second chance.
+            self._pause_steps = min(2 ** (self.mistakes - 1) - 1, MAX_PAUSE_STEPS)
+            self._skipped_steps, self._right_steps, self.is_trusted = 0, 0, False
+        elif self.ready:
+            self._right_steps, self.is_trusted = self._right_steps + 1, True
+            if self._right_steps % FORGIVING_STEPS == 0:
+                self.mistakes //= 2
+        else:
+            self._skipped_steps += 1
+        if self._passes:
+            self._ever_reached.update(self._passes)
+            self._expected = [
+                self._passes[index] or int(index in self._ever_reached)
+                for index in range(len(self._trainable))
+            ]
+        self._begin_batch()
+
+    def discard(self) -> None:
+        """Forget a gradient on which the script has not stepped."""
+        self._begin_batch()
+
+
+def _find_difference(first: Tensor, second: Tensor) -> Tensor:
+    """Return whether the bits of two tensors differ, as a tensor on their device."""
+    kind = torch.int32 if first.itemsize == 4 else torch.int64
+    first, second = first.view(kind), second.view(kind)
+    if not (first.is_cpu and second.is_contiguous()):
+        return (first != second).any()
+    a, b = first.numpy().reshape(-1), second.numpy().reshape(-1)
+    size = 8 * PIECE
+    pieces = (slice(start, start + size) for start in range(0, len(a), size))
+    return torch.tensor(not all(np.array_equal(a[one], b[one]) for one in pieces))

@@ -1,0 +1,163 @@
+"""An all-reduce in buckets, so that computing, quantising and the link all work at once."""
+
+from collections.abc import Hashable, Sequence
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from offbeat.algorithms.compression.contract import Compressor
+from offbeat.core.array_types import Array
+from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
+
+if TYPE_CHECKING:
+    import torch
+
+    from offbeat.algorithms.compression.partition import Partition
+
+BUCKET_BYTES = 2**24
+
+
+def divide_into_buckets(
+    nbytes: Sequence[int], kinds: Sequence[Hashable], last_kind: Hashable
+) -> list[list[int]]:
+    """Return the indices of the tensors in each bucket, in the order of a backward pass.
+
+    A bucket has tensors of one kind. The last bucket is of ``last_kind``, and may be empty.
+
+    >>> divide_into_buckets([2**23] * 5, "aaaaa", "a")
+    [[3, 4], [1, 2], [0]]
+    """
+    full = []
+    filling: dict[Hashable, list[int]] = {kind: [] for kind in (*kinds, last_kind)}
+    filled = dict.fromkeys(filling, 0)
+    for index in reversed(range(len(nbytes))):
+        kind = kinds[index]
+        filling[kind].insert(0, index)
+        filled[kind] += nbytes[index]
+        if index and filled[kind] >= BUCKET_BYTES:
+            full.append(filling[kind])
+            filling[kind], filled[kind] = [], 0
+    last = filling.pop(last_kind)
+    return [*full, *filter(None, filling.values()), last]
+
+
+class Bucket(NamedTuple):
+    """Consecutive tensors of a vector: their indices, their lengths, and their entries in it."""
+
+    indices: list[int]
+    sizes: list[int]
+    entries: slice
+
+
+class Layout(NamedTuple):
+    """The form of a round's values.
+
+    Attributes:
+        compressor: One that ``can_partition``. None sends exact values.
+        sizes: The lengths of the tensors in an update.
+        device: Where the values and their mean are, and are quantised. None for the host.
+        scales_entries: Whether small entries get finer steps, as an adaptive optimiser needs.
+    """
+
+    compressor: Compressor | None
+    sizes: Sequence[int]
+    device: "torch.device | None" = None
+    scales_entries: bool = False
+
+    def list_buckets(self, itemsize: int) -> list[Bucket]:
+        """Return the buckets in the order in which they are sent. There is at least one."""
+        sizes = self.sizes
+        starts = list(accumulate(sizes, initial=0))
+        groups = divide_into_buckets([size * itemsize for size in sizes], [0] * len(sizes), 0)
+        return [
+            Bucket(
+                indices,
+                [sizes[index] for index in indices],
+                slice(starts[indices[0]], starts[indices[-1] + 1]) if indices else slice(0, 0),
+            )
+            for indices in groups
+        ]
+
+    def make_partition(self, sizes: Sequence[int], dtype: np.dtype, owners: int) -> "Partition":
+        """Return how the bucket with tensors of these ``sizes`` is divided among its owners."""
+        from offbeat.algorithms.compression.partition import Partition
+
+        longest = max(self.sizes, default=0)
+        return Partition(self.compressor, sizes, dtype, owners, longest, self.scales_entries)
+
+
+class WeightedSum:
+    """A node's values for a round: some vectors, each times a factor. None of them is modified.
+
+    It is computed one bucket at a time, while the earlier buckets travel.
+    """
+
+    def __init__(self, *terms: tuple[Array, float]) -> None:
+        self._terms = [(view_on_host(vector), factor) for vector, factor in terms]
+        self._keys = [(id(vector), factor) for vector, factor in terms]
+        self._vectors = terms  # so that no other vector gets one of their ids
+
+    def is_same(self, other: "WeightedSum | None") -> bool:
+        """Return whether ``other`` has the very same vectors, with equal factors."""
+        return other is not None and other._keys == self._keys
+
+    def read(self, entries: slice) -> tuple[Array, float]:
+        """Return some entries, and a factor by which they have yet to be multiplied."""
+        (first, factor), *others = self._terms
+        if not others:
+            return first[entries], factor
+        total: Any = first[entries] * factor
+        for vector, factor in others:
+            total += vector[entries] * factor
+        return total, 1.0
+
+
+def view_on_host(vector: Array) -> Array:
+    """Return a tensor of the host as an array, whose calls are cheaper, and else the ``vector``."""
+    return vector.numpy() if is_tensor(vector) and vector.is_cpu else vector
+
+
+def allocate_vector(size: int, dtype: np.dtype, device: "torch.device | None") -> Array:
+    """Return an uninitialised tensor on ``device``, or an array if that is None."""
+    if device is None:
+        return np.empty(size, dtype)
+    import torch
+
+    return torch.empty(size, dtype=getattr(torch, dtype.name), device=device)
+
+
+class StagingBuffer:
+    """Host memory through which one bucket's bytes cross to or from a device, in every round.
+
+    It is pinned, and allocated at its first use.
+    """
+
+    def __init__(self) -> None:
+        self._memory: torch.Tensor | None = None
+
+    def reserve(self, nbytes: int, device: "torch.device") -> "torch.Tensor":
+        """Return that many bytes of it. They overlap those of the last call."""
+        import torch
+
+        if self._memory is None or len(self._memory) < nbytes:
+            is_pinned = device.type == "cuda"
+            self._memory = torch.empty(
+                nbytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned
+            )
+        return self._memory[:nbytes]
+
+    def download(self, data: Array) -> Any:
+        """Return flat ``data`` as an array. If it is on a device, this waits for the copy."""
+        if not is_tensor(data) or data.is_cpu:
+            return to_numpy(data)
+        host = self.reserve(data.nbytes, data.device).view(data.dtype)
+        host.copy_(data, non_blocking=data.is_cuda)
+        if data.is_cuda:
+            get_namespace(data).cuda.current_stream(data.device).synchronize()
+        return host.numpy()
+
+
+def upload_bytes(staged: "torch.Tensor", device: "torch.device") -> "torch.Tensor":
+    """Start to copy what ``StagingBuffer.reserve`` has returned to ``device``."""
+    return staged.to(device, non_blocking=device.type == "cuda")

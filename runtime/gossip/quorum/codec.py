@@ -1,0 +1,110 @@
+"""The arithmetic of a round's buckets, which counts only once the round has ended.
+
+A view may end in the middle of a round. The next view sends the round again, so the rounding errors
+and the scales of the first attempt must leave no trace.
+"""
+
+import copy
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.array_types import Array
+from offbeat.runtime.gossip.node.buckets import (
+    Layout,
+    StagingBuffer,
+    WeightedSum,
+    allocate_vector,
+    upload_bytes,
+)
+
+
+class LayoutCodec:
+    """One node's state for the rounds that have this ``layout``, between two of them.
+
+    Attributes:
+        buckets: Those of the layout.
+        reducers: The rounding errors and the scales of each.
+    """
+
+    def __init__(self, layout: Layout, dtype: np.dtype) -> None:
+        from offbeat.algorithms.compression.partition import PartReducer
+
+        self.layout = layout
+        self.dtype = dtype
+        self.buckets = layout.list_buckets(dtype.itemsize)
+        self.reducers = [
+            PartReducer(layout.make_partition(one.sizes, dtype, 1), 0) for one in self.buckets
+        ]
+        self.outgoing = [StagingBuffer() for _ in self.buckets]
+        self.incoming = [StagingBuffer() for _ in self.buckets]
+
+    def divide_parts(self, members: int, place: int) -> None:
+        """Make this node the owner of part number ``place``, among so many ``members``."""
+        self.reducers = [
+            reducer.change_nodes(self.layout.make_partition(one.sizes, self.dtype, members), place)
+            for reducer, one in zip(self.reducers, self.buckets, strict=True)
+        ]
+
+    def copy_empty(self) -> "LayoutCodec":
+        """Return one with the same buffers, but without errors and scales."""
+        from offbeat.algorithms.compression.partition import PartReducer
+
+        other = copy.copy(self)
+        other.reducers = [PartReducer(one.partition, 0) for one in self.reducers]
+        return other
+
+    def clear_errors(self) -> None:
+        """Forget what this node has yet to send."""
+        for reducer in self.reducers:
+            reducer.clear_errors()
+
+
+class RoundCodec:
+    """One attempt at a round. It changes the ``codec`` only in ``commit``.
+
+    Attributes:
+        partitions: Those of the buckets.
+        mean: The buckets that have been decoded, in a vector that belongs to the caller.
+        pieces: Their bytes, which stay as they are.
+    """
+
+    def __init__(self, codec: LayoutCodec) -> None:
+        self._codec = codec
+        self._reducers = [reducer.copy() for reducer in codec.reducers]
+        self.partitions = [reducer.partition for reducer in self._reducers]
+        self.mean: Array | None = None
+        self.pieces: list[NDArray] = []
+
+    def encode(self, bucket: int, values: WeightedSum) -> NDArray:
+        """Return the bytes of a bucket of the ``values``, on the host."""
+        data = self._reducers[bucket].encode(*values.read(self._codec.buckets[bucket].entries))
+        on_host: NDArray = self._codec.outgoing[bucket].download(data)
+        return on_host
+
+    def average(self, bucket: int, parts: Sequence[NDArray | None]) -> NDArray:
+        """Return the bytes of the mean of this node's part, given each member's bytes or None."""
+        return self._reducers[bucket].average_parts(parts)
+
+    def decode(self, bucket: int, pieces: Sequence[NDArray]) -> None:
+        """Write a bucket of the mean, given its bytes in consecutive ``pieces``."""
+        codec, reducer = self._codec, self._reducers[bucket]
+        device = codec.layout.device
+        if self.mean is None:
+            self.mean = allocate_vector(sum(codec.layout.sizes), codec.dtype, device)
+        out: Any = self.mean[codec.buckets[bucket].entries]
+        self.pieces += pieces
+        if device is not None:
+            staged = codec.incoming[bucket].reserve(reducer.partition.nbytes, device)
+            np.concatenate(pieces, out=staged.numpy())
+            reducer.decode(upload_bytes(staged, device), out)
+        elif reducer.partition.format.is_exact:
+            np.concatenate(pieces, out=out.view(np.uint8))
+        else:
+            reducer.decode(np.concatenate(pieces), out)
+
+    def commit(self) -> None:
+        """Continue from this attempt, whose round has ended."""
+        self._codec.reducers = self._reducers

@@ -1,0 +1,90 @@
+"""Gradients that travel in buckets during the backward pass, under both launchers."""
+
+import json
+import sys
+
+import bucket_cases as cases
+import pytest
+from bucket_cases import CASES, EXACT_CASES, ODD_RANK, ODD_STEP, RANKS, STEPS
+from machines import OFFBEAT, Machines, find_free_ports
+
+LAUNCHERS = ["torchrun", pytest.param("launch", marks=pytest.mark.wide)]
+
+
+@pytest.fixture(scope="module", params=LAUNCHERS)
+def job(request, tmp_path_factory):
+    """Run all cases in one job, whose start takes longer than they do."""
+    machines = Machines(tmp_path_factory.mktemp(request.param))
+    machines.launcher = request.param
+    # Under torchrun, a gradient that is not finite reaches the model, as under DDP.
+    names = [name for name in CASES if name != "not finite" or request.param == "launch"]
+    try:
+        if request.param == "launch":
+            machines.configure("abc", "--timeout-s=60", "--max-restarts=0")
+            for name in "abc":
+                command = [*OFFBEAT, "launch", machines.hosts, "--name", name, *machines.flags]
+                machines.spawn(
+                    name, [*command, "--script", cases.__file__, "--", machines.folder, *names]
+                )
+        else:
+            torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
+            address = ["--master-addr=127.0.0.1", f"--master-port={find_free_ports(1)[0]}"]
+            machines.spawn("a", [*torchrun, *address, cases.__file__, machines.folder, *names])
+        machines.wait_for_exit(list(machines.processes))
+    finally:
+        machines.kill([name for name, one in machines.processes.items() if one.poll() is None])
+    return machines
+
+
+def read_results(job, name):
+    results = [
+        json.loads((job.folder / f"{name}-{rank}.json").read_text()) for rank in range(RANKS)
+    ]
+    assert all(one["model"] == results[0]["model"] for one in results)
+    return results
+
+
+@pytest.mark.parametrize("name", [*EXACT_CASES, "exact, GPU"])
+def test_a_script_gets_the_mean_of_the_gradients_that_it_steps_on(job, name):
+    results = read_results(job, name)
+    assert results[0]["model"] == pytest.approx(cases.train_plainly(**CASES[name]), abs=1e-12)
+    if name == "clipping":
+        assert not any(one["early"] for one in results)
+    else:
+        assert all({3, 4, 5, ODD_STEP} <= set(one["early"]) for one in results)
+        assert all(STEPS - 1 in one["early"] for one in results)
+
+
+def test_the_log_says_that_nothing_is_sent_early_only_if_that_lasts(job):
+    by_case = job.read_log("a").split("case: ")[1:]
+    warned = {one.split("\n")[0] for one in by_case if "during the backward pass is off" in one}
+    assert warned == {"clipping"}
+
+
+@pytest.mark.parametrize("other", ["int4, nothing early", "int4, one bucket", "int4, GPU"])
+def test_buckets_and_withdrawn_gradients_leave_no_trace_in_the_rounding(job, other):
+    results = read_results(job, "int4")
+    assert ODD_STEP in results[ODD_RANK]["early"]
+    assert results[0]["model"] == read_results(job, other)[0]["model"]
+
+
+def test_buckets_do_not_change_a_compressed_allreduce(job):
+    names = "int4, allreduce", "int4, allreduce, one bucket"
+    first, second = (read_results(job, name)[0]["model"] for name in names)
+    assert first == second
+
+
+def test_a_rank_that_stalls_in_its_backward_pass_delays_only_one_round(job):
+    """Its hook returns only once the others have ended two rounds."""
+    results = read_results(job, "stall")
+    assert ODD_STEP in results[ODD_RANK]["early"]
+    assert len({one["steps"] for one in results}) == 1
+
+
+def test_a_gradient_that_ends_not_finite_is_left_out_of_all_buckets(job):
+    if job.launcher != "launch":
+        pytest.skip("only launch leaves gradients out")
+    results = read_results(job, "not finite")
+    assert ODD_STEP in results[ODD_RANK]["early"]
+    expected = cases.train_plainly(left_out=(ODD_RANK, ODD_STEP), steps=ODD_STEP + 1)
+    assert results[0]["odd model"] == pytest.approx(expected, abs=1e-12)

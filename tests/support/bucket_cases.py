@@ -1,0 +1,189 @@
+"""Scripts whose gradients travel in several buckets, under either launcher: FOLDER CASE...
+
+Each case writes FOLDER/CASE-RANK.json. ``train_plainly`` is its reference in one process.
+"""
+
+import json
+import math
+import sys
+import threading
+import time
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from simulated_device import simulate
+from torch import nn
+
+import offbeat
+from offbeat.runtime.distributed.rounds import thread
+from offbeat.runtime.distributed.steppers import early_sender
+from offbeat.runtime.gossip.node import buckets, deadlines
+
+RANKS, STEPS, WIDTH, LAYERS = 3, 10, 16, 4
+ODD_RANK, ODD_STEP = 1, 6  # at which a script does something for the first time
+ASYNC, INT4 = "async-allreduce", "async-allreduce(compressor=int4)"
+EXACT_CASES = {
+    "plain": {},
+    "no_sync": {"passes": 3, "uses_no_sync": True},
+    "accumulation": {"passes": 3},
+    "clipping": {"clips": True},
+    "two optimisers": {"has_two": True},
+    "unused layer": {"has_unused": True},
+    "edit through data": {"odd": "clamp"},
+    "new gradient": {"odd": "replace"},
+    "further pass": {"odd": "pass"},
+    "late weight": {"odd": "weight"},
+}
+OTHER_CASES = {
+    "int4": {"algorithm": INT4, "odd": "clamp"},
+    "int4, nothing early": {"algorithm": INT4, "odd": "clamp", "sends_early": False},
+    "int4, one bucket": {"algorithm": INT4, "odd": "clamp", "bucket_bytes": 2**24},
+    "int4, GPU": {"algorithm": INT4, "odd": "clamp", "device": "cuda"},
+    "int4, allreduce": {"algorithm": "allreduce(compressor=int4)"},
+    "int4, allreduce, one bucket": {
+        "algorithm": "allreduce(compressor=int4)",
+        "bucket_bytes": 2**24,
+    },
+    "exact, GPU": {"device": "cuda", "odd": "clamp"},
+    "stall": {"odd": "stall"},
+    "not finite": {"odd": "nan"},
+}
+CASES = EXACT_CASES | OTHER_CASES
+
+
+class Network(nn.Module):
+    def __init__(self, has_unused):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))
+        self.unused = nn.Linear(WIDTH, WIDTH) if has_unused else None
+        self.double()
+
+    def forward(self, x):
+        for layer in self.layers:
+            x = layer(x).tanh()
+        return x
+
+
+def make_optimizers(network, has_two):
+    parameters = list(network.parameters())
+    groups = [parameters[::2], parameters[1::2]] if has_two else [parameters]
+    return [torch.optim.AdamW(group, 0.01) for group in groups]
+
+
+def compute_gradient(network, rank, step, no_sync, passes=1, odd=None, clips=False, **options):
+    """Return the weight of the gradient."""
+    odd = odd if (rank, step) == (ODD_RANK, ODD_STEP) else None
+    passes += odd == "pass"
+    network.zero_grad()
+    device = network.layers[0].weight.device
+    for number in range(passes):
+        seed = torch.Generator().manual_seed(1000 * rank + 10 * step + number)
+        x, y = torch.randn(2, 8, WIDTH, generator=seed, dtype=torch.float64).to(device)
+        with no_sync() if options.get("uses_no_sync") and number < passes - 1 else nullcontext():
+            nn.functional.mse_loss(network(x), y).backward()
+    last = network.layers[-1].weight
+    if clips:
+        nn.utils.clip_grad_norm_(network.parameters(), 0.01)
+    if odd == "clamp":
+        last.grad.data.clamp_(-1e-3, 1e-3)
+    if odd == "replace":
+        last.grad = -last.grad
+    return 5 if odd == "weight" else 1
+
+
+def flatten(network):
+    return nn.utils.parameters_to_vector(network.parameters()).detach().cpu().tolist()
+
+
+def train_plainly(has_unused=False, has_two=False, left_out=None, steps=STEPS, **options):
+    network = Network(has_unused)
+    optimizers = make_optimizers(network, has_two)
+    used = list(network.layers.parameters())
+    for step in range(steps):
+        sums, total = [0] * len(used), 0
+        for rank in range(RANKS):
+            if (rank, step) != left_out:
+                weight = compute_gradient(network, rank, step, nullcontext, **options)
+                sums = [one + weight * p.grad for one, p in zip(sums, used, strict=True)]
+                total += weight
+        for p, one in zip(used, sums, strict=True):
+            p.grad = one / total
+        for optimizer in optimizers:
+            optimizer.step()
+    return flatten(network)
+
+
+def train(stack, algorithm=ASYNC, device="cpu", sends_early=True, bucket_bytes=2000, **options):
+    odd = options.get("odd")
+    stack.enter_context(patch.object(buckets, "BUCKET_BYTES", bucket_bytes))
+    # Nobody is late on a busy machine, except in the case that is about that.
+    stack.enter_context(
+        patch.multiple(deadlines, MIN_SLACK_S=3 if odd == "stall" else 60, NOISE_S=60)
+    )
+    if not sends_early:
+        stack.enter_context(patch.object(early_sender.EarlySender, "add_gradient"))
+    if device == "cuda":
+        stack.enter_context(simulate("cuda"))
+    network = Network(options.get("has_unused")).to(device)
+    inner = make_optimizers(network, options.get("has_two"))
+    wrappers = [offbeat.DistributedOptimizer(network, one, algorithm) for one in inner]
+    optimizer, early_steps, has_sent = wrappers[0], set(), threading.Event()
+    take_buckets = thread.RoundThread._take_early_buckets
+    stepper, place = optimizer._replica.stepper, {}
+
+    def note_buckets(self, now_s):
+        if (taken := take_buckets(self, now_s)) is not None:
+            has_sent.set()
+        return taken
+
+    def watch_last_gradient(gradient):
+        """Wait within the backward pass until the thread has sent what it was offered."""
+        if algorithm.startswith(ASYNC) and stepper._early._offer and has_sent.wait(5):
+            early_steps.add(place["step"])
+        if (place["rank"], place["step"]) != (ODD_RANK, ODD_STEP):
+            return gradient
+        end_s, rounds = (
+            time.monotonic() + 60,
+            stepper.rounds.mailbox.rounds if odd == "stall" else 0,
+        )
+        while odd == "stall" and stepper.rounds.mailbox.rounds < rounds + 2:
+            assert time.monotonic() < end_s, "the others wait for this backward pass"
+            time.sleep(0.01)
+        return gradient * math.nan if odd == "nan" else gradient
+
+    stack.enter_context(patch.object(thread.RoundThread, "_take_early_buckets", note_buckets))
+    network.layers[0].weight.register_hook(watch_last_gradient)
+    place["rank"], models = optimizer.rank, []
+    inner[-1].register_step_post_hook(lambda *_: models.append(flatten(network)))
+    for step in range(STEPS):
+        for _ in optimizer.batches([0] * 100):
+            place["step"] = step
+            has_sent.clear()
+            weight = compute_gradient(network, place["rank"], step, optimizer.no_sync, **options)
+            if odd == "weight":
+                optimizer.weigh_batch(weight)
+            for wrapper in wrappers:
+                wrapper.step()
+    optimizer.synchronize()
+    result = {"early": sorted(early_steps), "steps": len(models), "odd model": models[ODD_STEP]}
+    for wrapper in wrappers:
+        wrapper.close()
+    return place["rank"], result | {"model": flatten(network)}
+
+
+def main(folder, *names):
+    dist.init_process_group("gloo")
+    for name in names:
+        print("case:", name, flush=True)
+        with ExitStack() as stack:
+            rank, result = train(stack, **CASES[name])
+        Path(folder, f"{name}-{rank}.json").write_text(json.dumps(result))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
