@@ -25,10 +25,18 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import DEVICE_CHUNK, allocate_like, cast, view_as
 from offbeat.algorithms.compression.contract import Compressor, is_identity
+from offbeat.algorithms.compression.entry_scales import (
+    EntryScales,
+    ScaledRows,
+    drop_stale_errors,
+    is_update,
+    parse_scales,
+)
 from offbeat.algorithms.compression.halves import BF16
 from offbeat.algorithms.compression.integers import Integers
 from offbeat.algorithms.compression.row_formats import BFloat16Rows, IntegerRows, RowFormat
 from offbeat.core.array_types import Array
+from offbeat.core.errors import PeerError, StorageError
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
 
@@ -46,11 +54,13 @@ def can_partition(compressor: Compressor) -> bool:
     return is_identity(compressor) or type(compressor) in (BF16, Integers)
 
 
-def _choose_format(compressor: Compressor | None, dtype: np.dtype, longest: int) -> RowFormat:
+def _choose_format(
+    compressor: Compressor | None, dtype: np.dtype, longest: int, scales_entries: bool
+) -> RowFormat:
     assert compressor is None or can_partition(compressor)
     if isinstance(compressor, Integers):
         block = min(compressor.block, max(4, longest + -longest % 4))
-        return IntegerRows(dtype, compressor.bits, block)
+        return (ScaledRows if scales_entries else IntegerRows)(dtype, compressor.bits, block)
     return BFloat16Rows(dtype) if isinstance(compressor, BF16) else RowFormat(dtype)
 
 
@@ -73,6 +83,10 @@ def _scale_into(target: Any, values: Any, factor: float) -> None:
         target[...] = values * factor
 
 
+def _select_piece(scales: EntryScales | None, piece: slice) -> EntryScales | None:
+    return None if scales is None else scales.select_blocks(piece)
+
+
 def _move_beside(data: Any, like: Array) -> Any:
     """Return ``data`` as an array if ``like`` is one, and otherwise as a tensor."""
     if is_tensor(data) == is_tensor(like):
@@ -89,7 +103,8 @@ class Partition:
         dtype: Its type.
         n: The number of nodes.
         longest: The longest tensor of the model, if the vector is only one of its buckets.
-        scales_entries: Whether entries that the earlier means have rounded to zero get finer steps.
+        scales_entries: Whether entries that the earlier means have rounded to zero get finer steps;
+            see ``entry_scales``. It changes the meaning of the bytes, so all nodes must agree.
 
     Attributes:
         nbytes: The size of an encoded vector.
@@ -106,8 +121,9 @@ class Partition:
         longest: int = 0,
         scales_entries: bool = False,
     ) -> None:
-        self.format = _choose_format(compressor, dtype, longest or max(sizes, default=0))
-        self.scales_entries = scales_entries and isinstance(self.format, IntegerRows)
+        longest = longest or max(sizes, default=0)
+        self.format = _choose_format(compressor, dtype, longest, scales_entries)
+        self.scales_entries = isinstance(self.format, ScaledRows)
         self.n = n
         self.sizes = sizes
         self.d = sum(sizes)
@@ -122,8 +138,9 @@ class Partition:
                 start = end
         self._padded = padded
         self._run_ends = [place.stop for _, place in self._runs]
-        self.nbytes = padded // block * self.format.nbytes
-        ends = [j * (padded // block) // n * self.format.nbytes for j in range(n + 1)]
+        self.block_count = padded // block
+        self.nbytes = self.block_count * self.format.nbytes
+        ends = [j * self.block_count // n * self.format.nbytes for j in range(n + 1)]
         self.parts = [slice(*pair) for pair in pairwise(ends)]
         self.part_bytes = [part.stop - part.start for part in self.parts]
 
@@ -158,7 +175,9 @@ class Partition:
 
 
 class PartReducer(Stateful):
-    """A node's three steps of the all-reduce, and its two errors. Bytes are flat arrays of uint8.
+    """A node's three steps of the all-reduce, its two errors, and the scales that all nodes share.
+
+    Bytes are flat arrays of uint8. With scales, every node must decode every mean exactly once.
 
     Args:
         partition: The blocks and parts.
@@ -173,6 +192,13 @@ class PartReducer(Stateful):
         self._shared: set[str] = set()  # those of them that a copy has too
         # Whether a mean has overflowed since an error was written, if only a device knows that.
         self._overflows: dict[str, Any] = {}
+        self._scales: EntryScales | None = None  # from the first mean on, if the partition has them
+        # Those of its own part, which it follows on the host while the others are on a device.
+        self._own_scales: EntryScales | None = None
+        part = slice(0, partition.nbytes) if node is None else partition.parts[node]
+        self._own_blocks = slice(
+            part.start // self._format.nbytes, part.stop // self._format.nbytes
+        )
 
     def copy(self) -> "PartReducer":
         """Return a reducer with this state. Nothing that either does changes the other."""
@@ -185,6 +211,9 @@ class PartReducer(Stateful):
     def change_nodes(self, partition: Partition, node: int) -> "PartReducer":
         """Return a copy for other parts of the same vector, which lacks the error of an owner."""
         other = PartReducer(partition, node)
+        other._scales = self._scales
+        if other._own_blocks == self._own_blocks:
+            other._own_scales = self._own_scales
         if "sender" in self._errors:
             other._errors["sender"] = self._errors["sender"]
             other._shared.add("sender")
@@ -199,10 +228,16 @@ class PartReducer(Stateful):
 
     def dump_scales(self) -> bytes:
         """Return the state that depends only on the means, for a node that joins."""
-        return b""
+        return b"" if self._scales is None else self._scales.dump()
 
     def load_scales(self, data: bytes) -> None:
         """Load what another node's ``dump_scales`` has returned, or raise PeerError."""
+        partition, scales = self.partition, None
+        if len(data):
+            if not partition.scales_entries:
+                raise PeerError("a mean that is quantised without scales was sent some")
+            scales = parse_scales(data, partition.block_count, self._format.block)
+        self._scales, self._own_scales = scales, None
 
     @np.errstate(all="ignore")
     def encode(self, values: Array, factor: float = 1.0) -> Array:
@@ -211,7 +246,7 @@ class PartReducer(Stateful):
         Exact ones are a view of the values, if the factor is 1.
         """
         if values.ndim == 1 and not self._format.is_exact:
-            count = self.partition.nbytes // self._format.nbytes
+            count = self.partition.block_count
             return self._encode_pieces(self._read_vector(values, factor), values, count, "sender")
         if factor != 1:
             values = values * factor
@@ -222,10 +257,8 @@ class PartReducer(Stateful):
     @np.errstate(all="ignore")
     def average_parts(self, parts: Sequence[NDArray | None]) -> NDArray:
         """Like ``average_part``, given each node's bytes separately. None stands for zeros."""
-        node = self._place[1]
-        nbytes = self.partition.nbytes if node < 0 else self.partition.part_bytes[node]
         by_node = [None if one is None else one.reshape(-1, self._format.nbytes) for one in parts]
-        return self._average_rows(by_node, nbytes // self._format.nbytes)
+        return self._average_rows(by_node, self._own_blocks.stop - self._own_blocks.start)
 
     @np.errstate(all="ignore")
     def average_part(self, received: Array) -> Array:
@@ -241,13 +274,14 @@ class PartReducer(Stateful):
             blocks = view_as(received, self._format.dtype)
         else:
             blocks = allocate_like(rows, (len(rows), block), self._format.dtype)
+            scales = self._find_scales("owner", rows, len(rows))
             for piece in self._list_pieces(rows, len(rows)):
-                self._format.decode(rows[piece], blocks[piece])
+                self._format.decode(rows[piece], blocks[piece], _select_piece(scales, piece))
         by_node = blocks.reshape(n, count, block)
         # NumPy adds in the order of the nodes, except that it adds single numbers pairwise.
         total = by_node.sum(0) if count * block > 1 else by_node.cumsum(0)[-1]
         total *= 1 / n
-        return self._encode_blocks(total, "owner")
+        return self._encode_blocks(total, "owner", rows.reshape(n, count, -1))
 
     @np.errstate(all="ignore")
     def decode(self, gathered: Array, out: Any = None) -> Array:
@@ -271,15 +305,18 @@ class PartReducer(Stateful):
         scratch = self._allocate_piece(rows, len(rows))
         is_contiguous = out.is_contiguous() if is_tensor(out) else out.flags.c_contiguous
         can_write = is_contiguous and out.dtype == scratch.dtype
+        scales = self._place_scales(rows)
         for piece in pieces:
             blocks = scratch[: piece.stop - piece.start]
             segments = self.partition.list_segments(piece)
             entries, place = segments[0]
             if can_write and place.stop == len(blocks) * self._format.block:
                 blocks, segments = out[entries].reshape(blocks.shape), []
-            self._format.decode(rows[piece], blocks)
+            self._format.decode(rows[piece], blocks, _select_piece(scales, piece))
             for entries, place in segments:
                 out[entries] = blocks.reshape(-1)[place]
+        if isinstance(self._format, ScaledRows):
+            self._scales = self._format.advance_scales(scales, rows, pieces)
         return typing.cast(Array, out)
 
     def average_all(self, values: Array) -> Array:
@@ -321,6 +358,8 @@ class PartReducer(Stateful):
         """Return the bytes of the mean of each node's ``count`` rows, a piece at a time."""
         present = [rows for rows in by_node if rows is not None]
         dtype, is_exact = self._format.dtype, self._format.is_exact
+        like = np.empty(0, np.uint8)
+        scales = self._find_scales("owner", like, count)
 
         def read_piece(piece: slice, total: NDArray, spare: NDArray) -> NDArray:
             partial: Any = 0.0
@@ -329,7 +368,7 @@ class PartReducer(Stateful):
                     term = rows[piece].view(dtype)
                 else:
                     term = spare if index else total
-                    self._format.decode(rows[piece], term)
+                    self._format.decode(rows[piece], term, _select_piece(scales, piece))
                 partial = np.add(partial, term, out=total) if index else term
             if (
                 self._format.block == 1
@@ -337,42 +376,97 @@ class PartReducer(Stateful):
                 partial = np.add(partial, 0.0, out=total)
             return np.multiply(partial, 1 / self.partition.n, out=total)
 
-        like = np.empty(0, np.uint8)
         if not is_exact:
-            return to_numpy(self._encode_pieces(read_piece, like, count, "owner"))
+            return to_numpy(self._encode_pieces(read_piece, like, count, "owner", present))
         mean = np.empty((count, 1), dtype)
         for piece in self._list_pieces(like, count):
             read_piece(piece, mean[piece], like)
         return mean.reshape(-1).view(np.uint8)
 
-    def _encode_blocks(self, blocks: Array, role: str) -> Array:
+    def _encode_blocks(self, blocks: Array, role: str, received: Any = None) -> Array:
         if self._format.is_exact:
             return view_as(blocks.reshape(-1), np.uint8)
-        return self._encode_pieces(lambda piece, *_: blocks[piece], blocks, len(blocks), role)
+        return self._encode_pieces(
+            lambda piece, *_: blocks[piece], blocks, len(blocks), role, received
+        )
 
-    def _encode_pieces(self, read_piece: ReadPiece, like: Array, count: int, role: str) -> Array:
-        """Return the bytes of ``count`` blocks plus the error of ``role``, and update it."""
+    def _encode_pieces(
+        self, read_piece: ReadPiece, like: Array, count: int, role: str, received: Any = None
+    ) -> Array:
+        """Return the bytes of ``count`` blocks plus the error of ``role``, and update it.
+
+        An owner passes the rows that it has ``received`` from each node.
+        """
         lib = get_namespace(like)
         rows = allocate_like(like, (count, self._format.nbytes), np.uint8)
         if not count:
             return rows.reshape(-1)
         old, new = self._open_error(role, like, count)
+        scales = self._find_scales(role, like, count)
         scratches = [self._allocate_piece(like, count) for _ in range(3)]
         for piece in self._list_pieces(like, count):
             rounded, spare, masked = [scratch[: piece.stop - piece.start] for scratch in scratches]
             values = read_piece(piece, rounded, spare)
+            own_scales = _select_piece(scales, piece)
             is_sent = values != 0
-            sent = owed = lib.add(old[piece], values, out=new[piece])
+            carried = drop_stale_errors(old[piece], own_scales, masked)
+            sent = owed = lib.add(carried, values, out=new[piece])
+            is_active = None
             if is_tensor(is_sent) or not is_sent.all():
                 sent = masked
                 sent[...] = is_sent
                 sent *= owed
-            self._format.encode(sent, rows[piece], rounded, spare)
+                if isinstance(self._format, ScaledRows) and is_update(scales):
+                    has_nodes = received is not None and len(received)
+                    is_active = self._format.find_active(received, piece) if has_nodes else is_sent
+            self._format.encode(sent, rows[piece], rounded, spare, own_scales, is_active)
             owed -= rounded
         self._errors[role] = new
         self._shared.discard(role)
         self._overflows.pop(role, None)
+        if role == "owner" and not is_tensor(rows):
+            self._follow_own_scales(rows)
         return rows.reshape(-1)
+
+    def _place_scales(self, like: Array) -> EntryScales | None:
+        """Move the scales beside ``like``, which is needed only after they were loaded."""
+        scales = self._scales
+        if scales is not None and is_tensor(scales.entries) != is_tensor(like):
+            if is_tensor(like):
+                self._find_own_scales()
+            entries, peaks = _move_beside(scales.entries, like), _move_beside(scales.peaks, like)
+            self._scales = EntryScales(scales.rounds, entries, peaks)
+        return self._scales
+
+    def _find_own_scales(self) -> EntryScales | None:
+        """Return the scales of its own part on the host."""
+        if self._scales is None:
+            return None
+        if self._own_scales is None or self._own_scales.rounds != self._scales.rounds:
+            rounds, entries, peaks = self._scales.select_blocks(self._own_blocks)
+            self._own_scales = EntryScales(rounds, to_numpy(entries), to_numpy(peaks))
+        return self._own_scales
+
+    def _follow_own_scales(self, rows: NDArray) -> None:
+        """Derive the next scales of its part from its mean, to spare a copy from the device."""
+        is_needed = self._scales is None or is_tensor(self._scales.entries)
+        if is_needed and isinstance(self._format, ScaledRows):
+            pieces = self._list_pieces(rows, len(rows))
+            self._own_scales = self._format.advance_scales(self._find_own_scales(), rows, pieces)
+
+    def _find_scales(self, role: str, like: Array, count: int) -> EntryScales | None:
+        """Return the scales of the ``count`` blocks of ``role``, which may be of several nodes."""
+        if role == "sender":
+            scales = self._place_scales(like)
+        elif is_tensor(like):
+            scales = _select_piece(self._place_scales(like), self._own_blocks)
+        else:
+            scales = self._find_own_scales()
+        if scales is None or count == len(scales.entries):
+            return scales
+        nodes, lib = count // len(scales.entries), get_namespace(like)
+        entries, peaks = lib.tile(scales.entries, (nodes, 1)), lib.tile(scales.peaks, (nodes,))
+        return EntryScales(scales.rounds, entries, peaks)
 
     def _open_error(self, role: str, like: Array, count: int) -> tuple[Any, Any]:
         """Return the error of ``role`` beside ``like``, and the memory for its next value."""
@@ -402,16 +496,29 @@ class PartReducer(Stateful):
                 self._errors[role] = get_namespace(error).zeros_like(error)
 
     def state(self) -> dict[str, Any]:
-        """Return a copy of the errors, as arrays."""
+        """Return a copy of the errors and the scales, as arrays."""
         errors = {role: np.array(to_numpy(error)) for role, error in self._errors.items()}
         for role, overflow in self._overflows.items():
             if overflow:
                 errors[role][...] = 0
-        return {"place": np.array(self._place), **errors}
+        state = {"place": np.array(self._place), **errors}
+        if self._scales is not None:
+            state["scales"] = np.frombuffer(self.dump_scales(), np.uint8).copy()
+        return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Load the errors. They are cleared if ``state`` is empty, or of another node or size."""
-        errors = {key: np.array(to_numpy(value)) for key, value in state.items()}
-        is_own = bool(errors) and errors.pop("place").tolist() == self._place
+        """Load the errors and the scales. An empty ``state`` clears both.
+
+        The state of another node has only the right scales. That of another number of nodes has
+        neither, because a node that is new has no state, and all must have the same scales.
+        """
+        arrays = {key: np.array(to_numpy(value)) for key, value in state.items()}
+        place = arrays.pop("place").tolist() if arrays else []
+        scales = arrays.pop("scales", None)
+        is_alike = place[::2] == self._place[::2] and self.partition.scales_entries
+        try:
+            self.load_scales(scales.tobytes() if is_alike and scales is not None else b"")
+        except PeerError as error:
+            raise StorageError(f"The checkpoint is damaged: {error}.") from None
         self.clear_errors()
-        self._errors = errors if is_own else {}
+        self._errors = arrays if place == self._place else {}

@@ -21,7 +21,7 @@ INFINITY = 0x7F800000
 BFLOAT16_NAN = 0x7FC0
 
 
-def _borrow_bits(scratch: Any) -> Any:
+def borrow_bits(scratch: Any) -> Any:
     """Return int32 numbers of the shape of ``scratch``, in its memory if they fit exactly."""
     if scratch.itemsize == 4:
         return view_as(scratch, np.int32)
@@ -50,7 +50,7 @@ def spread_rows(numbers: Any, scratch: Any) -> Any:
     """
     if is_tensor(numbers):
         return numbers[:, None]
-    spread = _borrow_bits(scratch)
+    spread = borrow_bits(scratch)
     spread[...] = numbers[:, None]
     return spread
 
@@ -65,11 +65,16 @@ class RowFormat:
         self.dtype = dtype
         self.nbytes = dtype.itemsize
 
-    def encode(self, blocks: Any, rows: Any, rounded: Any, scratch: Any) -> None:
-        """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and their values to ``rounded``."""
+    def encode(
+        self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
+    ) -> None:
+        """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and their values to ``rounded``.
+
+        ``scratch`` is like ``blocks``. The last two arguments are None, except for ``ScaledRows``.
+        """
         view_as(rows, self.dtype)[...] = rounded[...] = blocks
 
-    def decode(self, rows: Any, blocks: Any) -> None:
+    def decode(self, rows: Any, blocks: Any, scales: Any) -> None:
         """Write the values of ``rows [m, nbytes]`` to ``blocks [m, block]``."""
         blocks[...] = view_as(rows, self.dtype)
 
@@ -87,23 +92,25 @@ class BFloat16Rows(RowFormat):
         super().__init__(dtype)
         self.nbytes = 2
 
-    def encode(self, blocks: Any, rows: Any, rounded: Any, scratch: Any) -> None:
+    def encode(
+        self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
+    ) -> None:
         upper = view_as(rows, np.int16)
         if is_tensor(blocks):
             upper[...] = view_as(blocks.float().bfloat16(), np.int16)
         else:
             bits = blocks.astype(np.float32, copy=False).view(np.int32)
-            carried = np.right_shift(bits, 16, out=_borrow_bits(rounded))
+            carried = np.right_shift(bits, 16, out=borrow_bits(rounded))
             carried &= 1
             carried += bits
             carried += 0x7FFF
             carried >>= 16
             upper[...] = carried
             upper[np.isnan(blocks)] = BFLOAT16_NAN  # the carry can turn a NaN into zero
-        self.decode(rows, rounded)
+        self.decode(rows, rounded, scales)
 
-    def decode(self, rows: Any, blocks: Any) -> None:
-        bits = _borrow_bits(blocks)
+    def decode(self, rows: Any, blocks: Any, scales: Any) -> None:
+        bits = borrow_bits(blocks)
         bits[...] = view_as(rows, np.int16)
         bits <<= 16
         if blocks.itemsize != 4:
@@ -129,14 +136,22 @@ class IntegerRows(RowFormat):
         self.nbytes = block * bits // 8 + 2
         self.top_level = STEPS[bits]
 
-    def encode(self, blocks: Any, rows: Any, rounded: Any, scratch: Any) -> None:
+    def encode(
+        self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
+    ) -> None:
         steps = self._choose_steps(self._find_magnitudes(blocks, rounded), 16)
         view_as(rows, np.int16)[:, -1] = steps >> 16
-        self._write_levels(blocks, spread_rows(steps, scratch), rows, rounded)
+        levels = self._round_levels(blocks, spread_rows(steps, scratch), rounded)
+        if self.bits == 4:
+            levels += 8
+        self._write_codes(view_as(levels, np.uint8), rows)
 
-    def decode(self, rows: Any, blocks: Any) -> None:
+    def decode(self, rows: Any, blocks: Any, scales: Any) -> None:
         steps = view_as(spread_rows(self.read_steps(rows), blocks), np.float32)
-        get_namespace(rows).multiply(steps, self.read_levels(rows), out=blocks)
+        levels = view_as(self.read_codes(rows), np.int8)
+        if self.bits == 4:
+            levels -= 8
+        get_namespace(rows).multiply(steps, levels, out=blocks)
 
     def has_overflow(self, rows: Any) -> Any:
         largest = (self.read_steps(rows) & MAGNITUDE).max().reshape(1)
@@ -146,22 +161,26 @@ class IntegerRows(RowFormat):
         """Return the bits of each row's step as a float32, in int32."""
         return cast(view_as(rows, np.int16)[:, -1], np.int32) << 16
 
-    def read_levels(self, rows: Any) -> Any:
-        """Return the levels ``[m, block]`` as int8, which may be a view of ``rows``."""
+    def read_codes(self, rows: Any) -> Any:
+        """Return each entry's bits as uint8 ``[m, block]``. Those of 8 are a view of ``rows``."""
         if self.bits == 8:
-            return view_as(rows, np.int8)[:, :-2]
+            return rows[:, :-2]
         pairs = cast(rows[:, :-2], np.int16)
         pairs |= pairs * 16
         pairs &= 0x0F0F
-        levels = view_as(pairs, np.int8)
-        levels -= 8
-        return levels
+        return view_as(pairs, np.uint8)
+
+    def _write_codes(self, codes: Any, rows: Any) -> None:
+        if self.bits == 4:
+            codes = view_as(codes, np.int16)
+            codes |= codes >> 4
+        view_as(rows, np.int8)[:, :-2] = codes if self.bits == 4 else view_as(codes, np.int8)
 
     def _find_magnitudes(self, blocks: Any, scratch: Any) -> Any:
         """Return the bits of ``abs(blocks)``. They have its order, with a NaN beyond infinity."""
         single = blocks if self.dtype == np.float32 else cast(blocks, np.float32)
         lib = get_namespace(blocks)
-        return lib.bitwise_and(view_as(single, np.int32), MAGNITUDE, out=_borrow_bits(scratch))
+        return lib.bitwise_and(view_as(single, np.int32), MAGNITUDE, out=borrow_bits(scratch))
 
     def _choose_steps(self, magnitudes: Any, dropped: int) -> Any:
         """Return the bits of each block's step, rounded up so that ``dropped`` of them are zero."""
@@ -169,14 +188,11 @@ class IntegerRows(RowFormat):
         exact = view_as(largest * (1 / self.top_level), np.int32) & MAGNITUDE
         return (clip_integers(exact, SMALLEST_NORMAL, INFINITY) + (2**dropped - 1)) & -(2**dropped)
 
-    def _write_levels(self, blocks: Any, steps: Any, rows: Any, rounded: Any) -> None:
+    def _round_levels(self, blocks: Any, steps: Any, rounded: Any) -> Any:
+        """Return the levels as int8 and write their values, given the bits of the ``steps``."""
         lib = get_namespace(blocks)
         steps = view_as(steps, np.float32)
         lib.divide(blocks, steps, out=rounded)
         levels = cast((lib.round if is_tensor(blocks) else np.rint)(rounded, out=rounded), np.int8)
         rounded *= steps
-        if self.bits == 4:
-            levels += 8
-            levels = view_as(levels, np.int16)
-            levels |= levels >> 4
-        view_as(rows, np.int8)[:, :-2] = levels
+        return levels

@@ -8,6 +8,8 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import offbeat
+from offbeat.algorithms.compression.arrays import allocate_like
+from offbeat.core.tensors import to_numpy
 
 
 def round_tensor(values, compressor):
@@ -36,6 +38,24 @@ class PlainMean:
     def __call__(self, rows):
         total = sum(self.send(i, torch.as_tensor(row)) for i, row in enumerate(rows))
         return self.send("owners", total * (1 / len(rows)))
+
+
+def run_round(nodes, values, factor=1.0, device=None):
+    """Return each node's mean from its ``PartReducer``. The gathered bytes go to ``device``."""
+    partition = nodes[0].partition
+    sent = [
+        to_numpy(node.encode(row, factor)).tobytes()
+        for node, row in zip(nodes, values, strict=True)
+    ]
+    received = [np.frombuffer(b"x" + data, np.uint8, offset=1) for data in sent]  # not aligned
+    pairs = zip(nodes, partition.parts, strict=True)
+    gathered = np.concatenate([node.average_parts([r[at] for r in received]) for node, at in pairs])
+    if device is not None:
+        gathered = torch.from_numpy(gathered).to(device)
+    outs = [allocate_like(row, row.shape, partition.format.dtype) for row in values]
+    for node, out in zip(nodes, outs, strict=True):
+        node.decode(gathered, out)
+    return outs
 
 
 def train_allreduce(compressor, steps):

@@ -6,10 +6,9 @@ import numpy as np
 import pytest
 import torch
 from devices import DEVICES, count_transfers, simulate_named_device  # noqa: F401
-from quantised_reference import PlainMean
+from quantised_reference import PlainMean, run_round
 
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.algorithms.compression.arrays import allocate_like
 from offbeat.algorithms.compression.partition import HOST_PIECE, Partition, PartReducer
 from offbeat.core.tensors import to_numpy
 
@@ -129,24 +128,6 @@ def test_only_the_same_node_takes_over_saved_errors(n, node):
     np.testing.assert_array_equal(
         restored.encode(values), continued if (n, node) == (3, 0) else fresh
     )
-
-
-def run_round(nodes, values, factor=1.0, device=None):
-    """Return each node's mean, as the training loop computes it: only bytes leave ``device``."""
-    partition = nodes[0].partition
-    sent = [
-        to_numpy(node.encode(row, factor)).tobytes()
-        for node, row in zip(nodes, values, strict=True)
-    ]
-    received = [np.frombuffer(b"x" + data, np.uint8, offset=1) for data in sent]  # not aligned
-    pairs = zip(nodes, partition.parts, strict=True)
-    gathered = np.concatenate([node.average_parts([r[at] for r in received]) for node, at in pairs])
-    if device is not None:
-        gathered = torch.from_numpy(gathered).to(device)
-    outs = [allocate_like(row, row.shape, partition.format.dtype) for row in values]
-    for node, out in zip(nodes, outs, strict=True):
-        node.decode(gathered, out)
-    return outs
 
 
 @EACH_COMPRESSOR
