@@ -7,7 +7,7 @@ A value is rounded twice at any number of nodes, where a ring would round it at 
 decode the same bytes, so their results are bitwise identical. Three rules are added:
 
 - No block spans two tensors. Otherwise a large gradient would round its small neighbour to zero,
-  which Adam trains at the same rate.
+  which Adam trains at the same rate. ``entry_scales`` does as much for entries within a block.
 - A zero is sent as zero, and its error waits. So unused and frozen parameters do not move.
 - A result that is not finite clears the errors. Its step is skipped, and ``GradScaler`` continues
   with a smaller scale, to which they would not fit.
@@ -196,9 +196,8 @@ class PartReducer(Stateful):
         # Those of its own part, which it follows on the host while the others are on a device.
         self._own_scales: EntryScales | None = None
         part = slice(0, partition.nbytes) if node is None else partition.parts[node]
-        self._own_blocks = slice(
-            part.start // self._format.nbytes, part.stop // self._format.nbytes
-        )
+        row_bytes = self._format.nbytes
+        self._own_blocks = slice(part.start // row_bytes, part.stop // row_bytes)
 
     def copy(self) -> "PartReducer":
         """Return a reducer with this state. Nothing that either does changes the other."""
@@ -261,11 +260,14 @@ class PartReducer(Stateful):
         return self._average_rows(by_node, self._own_blocks.stop - self._own_blocks.start)
 
     @np.errstate(all="ignore")
-    def average_part(self, received: Array) -> Array:
-        """Return the bytes of its part's mean, given that part from each node in turn."""
+    def average_part(self, received: Array, senders: int = 0) -> Array:
+        """Return the bytes of its part's mean, given that part from each node in turn.
+
+        Pass the number of ``senders`` if each has several owners, as a machine with several GPUs.
+        """
         if not len(received):
             return received
-        n, block = self.partition.n, self._format.block
+        n, block = senders or self.partition.n, self._format.block
         rows = received.reshape(-1, self._format.nbytes)
         count = len(rows) // n
         if not is_tensor(rows) and count * block >= MIN_LOOPED_ENTRIES:
@@ -287,8 +289,8 @@ class PartReducer(Stateful):
     def decode(self, gathered: Array, out: Any = None) -> Array:
         """Return the mean ``[d]``, given the result of each node's ``average_part`` in turn.
 
-        It is written to ``out``, if there is one. If that is on a device, pass the bytes from the
-        host where possible: an owner on the host then need not ask the device about overflows.
+        It is written to ``out``, if there is one. The host never waits for a device. If the bytes
+        are on one, an owner on the host reads a flag from it in the next round.
         """
         if self._format.is_exact:
             if out is None:
@@ -370,11 +372,10 @@ class PartReducer(Stateful):
                     term = spare if index else total
                     self._format.decode(rows[piece], term, _select_piece(scales, piece))
                 partial = np.add(partial, term, out=total) if index else term
-            if (
-                self._format.block == 1
-            ):  # these formats keep a zero's sign, and NumPy's sum has no -0
+            # Formats of single entries keep a zero's sign. As in NumPy's sum, it is never -0.
+            if self._format.block == 1:
                 partial = np.add(partial, 0.0, out=total)
-            return np.multiply(partial, 1 / self.partition.n, out=total)
+            return np.multiply(partial, 1 / len(by_node), out=total)
 
         if not is_exact:
             return to_numpy(self._encode_pieces(read_piece, like, count, "owner", present))
@@ -407,9 +408,9 @@ class PartReducer(Stateful):
         for piece in self._list_pieces(like, count):
             rounded, spare, masked = [scratch[: piece.stop - piece.start] for scratch in scratches]
             values = read_piece(piece, rounded, spare)
-            own_scales = _select_piece(scales, piece)
+            piece_scales = _select_piece(scales, piece)
             is_sent = values != 0
-            carried = drop_stale_errors(old[piece], own_scales, masked)
+            carried = drop_stale_errors(old[piece], piece_scales, masked)
             sent = owed = lib.add(carried, values, out=new[piece])
             is_active = None
             if is_tensor(is_sent) or not is_sent.all():
@@ -419,7 +420,7 @@ class PartReducer(Stateful):
                 if isinstance(self._format, ScaledRows) and is_update(scales):
                     has_nodes = received is not None and len(received)
                     is_active = self._format.find_active(received, piece) if has_nodes else is_sent
-            self._format.encode(sent, rows[piece], rounded, spare, own_scales, is_active)
+            self._format.encode(sent, rows[piece], rounded, spare, piece_scales, is_active)
             owed -= rounded
         self._errors[role] = new
         self._shared.discard(role)

@@ -28,7 +28,7 @@ def adapt_fleet(fleet: Fleet, algorithm: str, deployment: Deployment) -> Fleet:
         given = given.for_method("allreduce")
     charged = charge_path(replace(fleet, costs=given), method, deployment).costs or given
     costs = charged.for_method(name)
-    if name != "allreduce":  # the others send after the backward pass
+    if name not in ("allreduce", "async-allreduce"):  # the others send after the backward pass
         costs = replace(costs, backward_share=0.0)
     table = fleet_table(replace(fleet, costs=costs))
     if isinstance(method, Gossip) and not name.startswith("async-"):

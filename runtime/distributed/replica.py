@@ -60,7 +60,9 @@ def _make_stepper(
     if setup.averages_gradients:
         remote = None
         if not backend.spans_replicas:
-            remote = RoundAverager(setup.parameters, optimizers, position, divider, False)
+            remote = RoundAverager(
+                setup.parameters, optimizers, connection, position, divider, False
+            )
             rounds = backend.open_rounds(remote)
             rounds.use_updates(remote.connect(rounds, setup))
         return AllReduceStepper(setup, connection, optimizers, divider, remote)

@@ -23,8 +23,9 @@ from offbeat.workers.fleet.rates import Rates
 
 BACKWARD_SHARE = 2 / 3  # of a gradient's time
 BUCKET_BYTES = 25 * 2**20  # DDP's default
+ROUND_BUCKET_BYTES, MAX_ROUND_BUCKETS = 2**23, 16  # those of "async-allreduce"
 GLOO_PIECE_BYTES = 2**20
-UNSLICED = 5  # further passes to quantise a whole model: it is padded, and no cache holds it
+PINNED = 0.1  # the time of a copy through pinned memory, as a share of that of ``gpu_copy``
 NEGLIGIBLE_SHARE = 0.005  # of a gradient's time; without costs, the simulator has faster paths
 
 # How often a whole model passes at each of the ``Rates``. "own" is where the model is.
@@ -48,28 +49,28 @@ class ExchangePath:
     overlaps: bool = False
 
 
+# A gradient's copy is compared with it. The device weighs, encodes and decodes, and the host adds.
+EXACT_BUCKETS = {"own_pass": 2, "gpu_copy": 2 * PINNED}
+QUANTISED_BUCKETS = {
+    "own_pass": 1,
+    "own_compress": 0.7,
+    "host_compress": 0.3,
+    "gpu_copy": PINNED / 2,
+}
+
 # For each kind of method, the path of exact values and that of compressed ones.
 PATHS = {
     "allreduce": (
         ExchangePath("group", {"own_pass": 1}, overlaps=True),
-        ExchangePath("group", {"own_pass": 2, "own_compress": 1}, overlaps=True),
+        ExchangePath("group", {"own_pass": 1}, {"own_compress": 1}, overlaps=True),
     ),
     "async-allreduce": (
-        ExchangePath("gloo", {"own_pass": 1}, {"gpu_copy": 2, "host_pass": 3}),
-        # The model's device encodes and decodes. The host copies and adds the encoded parts.
-        ExchangePath(
-            "gloo",
-            {"own_pass": 1},
-            {"own_pass": 2 + UNSLICED, "own_compress": 0.7, "gpu_copy": 0.5, "host_compress": 0.3},
-        ),
+        ExchangePath("gloo", {"own_pass": 1}, EXACT_BUCKETS, overlaps=True),
+        ExchangePath("gloo", {"own_pass": 1}, QUANTISED_BUCKETS, overlaps=True),
     ),
-    "async-allreduce under launch": (  # the script also takes the model's fingerprint
-        ExchangePath("zeromq", {"own_pass": 2}, {"gpu_copy": 2, "host_pass": 10}),
-        ExchangePath(
-            "zeromq",
-            {"own_pass": 2},
-            {"gpu_copy": 2, "host_pass": 4 + UNSLICED, "host_compress": 1},
-        ),
+    "async-allreduce under launch": (  # the script also checks the model and the gradient
+        ExchangePath("zeromq", {"own_pass": 3}, EXACT_BUCKETS | {"host_pass": 2}, overlaps=True),
+        ExchangePath("zeromq", {"own_pass": 3}, QUANTISED_BUCKETS, overlaps=True),
     ),
     "async-diloco": (  # its outer state is on the host
         ExchangePath("gloo", {"gpu_copy": 3, "host_pass": 10}),
@@ -178,11 +179,12 @@ def charge_path(
         # ZeroMQ encrypts whole messages before they share the link, and decrypts them afterwards.
         is_whole = path.transport == "zeromq"
         changes["pieces"] = 1 if is_whole else math.ceil(nbytes / GLOO_PIECE_BYTES)
-    if path.overlaps and (buckets := math.ceil(nbytes / BUCKET_BYTES)) > 1:
-        share = BACKWARD_SHARE * (1 - 1 / buckets) / deployment.accumulate
+    buckets = _count_buckets(nbytes, method)
+    is_sharded = deployment.shards > 1 and has_gradient_rounds(method)  # then it cannot overlap
+    if path.overlaps and buckets > 1:
+        share = 0.0 if is_sharded else BACKWARD_SHARE * (1 - 1 / buckets) / deployment.accumulate
         changes["backward_share"] = own.backward_share or share
-        # With a compressor, the second half of each bucket's all-reduce follows the backward pass.
-        changes["pieces"] = 2 if is_compressed else buckets
+        changes["pieces"] = buckets
     if not changes:
         return fleet
     changes["pieces"] = own.pieces or changes["pieces"]
@@ -190,6 +192,12 @@ def charge_path(
         methods = costs.methods | {name: costs.methods[name] | changes}
         return replace(fleet, costs=replace(costs, methods=methods))
     return replace(fleet, costs=Costs(**costs.table() | changes))
+
+
+def _count_buckets(nbytes: float, method: Algorithm | Gossip) -> int:
+    if has_gradient_rounds(method):
+        return min(math.ceil(nbytes / ROUND_BUCKET_BYTES), MAX_ROUND_BUCKETS)
+    return math.ceil(nbytes / BUCKET_BYTES)
 
 
 def _find_shortest_step_s(fleet: Fleet) -> float:

@@ -95,11 +95,15 @@ class GradientRoundsLoop(TransferLoop):
         elif self.lifecycle.tells_progress:
             self._total = self.length.plan_round(self.round, self.time_s, self._used_batches).total
         self._start_jobs({i: self.end_s.item(i) for i in self.members.nodes})
-        sent_s = self.clock.end_s = np.array([self._find_send_time(i) for i in range(self.n)])
+        sent_s = np.array([self._find_send_time(i) for i in range(self.n)])
+        leads_s = np.array([self._find_lead_s(i, sent_s.item(i)) for i in range(self.n)])
+        self.clock.end_s = sent_s
         self._run_jobs(sent_s)
         rounds.send([rounds.take_gradients(i) for i in range(self.n)], self.node.x)
         buffers = self._average_buffers()
         arrival_s = self._transfer.arrival_s
+        if leads_s.any():
+            arrival_s -= self._find_overlap_s(sent_s, leads_s, arrival_s)
         self._run_jobs(arrival_s)
         mean, _ = rounds.receive((arrival_s - sent_s).tolist(), self._transfer.senders)
         self.arithmetic.set_buffers(buffers)
@@ -124,8 +128,34 @@ class GradientRoundsLoop(TransferLoop):
         job = self.running.get(i)
         if job is None or self.rounds.contributors[i].unsent:
             return began_s
-        deadline_s = began_s + self.rounds.find_deadline_s(i, job.start_s - began_s)
+        typical_s = self.rounds.deadlines.typical_s
+        lead_s = self._backward_share * typical_s if typical_s < math.inf else 0.0
+        deadline_s = began_s + self.rounds.find_deadline_s(i, job.start_s - began_s, lead_s)
         return max(began_s, min(job.end_s, deadline_s, self.members.fails_s.item(i)))
+
+    @property
+    def _backward_share(self) -> float:
+        """The last share of a punctual node's job, during which its buckets already travel."""
+        costs = self.timer.costs
+        if costs is None or not costs.pieces or self.method.usual_delay:
+            return 0.0
+        return costs.backward_share
+
+    def _find_lead_s(self, i: int, sent_s: float) -> float:
+        """Return for how long node ``i`` has been sending when its part is complete."""
+        job = self.running.get(i)
+        if not self._backward_share or job is None or job.end_s != sent_s:
+            return 0.0
+        is_expected = self.rounds.is_expected(i, job.start_s - self.end_s.item(i))
+        return is_expected * self._backward_share * (job.end_s - job.start_s)
+
+    def _find_overlap_s(self, sent_s: NDArray, leads_s: NDArray, arrival_s: NDArray) -> float:
+        """Return how much of the transfer those leads hide. The last bucket always follows."""
+        pieces = (self.timer.costs and self.timer.costs.pieces) or 1
+        senders = self._transfer.senders
+        last_s = sent_s[senders].max()
+        hidden_s = (arrival_s.min() - last_s) * (1 - 1 / pieces)
+        return float(max(min(last_s - (sent_s - leads_s)[senders].max(), hidden_s), 0.0))
 
     def _average_buffers(self) -> NDArray | None:
         """Return the mean buffers. A node without a gradient sends the last mean."""

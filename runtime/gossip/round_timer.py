@@ -149,11 +149,12 @@ class RoundTimer:
         # of the two counts in full, and the other for one segment.
         all_nodes_s = self.costs.count_sending_s(schedule.messages, 2 * (schedule.n - 1) * nbytes)
         handling_s = (1 if is_gathered else 2) * all_nodes_s / schedule.n
+        handling_s += self.costs.staging_s
         begin_s = start_s.max()
         faster_s = np.clip(end_s - begin_s, 0, handling_s)
         segments = schedule.count_segments(nbytes) if self.network.partition is None else 1
         pieces = self.costs.pieces or segments
-        return np.maximum(end_s, begin_s + handling_s) + faster_s / pieces + self.costs.staging_s
+        return np.maximum(end_s, begin_s + handling_s) + faster_s / pieces
 
     def add_step(self, present: NDArray | None) -> None:
         """Delay the end of the round by the method's step and by encoding the next messages."""

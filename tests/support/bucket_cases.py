@@ -19,7 +19,7 @@ from torch import nn
 
 import offbeat
 from offbeat.runtime.distributed.rounds import thread
-from offbeat.runtime.distributed.steppers import early_sender
+from offbeat.runtime.distributed.steppers import early_sender, gradients
 from offbeat.runtime.gossip.node import buckets, deadlines
 
 RANKS, STEPS, WIDTH, LAYERS = 3, 10, 16, 4
@@ -31,6 +31,7 @@ EXACT_CASES = {
     "accumulation": {"passes": 3},
     "clipping": {"clips": True},
     "two optimisers": {"has_two": True},
+    "allreduce": {"algorithm": "allreduce", "passes": 2, "uses_no_sync": True},
     "unused layer": {"has_unused": True},
     "edit through data": {"odd": "clamp"},
     "new gradient": {"odd": "replace"},
@@ -51,7 +52,8 @@ OTHER_CASES = {
     "stall": {"odd": "stall"},
     "not finite": {"odd": "nan"},
 }
-CASES = EXACT_CASES | OTHER_CASES
+DEVICE_CASES = {"bytes, int4": {"algorithm": INT4}, "bytes, exact": {"algorithm": ASYNC}}
+CASES = EXACT_CASES | OTHER_CASES | DEVICE_CASES
 
 
 class Network(nn.Module):
@@ -119,11 +121,8 @@ def train_plainly(has_unused=False, has_two=False, left_out=None, steps=STEPS, *
 
 def train(stack, algorithm=ASYNC, device="cpu", sends_early=True, bucket_bytes=2000, **options):
     odd = options.get("odd")
-    stack.enter_context(patch.object(buckets, "BUCKET_BYTES", bucket_bytes))
-    # Nobody is late on a busy machine, except in the case that is about that.
-    stack.enter_context(
-        patch.multiple(deadlines, MIN_SLACK_S=3 if odd == "stall" else 60, NOISE_S=60)
-    )
+    for module in buckets, gradients:
+        stack.enter_context(patch.object(module, "BUCKET_BYTES", bucket_bytes))
     if not sends_early:
         stack.enter_context(patch.object(early_sender.EarlySender, "add_gradient"))
     if device == "cuda":
@@ -135,6 +134,8 @@ def train(stack, algorithm=ASYNC, device="cpu", sends_early=True, bucket_bytes=2
     take_buckets = thread.RoundThread._take_early_buckets
     stepper, place = optimizer._replica.stepper, {}
 
+    sender = getattr(getattr(stepper, "_remote", stepper), "_early", None)
+
     def note_buckets(self, now_s):
         if (taken := take_buckets(self, now_s)) is not None:
             has_sent.set()
@@ -142,7 +143,7 @@ def train(stack, algorithm=ASYNC, device="cpu", sends_early=True, bucket_bytes=2
 
     def watch_last_gradient(gradient):
         """Wait within the backward pass until the thread has sent what it was offered."""
-        if algorithm.startswith(ASYNC) and stepper._early._offer and has_sent.wait(5):
+        if sender and sender._offer and has_sent.wait(5):
             early_steps.add(place["step"])
         if (place["rank"], place["step"]) != (ODD_RANK, ODD_STEP):
             return gradient
@@ -175,12 +176,42 @@ def train(stack, algorithm=ASYNC, device="cpu", sends_early=True, bucket_bytes=2
     return place["rank"], result | {"model": flatten(network)}
 
 
+def count_device_bytes(stack, algorithm):
+    """Return the bytes per parameter and step that cross to and from a simulated GPU."""
+    gpu = stack.enter_context(simulate("cuda"))
+    torch.manual_seed(0)
+    network = nn.Sequential(*(nn.Linear(1024, 1024) for _ in range(4))).to("cuda")
+    optimizer = offbeat.DistributedOptimizer(
+        network, torch.optim.Adam(network.parameters()), algorithm
+    )
+    x, handed = torch.randn(2, 1024).to("cuda"), 0
+    for step in range(STEPS):
+        if step == 3:
+            optimizer.synchronize()
+            gpu.bytes_to_host = gpu.bytes_to_device = handed = 0
+            gpu.pinned_sizes.clear()
+        for _ in optimizer.batches([0] * 100):
+            optimizer.zero_grad()
+            network(x).square().mean().backward()
+            optimizer.step()
+            handed += sum(p.numel() for p in network.parameters())
+    result = {"down": gpu.bytes_to_host / handed, "up": gpu.bytes_to_device / handed}
+    result |= {"pinned": max(gpu.pinned_sizes, default=0), "model": None}
+    rank = optimizer.rank
+    optimizer.close()
+    return rank, result
+
+
 def main(folder, *names):
     dist.init_process_group("gloo")
     for name in names:
         print("case:", name, flush=True)
         with ExitStack() as stack:
-            rank, result = train(stack, **CASES[name])
+            # Nobody is late on a busy machine, except in the case that is about that.
+            slack_s = 3 if name == "stall" else 60
+            stack.enter_context(patch.multiple(deadlines, MIN_SLACK_S=slack_s, NOISE_S=60))
+            run = count_device_bytes if name in DEVICE_CASES else train
+            rank, result = run(stack, **CASES[name])
         Path(folder, f"{name}-{rank}.json").write_text(json.dumps(result))
     dist.destroy_process_group()
 

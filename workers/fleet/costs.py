@@ -30,7 +30,7 @@ class Costs:
         byte_s: The same for each of its bytes, such as serialisation and the kernel's copies.
         evaluation_s: One evaluation, during which a server handles no result.
         backward_share: The last share of a gradient's time, during which its all-reduce may
-            already run, as in DistributedDataParallel.
+            already run, as in DistributedDataParallel. For "async-allreduce" it needs ``pieces``.
         compute_factor: Multiplies the fleet's compute times, for a method whose gradients include
             more or less work, such as an optimiser's step.
         parameters: The size of the model that these costs were measured for. A run of another
@@ -38,8 +38,8 @@ class Costs:
         methods: For a method's name, the values that differ from the above.
         spread: By how much the time per job differed between the passes of a calibration: the
             range over the median. It changes no simulation, but smaller differences mean little.
-        staging_s: Copying and encoding on the way to the link and from it. It lengthens each
-            all-reduce, or the way of a worker's result to its server.
+        staging_s: Copying and encoding on the way to the link and from it. It adds to the
+            processors' part of each all-reduce, or to the way of a worker's result to its server.
         pieces: The buckets of an all-reduce. Processors handle one while the link carries the
             next, and the last waits for the end of the backward pass. By default none waits.
     """

@@ -8,8 +8,9 @@ only a k-th of it to the other islands, and they put the mean together among the
 """
 
 import copy
+import hashlib
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -19,6 +20,7 @@ from torch import Tensor
 
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
+from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import PostedTransfers, Transport
 from offbeat.runtime.gossip.node.buckets import StagingBuffer, upload_bytes, view_on_host
 
@@ -118,7 +120,7 @@ class PartitionedMean:
     def restore(self, state: Mapping[str, Array] | None) -> None:
         """Load the errors. They are cleared if it is empty, or of another rank or world size."""
         nbytes = self.reducer.partition.nbytes
-        # Before format 5, each rank of an island sent all parts.
+        # Before format 4, each rank of an island sent all parts.
         errors = None if self.island is None else merge_errors(state or {}, self.transport, nbytes)
         if errors is None:
             self.reducer.restore(state or {})
@@ -144,6 +146,18 @@ def merge_errors(state: Mapping[str, Array], transport: Transport, nbytes: int) 
             state["owner"]
         )
     return blocks
+
+
+def drop_unequal_scales(means: Sequence[PartitionedMean], ranks: Ranks) -> None:
+    """Clear the scales unless all ranks have loaded the same, with which alone they decode alike.
+
+    They differ if the ranks have saved at different rounds. Every rank must call it.
+    """
+    own = [hashlib.blake2b(mean.reducer.dump_scales()).digest() for mean in means]
+    is_unequal = any(theirs != own for theirs in ranks.gather(own))
+    if ranks.find_island_maxima(is_unequal)[0]:
+        for mean in means:
+            mean.reducer.load_scales(b"")
 
 
 class PendingMean:
@@ -206,7 +220,7 @@ class PendingMean:
         if rows.shape[1] > own:
             self.headers = [row.tobytes() for row in to_numpy(rows[:, own:])]
         if is_tensor(rows):
-            return mean.reducer.average_part(rows[:, :own].reshape(-1))
+            return mean.reducer.average_part(rows[:, :own].reshape(-1), n)
         return mean.reducer.average_parts([row[:own] for row in rows])
 
     def _gather(self, part: Array) -> None:

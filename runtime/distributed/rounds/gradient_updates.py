@@ -18,7 +18,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     merge_batches,
 )
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer, RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum, allocate_vector
+from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory, WeightedSum
 from offbeat.runtime.gossip.node.gradient_round import MAX_UNSENT, Gradient, GradientRound, Report
 from offbeat.runtime.gossip.node.outer_round import Result
 from offbeat.runtime.gossip.quorum.rounds import decode_item
@@ -142,7 +142,7 @@ class GradientUpdates(Updates):
 
     def _make_zeros(self) -> Array:
         (layout,) = self.layouts
-        zeros: Any = allocate_vector(sum(layout.sizes), self._dtype, layout.device)
+        zeros: Any = MeanMemory(layout, self._dtype).allocate()
         zeros[...] = 0
         return cast(Array, zeros)
 

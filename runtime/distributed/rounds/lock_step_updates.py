@@ -32,14 +32,16 @@ class LockStepPayload(NamedTuple):
     """What a script hands over after a backward pass.
 
     Attributes:
-        values: Its gradient times its weight; None if it has overflowed.
-        weight: That weight.
+        values: Its gradient; None if it has overflowed.
+        factor: That of the gradient in the sum.
+        weight: What it adds to the divisor of that sum.
         averaging: How often it has averaged in this batch before, as a GAN or a closure does.
         info: The layouts of its gradients.
         speed: With ``balance``, its own.
     """
 
     values: Array | None
+    factor: float
     weight: float
     averaging: int
     info: BatchInfo
@@ -53,6 +55,7 @@ class PartialSum(msgspec.Struct, array_like=True):
     infos: list[BatchInfo] = []
     weight: float = 0.0
     averaging: int = 0
+    members: int = 1  # by which the values have been divided
 
 
 class LockStepUpdates(Updates):
@@ -82,7 +85,13 @@ class LockStepUpdates(Updates):
         (payload,) = payloads
         note.report = [payload.weight, payload.averaging]
         note.infos, note.speed = [payload.info], payload.speed
-        return None if payload.values is None else WeightedSum((payload.values, 1.0))
+        return self.make_early_values(payload)
+
+    def may_send_early(self, times: RoundTimes, now_s: float) -> bool:
+        return True
+
+    def make_early_values(self, payload: LockStepPayload) -> WeightedSum | None:
+        return None if payload.values is None else WeightedSum((payload.values, payload.factor))
 
     def make_step(self, finished: FinishedRound, transfer_s: float) -> Step | None:
         total = self._sum
@@ -93,20 +102,22 @@ class LockStepUpdates(Updates):
                 total.weight += note.report[0]
                 total.averaging = round(note.report[1])
         if finished.mean is not None:
-            added: Any = finished.mean
-            added *= len(finished.notes)
-            if self._values is not None:
-                added += load_vector(self._values, get_device(added))
-            self._values = added
+            self._add_mean(finished.mean, len(finished.notes))
         # A machine that has joined in the middle of a batch begins with the next.
         expected = finished.active & self._last_senders if total.averaging else finished.active
         if not total.speeds or not expected.issubset(total.speeds):
             return None
         mean, self._values, self._sum = self._values, None, PartialSum()
         self._last_senders = set(total.speeds)
-        if mean is not None:
-            mean /= total.weight or 1.0
+        if mean is not None and (divisor := (total.weight or 1.0) / total.members) != 1:
+            mean /= divisor
         return Step(mean, GradientDetail(merge_batches(total.infos, True), total.speeds))
+
+    def _add_mean(self, mean: Any, members: int) -> None:
+        """Add a round's ``mean`` over so many ``members``. The usual single one needs no pass."""
+        if self._values is not None:
+            mean += load_vector(self._values, get_device(mean)) * (self._sum.members / members)
+        self._values, self._sum.members = mean, members
 
     def find_deadline_s(self, times: RoundTimes) -> float:
         return math.inf

@@ -27,6 +27,9 @@ class BatchInfo(msgspec.Struct, array_like=True):
     counts_samples: bool  # whether its loader has shown how many it has
 
 
+NO_INFO = BatchInfo(0, {}, {}, counts_samples=False)  # of buckets that are sent before their note
+
+
 class RoundNote(msgspec.Struct, array_like=True):
     """One replica's part in a round, beside its values."""
 

@@ -8,7 +8,8 @@ Each rank's entry is in the first parameter group, which torch's loaders pass on
 So it stores every rank's entry whole. If all ranks have the same one, its key is "all ranks".
 ``state_dict["offbeat"]`` has a summary. In format 1, it was the entry. Format 3 adds the run's
 position, and stores DiLoCo's round without a gossip node around it. Format 4 adds the positions of
-all ranks in their own loaders, where ``balance`` has made them unequal.
+all ranks in their own loaders, where ``balance`` has made them unequal. It also has a round's
+rounding errors by bucket, and the scales of small entries.
 """
 
 import json

@@ -50,7 +50,7 @@ class AllReduceStepper(Stepper):
             connection.ranks,
             self._start_averaging,
             setup.describe_gradients(setup.parameters.shapes, is_compressed),
-            connection.island_transport if remote is None else None,
+            connection.island_transport,
             connection.counts,
             divider,
             None if remote is None else remote.average,
@@ -88,6 +88,8 @@ class AllReduceStepper(Stepper):
             divider.is_accumulating = not self._averager.is_enabled
         if self._averager.follows_backward:
             self._averager.on_gradient(index)
+        if self._remote is not None and self._averager.is_enabled:
+            self._remote.on_gradient(index)
 
     def no_sync(self) -> AbstractContextManager[None]:
         return self._averager.disabled()
@@ -191,7 +193,7 @@ class AllReduceStepper(Stepper):
 
     def restore(self, state: Entry) -> None:
         if self._averager.compressed is not None:
-            self._averager.compressed.load_errors(state.get("errors", []))
+            self._averager.compressed.load_errors(state.get("errors", []), self._connection.ranks)
         if self._own_step is not None:
             self._own_step.restore(state)
 
@@ -200,7 +202,7 @@ class AllReduceStepper(Stepper):
             self._averager.compressed.close()
         self._own_step = None
         if self._remote is not None:
-            self._remote.rounds.close()
+            self._remote.close()
 
 
 class WarmupStepper(AllReduceStepper):

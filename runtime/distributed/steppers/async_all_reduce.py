@@ -28,12 +28,12 @@ from offbeat.runtime.distributed.rounds.gradient_updates import (
     GradientUpdates,
 )
 from offbeat.runtime.distributed.rounds.mailbox import Handover
-from offbeat.runtime.distributed.rounds.notes import DENSE, MISSING, OVERFLOW, BatchInfo
+from offbeat.runtime.distributed.rounds.notes import DENSE, MISSING, NO_INFO, OVERFLOW, BatchInfo
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import ROUNDING
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
-from offbeat.runtime.distributed.steppers.early_sender import EarlySender
+from offbeat.runtime.distributed.steppers.early_sender import EarlySender, Weight
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 from offbeat.runtime.distributed.torch_internals import (
     call_after_backward,
@@ -71,7 +71,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self._updates = GradientUpdates(method, rounds.replicas, rounds.index, layout, rounds.dtype)
         rounds.use_updates(self._updates)
         self._copy = GradientCopy(setup.parameters)
-        self._early = EarlySender(self._copy, rounds, connection, divider)
+        self._early = EarlySender(self._copy, rounds, connection, divider, self._expect_payload)
         self._sample = self._sample_model()  # of the model after the last mean
         self._is_meeting = False
         self._loop_thread: int | None = None  # which draws batches that have unequal steps
@@ -155,6 +155,10 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
             )
         self._early.add_gradient(index, lambda: self._weigh_share(self._count_batch_samples()))
 
+    def _expect_payload(self, vector: Tensor, weight: Weight) -> GradientPayload:
+        gradient = Gradient(vector, self.rounds.version, 0.0, round(weight[0]))
+        return GradientPayload(gradient, NO_INFO, (0.0, 0.0), weight[1])
+
     def no_sync(self) -> AbstractContextManager[None]:
         return self._early.accumulating()
 
@@ -229,7 +233,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
             speed = divider.own_speed
             spare_s = divider.find_spare_s() if divider.is_dividing else 0.0
         weight, scale = self._weigh_share(samples)
-        lead_s = self._early.end_batch(weight, scale)
+        lead_s = self._early.end_batch((weight, scale))
         values = rounds.collect(local)
         gradient = Gradient(values, version, time.monotonic() - rounds.free_s + spare_s, weight)
         self._restore_exact()

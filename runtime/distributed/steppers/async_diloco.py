@@ -77,7 +77,9 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         self.rounds = rounds = backend.open_rounds(self)
         self._remote = None
         if method.warmup_steps and not backend.spans_replicas:
-            self._remote = RoundAverager(setup.parameters, optimizers, position, None, True)
+            self._remote = RoundAverager(
+                setup.parameters, optimizers, connection, position, None, True
+            )
         network = Network(setup.network_settings)
         network.release_start()
         options = method.warmup_steps, method.max_delay, method.carry, method.weights

@@ -15,7 +15,9 @@ from offbeat.runtime.distributed.comm.partitioned import (
     BucketPipeline,
     PartitionedMean,
     count_owners,
+    drop_unequal_scales,
 )
+from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import PostedTransfers, Transport
 from offbeat.runtime.gossip.node.buckets import Layout
 
@@ -41,6 +43,7 @@ class CompressedBuckets:
     ) -> None:
         self._transport = transport
         self._dtype = dtype
+        self._is_scaled = layout.is_scaled
         layouts = {at: layout._replace(sizes=one) for at, one in enumerate(sizes) if any(one)}
         is_on_host = layout.device is None and transport.device.type == "cpu"
         self._has_thread = is_on_host and island is None and len(layouts) > 1
@@ -95,10 +98,12 @@ class CompressedBuckets:
         """Return this rank's errors for each bucket."""
         return [mean.state() for mean in self._means.values()]
 
-    def load_errors(self, errors: Sequence[Mapping[str, Tensor]]) -> None:
-        """Load what ``dump_errors`` returned."""
+    def load_errors(self, errors: Sequence[Mapping[str, Tensor]], ranks: Ranks) -> None:
+        """Load what ``dump_errors`` returned. All ``ranks`` must."""
         for number, mean in enumerate(self._means.values()):
             mean.restore(errors[number] if number < len(errors) else None)
+        if self._is_scaled:
+            drop_unequal_scales(list(self._means.values()), ranks)
 
     def clear_errors(self) -> None:
         """Forget what this rank has yet to send."""

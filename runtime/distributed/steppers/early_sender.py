@@ -6,36 +6,40 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 
 import torch
+from torch import Tensor
 
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
 from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.rounds.contract import Rounds
-from offbeat.runtime.distributed.rounds.gradient_updates import GradientPayload
 from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate
-from offbeat.runtime.distributed.rounds.notes import BatchInfo
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
-from offbeat.runtime.gossip.node.gradient_round import Gradient
 
-Weight = tuple[int, float]  # a gradient's samples, and the scale of its values
-
-NO_INFO = BatchInfo(0, {}, {}, counts_samples=False)  # it travels only with the handover
 WARNED_MISTAKES = 2  # the first may be due to the number of backward passes, which was a guess
 OFF_IN_ISLANDS = (
-    "async-allreduce: nothing is sent during the backward pass, because DistributedDataParallel or "
+    "algorithm: nothing is sent during the backward pass, because DistributedDataParallel or "
     "fully_shard completes the gradient only at its end."
 )
 OFF_FOR_CHANGES = (
-    "async-allreduce: sending during the backward pass is off, because the gradient or its weight "
-    "changes between backward() and step(). The results are the same, but a step takes longer. "
-    "Common causes are clip_grad_norm_ (use max_grad_norm), GradScaler (use bfloat16), "
-    "weigh_batch() after backward() (call it before), and a varying "
-    "number of backward passes (put all but the last in optimizer.no_sync())."
+    "algorithm: sending during the backward pass is off, because the gradient or its weight has "
+    "changed afterwards. The results are the same, but a step takes longer. Common causes are "
+    "clip_grad_norm_ (use max_grad_norm), GradScaler (use bfloat16), weigh_batch() after "
+    "backward() (call it before), and a varying number of backward passes (use no_sync())."
 )
+
+Weight = tuple[float, float]  # of a gradient among the others, and a factor for its values
 
 
 class EarlySender:
-    """Offers the buckets of ``copy`` to the ``rounds``, as soon as the device has written them."""
+    """Offers the buckets of a gradient as soon as the device has written them.
+
+    Args:
+        copy: Has the gradient.
+        rounds: Sends it.
+        connection: The replica's.
+        divider: With ``balance``, it times the micro-batches.
+        make_payload: Returns what the method would hand over for a vector with some weight.
+    """
 
     def __init__(
         self,
@@ -43,14 +47,14 @@ class EarlySender:
         rounds: Rounds,
         connection: GroupConnection,
         divider: MicroBatchDivider | None,
+        make_payload: Callable[[Tensor, Weight], object],
     ) -> None:
+        self._make_payload = make_payload
         self._copy = copy
         self._rounds = rounds
         self._connection = connection
         self._divider = divider
         self._is_enabled = len(copy.buckets) > 1 and not connection.ranks.is_in_island
-        if len(copy.buckets) > 1 and not self._is_enabled:
-            connection.warn_on_first_rank(OFF_IN_ISLANDS)
         self._is_accumulating = False
         self._waiter: ThreadPoolExecutor | None = None  # waits for a GPU, which no other thread may
         # The current batch:
@@ -63,6 +67,8 @@ class EarlySender:
         """Prepare for the next backward pass."""
         if self._is_enabled:
             self._copy.prepare_forecast()
+        elif len(self._copy.buckets) > 1:
+            self._connection.warn_on_first_rank(OFF_IN_ISLANDS)
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
@@ -84,10 +90,9 @@ class EarlySender:
             return
         assert copy.vector is not None
         if self._weight is None:
-            self._weight = samples, scale = weigh()
+            self._weight = weigh()
             if copy.is_trusted:
-                gradient = Gradient(copy.vector, self._rounds.version, 0.0, samples)
-                self._offer = EarlyUpdate(GradientPayload(gradient, NO_INFO, (0.0, 0.0), scale))
+                self._offer = EarlyUpdate(self._make_payload(copy.vector, self._weight))
         if self._offer is None:
             return
         if copy.device.type != "cuda":
@@ -116,7 +121,7 @@ class EarlySender:
         offer.ready = ready
         self._rounds.send_early(offer)
 
-    def end_batch(self, samples: int, scale: float) -> float:
+    def end_batch(self, weight: Weight) -> float:
         """End the offer of a gradient with this weight, and return for how long it has stood."""
         copy = self._copy
         for wait in self._waits:
@@ -124,7 +129,7 @@ class EarlySender:
         lead_s = 0.0 if self._offer is None else time.monotonic() - self._began_s
         if self._offer is not None:
             self._rounds.send_early(None)
-        copy.end_batch(has_same_weight=self._weight in (None, (samples, scale)))
+        copy.end_batch(has_same_weight=self._weight in (None, weight))
         self._weight, self._offer, self._waits = None, None, []
         if copy.mistakes >= WARNED_MISTAKES:
             self._connection.warn_once(OFF_FOR_CHANGES)

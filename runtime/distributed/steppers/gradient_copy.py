@@ -1,8 +1,9 @@
 """Copies a batch's gradient into one vector, as early as the backward pass allows.
 
-The script of "async-allreduce" may still change its gradient until it calls ``step()``. So a bucket
-that is copied and sent during the backward pass is only a forecast, which ``step()`` compares with
-the gradient, bit by bit. If they differ, the round gets a new vector, and sends everything again.
+A script may still change its gradient until that is handed over, which "async-allreduce" does in
+``step()``. So a bucket that is copied and sent during the backward pass is only a forecast, which
+is then compared with the gradient, bit by bit. If they differ, the round gets a new vector, and all
+replicas send again.
 
 To make that rare, a forecast is sent only if the last one was right, and it expects as many
 backward passes outside ``no_sync`` as the last step has had.

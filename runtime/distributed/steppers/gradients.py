@@ -29,6 +29,8 @@ from offbeat.runtime.distributed.steppers.compressed_buckets import CompressedBu
 from offbeat.runtime.distributed.torch_internals import call_after_backward, get_autograd_node
 from offbeat.runtime.gossip.node.buckets import Layout, divide_into_buckets
 
+BUCKET_BYTES = 2**24  # saved states have the rounding errors of each bucket
+
 # The last bucket has two rows of flags, with a column for each parameter. Their sums are:
 MISSING = 0  # the number of ranks without a gradient
 SPARSE_DIMS = 1  # the number of sparse dimensions, times the number of ranks with a gradient
@@ -63,8 +65,8 @@ class GradientAverager:
         counts: Receives the "bytes" of compressed gradients.
         divider: With ``balance``, it scales this rank's gradient, and has the last bucket carry
             the ranks' speeds in front of the flags.
-        on_means: Called after each averaging, if ``transport`` does not reach all replicas. It
-            replaces the gradients by the means over those, and sends the speeds.
+        on_means: Does the averaging and sends the speeds, if ``transport`` has only this rank and
+            other replicas are beyond it.
 
     Attributes:
         compressed: Sends the buckets, if there is a compressor.
@@ -109,7 +111,7 @@ class GradientAverager:
         self._has_failed_alone = False
         self.follows_backward = on_means is not None or not ranks.is_in_island
         # It is None until a pass has shown that it is safe.
-        self._overlaps: bool | None = False if ranks.is_in_island else None
+        self._overlaps: bool | None = False if ranks.is_in_island or on_means else None
         self._served: set[int] | None = None  # optimisers that have applied the current means
         self._optimizer = 0  # the one that is stepping
         self._has_late_ranks = False
@@ -195,7 +197,9 @@ class GradientAverager:
             ComputeError: The pass succeeded on another rank, whose model now differs.
         """
         if self._ready and self._callback is not None and self._callback() is None:
-            self._has_failed_alone = bool(self._sum_remaining(is_user=False)[USERS])
+            if self._on_means is None:
+                self._has_failed_alone = bool(self._sum_remaining(is_user=False)[USERS])
+            self._ready.clear()
         if self._has_failed_alone:
             raise ComputeError(FAILED_ALONE)
 
@@ -286,6 +290,18 @@ class GradientAverager:
     @torch.no_grad()
     def _complete(self, is_late: bool = False) -> None:
         """Finish the averaging, and give the parameters the means."""
+        if self._on_means is None:
+            self._take_means(is_late)
+        else:
+            self._ready.clear()
+            self._on_start()
+            if self._divider is not None:
+                self._divider.end_work()
+            self._on_means()
+        self.is_averaged = True
+        self._served = set()
+
+    def _take_means(self, is_late: bool) -> None:
         flags = self._sum_remaining(is_late)
         n = len(self._transport.ranks)
         if self.looks_for_late_ranks:
@@ -303,10 +319,6 @@ class GradientAverager:
                 layout = round(rows[SPARSE_DIMS][index] / users)
             set_gradient(self._trainable[index], self._means[index], layout)
         self._means.clear()
-        if self._on_means is not None:
-            self._on_means()
-        self.is_averaged = True
-        self._served = set()
 
     # -- The step --------------------------------------------------------------------------------
 
@@ -364,7 +376,7 @@ def _divide_into_buckets(parameters: LoopParameters) -> list[Bucket]:
     """Return the buckets in their order. The last holds the flags, so it has full precision."""
     dtypes = parameters.dtypes
     nbytes = [size * dtype.itemsize for size, dtype in zip(parameters.sizes, dtypes, strict=True)]
-    *full, last = divide_into_buckets(nbytes, dtypes, parameters.dtype)
+    *full, last = divide_into_buckets(nbytes, dtypes, parameters.dtype, BUCKET_BYTES)
     return [*(Bucket(one, dtypes[one[0]]) for one in full), Bucket(last, parameters.dtype)]
 
 

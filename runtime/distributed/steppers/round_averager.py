@@ -14,6 +14,7 @@ from torch import Tensor
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_finite
+from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
@@ -25,11 +26,14 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.notes import (
     DENSE,
     MISSING,
+    NO_INFO,
     OVERFLOW,
     BatchInfo,
     describe_layouts,
 )
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.steppers.early_sender import EarlySender, Weight
+from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
 
 
@@ -42,18 +46,22 @@ class RoundAverager(RoundMethod):
     """
 
     rounds: Rounds
+    _early: EarlySender
 
     def __init__(
         self,
         parameters: LoopParameters,
         optimizers: OptimizerSet,
+        connection: GroupConnection,
         position: RunPosition,
         divider: MicroBatchDivider | None,
         is_warmup: bool,
     ) -> None:
         self._parameters = parameters
         self._optimizers = optimizers
+        self._connection = connection
         self._position = position
+        self._copy = GradientCopy(parameters)
         self._divider = divider
         self._is_warmup = is_warmup
         self._averagings = 0  # in the current batch
@@ -62,6 +70,9 @@ class RoundAverager(RoundMethod):
     def connect(self, rounds: Rounds, setup: Setup) -> LockStepUpdates:
         """Send by these ``rounds`` from now on, and return its part on their thread."""
         self.rounds = rounds
+        self._early = EarlySender(
+            self._copy, rounds, self._connection, self._divider, _expect_payload
+        )
         layout = setup.describe_gradients(rounds.shapes, is_compressed=not self._is_warmup)
         return LockStepUpdates(layout, rounds.index)
 
@@ -69,6 +80,25 @@ class RoundAverager(RoundMethod):
         """Note whether the script begins a batch now."""
         self._averagings, self.is_void = 0, False
         self.rounds.expect_batch(has_batch)
+        if has_batch and not self._is_warmup:
+            self._early.expect_batch()
+
+    def on_gradient(self, index: int) -> None:
+        """Note that a backward pass which ends with ``average`` has reached a parameter."""
+        self._early.add_gradient(index, self._weigh_gradient)
+
+    def _weigh_gradient(self) -> Weight:
+        divider = self._divider
+        weight = self.rounds.weight * (self._optimizers.get_weight() or 1.0)
+        if divider is None or not divider.is_dividing:
+            return weight, weight
+        factor = weight * divider.scale
+        return factor * divider.taken / divider.nominal, factor  # the script divides by ``nominal``
+
+    def close(self) -> None:
+        """Free the gradient, and end the rounds."""
+        self._early.close()
+        self.rounds.close()
 
     @property
     def _has_scaler(self) -> bool:
@@ -96,10 +126,9 @@ class RoundAverager(RoundMethod):
             )
         parameters, rounds, divider = self._parameters, self.rounds, self._divider
         trainable = parameters.parameters()
-        weight = rounds.weight * (self._optimizers.get_weight() or 1.0)
-        local = parameters.read_gradient().mul_(weight)
-        if divider is not None and divider.is_dividing:  # the script has divided by ``nominal``
-            weight *= divider.scale * divider.taken / divider.nominal
+        self._copy.read_gradients(set(range(len(trainable))), has_overflow=False)
+        local, weight = self._copy.complete_vector(), self._weigh_gradient()
+        self._early.end_batch(weight)
         layouts = describe_layouts(trainable)
         has_overflow = self._has_scaler and rounds.find_maxima(not is_finite(local))[0] > 0
         if has_overflow:
@@ -107,7 +136,7 @@ class RoundAverager(RoundMethod):
         values = None if has_overflow else rounds.collect(local)
         info = BatchInfo(self._position.step, {}, layouts, counts_samples=False)
         speed = (0.0, 0.0) if divider is None else divider.own_speed
-        payload = LockStepPayload(values, weight, self._averagings, info, speed)
+        payload = LockStepPayload(values, weight[1], weight[0], self._averagings, info, speed)
         no_gradients = replace(info, layouts=dict.fromkeys(range(len(trainable)), MISSING))
         empty = payload._replace(values=None, weight=0.0, info=no_gradients)
         source = UpdateSource(values, list(map(get_local, trainable)), replacement=empty)
@@ -145,3 +174,7 @@ class RoundAverager(RoundMethod):
     def load_shared(self, state: dict[str, Any] | None) -> None:
         self.is_void |= self._is_waiting
         self._is_waiting = False
+
+
+def _expect_payload(vector: Tensor, weight: Weight) -> LockStepPayload:
+    return LockStepPayload(vector, weight[1], weight[0], 0, NO_INFO, (0.0, 0.0))

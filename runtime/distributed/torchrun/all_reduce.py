@@ -26,7 +26,7 @@ from offbeat.runtime.distributed.comm.partitioned import (
 )
 from offbeat.runtime.distributed.comm.transport import PendingGather, Transport, find_share
 from offbeat.runtime.distributed.rounds.notes import RoundNote, Settings
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum, allocate_vector
+from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory, WeightedSum
 
 LENGTH_BYTES = 4
 SPARE_BYTES = 16
@@ -85,13 +85,13 @@ class Attempt:
         self,
         layout: Layout,
         means: Sequence[PartitionedMean],
-        dtype: np.dtype,
+        memory: MeanMemory,
         values: WeightedSum | None,
     ) -> None:
         self.values = values
         self.means = [one.copy() for one in means]
-        self.mean = torch.as_tensor(allocate_vector(sum(layout.sizes), dtype, layout.device))
-        self._buckets = layout.list_buckets(dtype.itemsize)
+        self.mean = torch.as_tensor(memory.allocate())
+        self._buckets = layout.list_buckets(self.mean.itemsize)
         self._pipeline = BucketPipeline(len(means))
         self._sent = 0
         assert layout.compressor is not None
@@ -154,6 +154,7 @@ class GlooRounds:
         self._dtype = dtype
         self._island = island
         self._means = [self._make_means(layout) for layout in layouts]
+        self._memories = [MeanMemory(layout, dtype) for layout in layouts]
         self._early: Attempt | None = None
         self._settings: Settings = {}  # those that all ranks know
         self._lengths = [0, 0]  # of the longest notes in the last two rounds
@@ -171,7 +172,7 @@ class GlooRounds:
         return [PartitionedMean(self._transport, one, self._island) for one in partitions]
 
     def _begin_attempt(self, layout: int, values: WeightedSum | None) -> Attempt:
-        return Attempt(self._layouts[layout], self._means[layout], self._dtype, values)
+        return Attempt(self._layouts[layout], self._means[layout], self._memories[layout], values)
 
     def send_early(self, layout: int, values: WeightedSum, ready: int) -> None:
         """Send the first ``ready`` buckets of the ``values`` that it expects for the next round."""
@@ -265,8 +266,13 @@ class GlooRounds:
             if BUCKETS not in saved and len(means) > 1:
                 self._divide_errors(saved, means)
 
+    def list_scaled_means(self) -> list[PartitionedMean]:
+        """Return the all-reduces of the layouts that scale their entries."""
+        pairs = zip(self._layouts, self._means, strict=True)
+        return [mean for layout, means in pairs if layout.is_scaled for mean in means]
+
     def _divide_errors(self, state: Mapping[str, Any], means: Sequence[PartitionedMean]) -> None:
-        """Load the errors of a state before format 5, whose rounds had no buckets."""
+        """Load the errors of a state before format 4, whose rounds had no buckets."""
         partitions = [mean.reducer.partition for mean in reversed(means)]
         blocks = merge_errors(state, self._transport, sum(one.nbytes for one in partitions))
         if blocks is not None:

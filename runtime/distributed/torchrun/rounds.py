@@ -20,6 +20,7 @@ from offbeat.runtime.distributed.checks.digests import DigestCheck
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
+from offbeat.runtime.distributed.comm.partitioned import drop_unequal_scales
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
 from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
@@ -288,6 +289,8 @@ class StoreRounds:
 
     def restore_errors(self, errors: Sequence[Any] | None) -> None:
         self._gloo.restore_errors(errors)
+        if means := self._gloo.list_scaled_means():
+            drop_unequal_scales(means, self._ranks)
 
     def finish(self) -> None:
         """Do nothing, since all ranks have just met."""

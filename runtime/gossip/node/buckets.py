@@ -1,12 +1,13 @@
 """An all-reduce in buckets, so that computing, quantising and the link all work at once."""
 
+import sys
 from collections.abc import Hashable, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from offbeat.algorithms.compression.contract import Compressor
+from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 
@@ -15,17 +16,18 @@ if TYPE_CHECKING:
 
     from offbeat.algorithms.compression.partition import Partition
 
-BUCKET_BYTES = 2**24
+BUCKET_BYTES = 2**23  # at least, in a round
+MAX_BUCKETS = 16  # since each costs gloo a round trip, which is long between sites
 
 
 def divide_into_buckets(
-    nbytes: Sequence[int], kinds: Sequence[Hashable], last_kind: Hashable
+    nbytes: Sequence[int], kinds: Sequence[Hashable], last_kind: Hashable, min_bytes: int
 ) -> list[list[int]]:
     """Return the indices of the tensors in each bucket, in the order of a backward pass.
 
     A bucket has tensors of one kind. The last bucket is of ``last_kind``, and may be empty.
 
-    >>> divide_into_buckets([2**23] * 5, "aaaaa", "a")
+    >>> divide_into_buckets([2**23] * 5, "aaaaa", "a", 2**24)
     [[3, 4], [1, 2], [0]]
     """
     full = []
@@ -35,7 +37,7 @@ def divide_into_buckets(
         kind = kinds[index]
         filling[kind].insert(0, index)
         filled[kind] += nbytes[index]
-        if index and filled[kind] >= BUCKET_BYTES:
+        if index and filled[kind] >= min_bytes:
             full.append(filling[kind])
             filling[kind], filled[kind] = [], 0
     last = filling.pop(last_kind)
@@ -65,11 +67,18 @@ class Layout(NamedTuple):
     device: "torch.device | None" = None
     scales_entries: bool = False
 
+    @property
+    def is_scaled(self) -> bool:
+        """Whether its rounds may have scales, which all nodes must share."""
+        return self.scales_entries and not (self.compressor is None or is_identity(self.compressor))
+
     def list_buckets(self, itemsize: int) -> list[Bucket]:
         """Return the buckets in the order in which they are sent. There is at least one."""
         sizes = self.sizes
         starts = list(accumulate(sizes, initial=0))
-        groups = divide_into_buckets([size * itemsize for size in sizes], [0] * len(sizes), 0)
+        nbytes = [size * itemsize for size in sizes]
+        min_bytes = max(BUCKET_BYTES, sum(nbytes) // MAX_BUCKETS)
+        groups = divide_into_buckets(nbytes, [0] * len(sizes), 0, min_bytes)
         return [
             Bucket(
                 indices,
@@ -118,13 +127,30 @@ def view_on_host(vector: Array) -> Array:
     return vector.numpy() if is_tensor(vector) and vector.is_cpu else vector
 
 
-def allocate_vector(size: int, dtype: np.dtype, device: "torch.device | None") -> Array:
-    """Return an uninitialised tensor on ``device``, or an array if that is None."""
-    if device is None:
-        return np.empty(size, dtype)
-    import torch
+class MeanMemory:
+    """Provides the vectors for the means of one ``layout``, which have this ``dtype``.
 
-    return torch.empty(size, dtype=getattr(torch, dtype.name), device=device)
+    On the host it hands out the last one again, once nothing refers to it. A thread would otherwise
+    get fresh pages from the system in every round, which takes as long as decoding them.
+    """
+
+    def __init__(self, layout: Layout, dtype: np.dtype) -> None:
+        self._size = sum(layout.sizes)
+        self._device = layout.device
+        self._dtype = dtype
+        self._last = np.empty(0, dtype)
+        self._free_references = sys.getrefcount(self._last)
+
+    def allocate(self) -> Array:
+        """Return an uninitialised array, or a tensor if the layout has a device."""
+        if self._device is not None:
+            import torch
+
+            dtype = getattr(torch, self._dtype.name)
+            return torch.empty(self._size, dtype=dtype, device=self._device)
+        if len(self._last) != self._size or sys.getrefcount(self._last) > self._free_references:
+            self._last = np.empty(self._size, self._dtype)
+        return self._last[:]  # every view of it refers to it
 
 
 class StagingBuffer:

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.runtime.gossip.node.buckets import (
     Layout,
+    MeanMemory,
     StagingBuffer,
     WeightedSum,
-    allocate_vector,
     upload_bytes,
 )
 
@@ -38,6 +38,7 @@ class LayoutCodec:
         self.reducers = [
             PartReducer(layout.make_partition(one.sizes, dtype, 1), 0) for one in self.buckets
         ]
+        self.memory = MeanMemory(layout, dtype)
         self.outgoing = [StagingBuffer() for _ in self.buckets]
         self.incoming = [StagingBuffer() for _ in self.buckets]
 
@@ -93,7 +94,7 @@ class RoundCodec:
         codec, reducer = self._codec, self._reducers[bucket]
         device = codec.layout.device
         if self.mean is None:
-            self.mean = allocate_vector(sum(codec.layout.sizes), codec.dtype, device)
+            self.mean = codec.memory.allocate()
         out: Any = self.mean[codec.buckets[bucket].entries]
         self.pieces += pieces
         if device is not None:

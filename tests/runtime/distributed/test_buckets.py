@@ -4,9 +4,13 @@ import json
 import sys
 
 import bucket_cases as cases
+import numpy as np
 import pytest
+import torch
 from bucket_cases import CASES, EXACT_CASES, ODD_RANK, ODD_STEP, RANKS, STEPS
 from machines import OFFBEAT, Machines, find_free_ports
+
+from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory
 
 LAUNCHERS = ["torchrun", pytest.param("launch", marks=pytest.mark.wide)]
 
@@ -48,7 +52,7 @@ def read_results(job, name):
 def test_a_script_gets_the_mean_of_the_gradients_that_it_steps_on(job, name):
     results = read_results(job, name)
     assert results[0]["model"] == pytest.approx(cases.train_plainly(**CASES[name]), abs=1e-12)
-    if name == "clipping":
+    if name == "clipping" or (name, job.launcher) == ("allreduce", "torchrun"):  # not by rounds
         assert not any(one["early"] for one in results)
     else:
         assert all({3, 4, 5, ODD_STEP} <= set(one["early"]) for one in results)
@@ -88,3 +92,19 @@ def test_a_gradient_that_ends_not_finite_is_left_out_of_all_buckets(job):
     assert ODD_STEP in results[ODD_RANK]["early"]
     expected = cases.train_plainly(left_out=(ODD_RANK, ODD_STEP), steps=ODD_STEP + 1)
     assert results[0]["odd model"] == pytest.approx(expected, abs=1e-12)
+
+
+@pytest.mark.parametrize(("name", "nbytes"), [("bytes, int4", 0.5), ("bytes, exact", 4)])
+def test_only_the_bytes_that_travel_leave_a_gpu_and_no_round_pins_memory(job, name, nbytes):
+    for result in read_results(job, name):
+        assert nbytes <= result["down"] <= nbytes + 0.1
+        assert nbytes <= result["up"] <= nbytes + 0.1
+        assert result["pinned"] < 4096
+
+
+def test_the_memory_of_a_mean_is_used_again_only_once_nothing_refers_to_it():
+    memory = MeanMemory(Layout(None, [10]), np.dtype("f4"))
+    gradient = torch.as_tensor(memory.allocate())[2:4]
+    address = memory.allocate().ctypes.data
+    assert address != gradient.data_ptr() - 8
+    assert memory.allocate().ctypes.data == address

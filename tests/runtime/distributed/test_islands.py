@@ -1,5 +1,7 @@
 """Two ranks that hold one model by DDP or ``fully_shard`` equal one node with both batches."""
 
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 import torch
@@ -10,6 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.steppers import gradients
+from offbeat.runtime.gossip.node import buckets
 
 pytestmark = pytest.mark.wide
 
@@ -144,3 +148,36 @@ def make_mistake_in_one_group(rank):
 def test_a_mistake_in_one_gossip_group_fails_in_the_other_too(pool):
     for text in pool.run(make_mistake_in_one_group):
         assert "seed is 0 on rank 1, but 1 on rank 3" in text
+
+
+def send_shares(rank, method, kind):
+    """Return the model after some steps, and the models that this rank has sent in each."""
+    _, inputs, targets = make_problem()
+    torch.manual_seed(0)
+    plain = nn.Sequential(nn.Linear(inputs.shape[-1], 256), nn.Tanh(), nn.Linear(256, 256)).double()
+    model = wrap(plain, kind)
+    options = {"local_steps": 2} if "diloco" in method else {}
+    options |= {} if kind else {"group": get_mesh().get_group("gossip")}
+    with patch.object(buckets, "BUCKET_BYTES", 1), patch.object(gradients, "BUCKET_BYTES", 1):
+        inner = torch.optim.SGD(model.parameters(), lr=0.05)
+        optimizer = offbeat.DistributedOptimizer(model, inner, method, **options)
+        rows = [rank] if kind else [rank // 2 * 2, rank // 2 * 2 + 1]
+        for step in range(6):
+            if step == 4:
+                optimizer.load_state_dict(save_and_load(optimizer.state_dict()))
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(inputs[rows]).mean(-1), targets[rows].mean(-1)).backward()
+            optimizer.step()
+        optimizer.close()
+    return read(model), optimizer.bytes_sent
+
+
+@pytest.mark.parametrize("compressor", ["identity", "int4"])
+@pytest.mark.parametrize("method", ["allreduce", "async-allreduce", "async-diloco"])
+def test_a_machine_with_ddp_inside_sends_one_copy(method, compressor, pool):
+    method = f"{method}(compressor={compressor})"
+    models, sent = zip(*pool.run(send_shares, method, "ddp"), strict=True)
+    (expected, one_copy), *_ = pool.run(send_shares, method, None)
+    np.testing.assert_array_equal(models, [models[0]] * 4)
+    np.testing.assert_allclose(models[0], expected, rtol=0, atol=1e-12)
+    assert sent[0] + sent[1] == pytest.approx(one_copy, rel=0.03)

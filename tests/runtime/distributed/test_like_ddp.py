@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 import offbeat
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.gossip.node import buckets
+from offbeat.runtime.distributed.steppers import gradients
 
 STEPS = 5
 
@@ -57,7 +57,7 @@ def build(make_model, make_optimizer, is_ddp, **ddp_options):
     if is_ddp:
         model = DistributedDataParallel(model, **ddp_options)
         return model, optimizer, model
-    with patch.object(buckets, "BUCKET_BYTES", 100):
+    with patch.object(gradients, "BUCKET_BYTES", 100):
         optimizer = offbeat.DistributedOptimizer(model, optimizer, "allreduce")
     return model, optimizer, optimizer
 

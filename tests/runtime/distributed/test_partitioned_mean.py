@@ -24,6 +24,7 @@ from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.compression.partition import Partition
 from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
 from offbeat.runtime.distributed.comm.transport import Transport
+from offbeat.runtime.distributed.steppers import gradients
 from offbeat.runtime.gossip.node import buckets
 
 GPU = "cuda:1"
@@ -81,7 +82,7 @@ class Loop:
         self.batch = inputs[rank].to(device, dtype), targets[rank].to(device, dtype)
         inner = torch.optim.AdamW(model.parameters(), lr=LR)
         steps = LOCAL_STEPS if "diloco" in method else 1
-        with patch.object(buckets, "BUCKET_BYTES", 40):
+        with patch.object(gradients, "BUCKET_BYTES", 40):
             self.optimizer = offbeat.DistributedOptimizer(
                 model, inner, method, local_steps=steps, group=group
             )
@@ -255,3 +256,53 @@ def run_on_torch_engine(rank, method, folder):
 @pytest.mark.parametrize("method", CASES)
 def test_the_torch_engine_equals_a_plain_loop(method, pool, tmp_path):
     pool.run(run_on_torch_engine, method, tmp_path)
+
+
+def list_errors(optimizer):
+    """Return what this rank has yet to send of each entry, in the units of a sender."""
+    rounds = optimizer._replica.stepper.rounds
+    owed = []
+    for mean in reversed(rounds._gloo._means[0]):
+        state, partition = mean.state(), mean.reducer.partition
+        blocks, part = state["sender"].clone(), partition.parts[dist.get_rank()]
+        rows = slice(part.start // partition.format.nbytes, part.stop // partition.format.nbytes)
+        blocks[rows] += N * state.get("owner", 0)
+        owed.append(blocks)
+    return torch.cat(owed).numpy()
+
+
+def load_into_buckets(rank):
+    """The state of one bucket has the form that 0.5.0 has stored for a model of any size."""
+    loop = Loop(rank, "async-allreduce(compressor=int4)")
+    loop.run(3)
+    saved, before = loop.save(), list_errors(loop.optimizer)
+    with patch.object(buckets, "BUCKET_BYTES", 40):
+        loop = Loop(rank, "async-allreduce(compressor=int4)")
+        assert len(loop.optimizer._replica.stepper.rounds._gloo._means[0]) > 1
+        loop.load(saved)
+        assert np.abs(before).max() > 1e-4
+        np.testing.assert_allclose(list_errors(loop.optimizer), before, rtol=0, atol=1e-15)
+        loop.run(20)
+        saved, expected = loop.save(), loop.run(9)
+        loop = Loop(rank, "async-allreduce(compressor=int4)")
+        loop.load(saved)
+        np.testing.assert_array_equal(loop.run(9), expected)
+
+
+def test_the_errors_of_a_state_without_buckets_load_whole_and_those_with_them_bitwise(pool):
+    pool.run(load_into_buckets)
+
+
+def load_states_of_different_steps(rank):
+    loop = Loop(rank, "allreduce(compressor=int4)")
+    states = [(loop.run(12), loop.save())[1] for _ in range(2)]
+    errors = [one[1]["param_groups"][0]["offbeat"][f"rank {rank}"][0] for one in states]
+    assert any("scales" in one for one in errors[1]["errors"])
+    errors[1]["errors"] = errors[rank % 2]["errors"]
+    loop.load(states[1])
+    return loop.run(3)
+
+
+def test_ranks_that_load_different_scales_still_decode_the_same_means(pool):
+    models = pool.run(load_states_of_different_steps)
+    np.testing.assert_array_equal(models, [models[0]] * N)

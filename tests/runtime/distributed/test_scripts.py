@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.checkpoint import checkpoint
 
 import offbeat
-from offbeat.runtime.gossip.node import buckets
+from offbeat.runtime.distributed.steppers import gradients
 
 # -- Any sequence of events --------------------------------------------------------------------
 
@@ -322,7 +322,7 @@ def checkpoint_reentrantly(rank):
             optimizer.step()
         return blocks, optimizer
 
-    with patch.object(buckets, "BUCKET_BYTES", 200):
+    with patch.object(gradients, "BUCKET_BYTES", 200):
         model, optimizer = run(True)
     assert_same(model, run(False)[0])
     assert optimizer.bytes_sent == 3 * 2 * (N - 1) / N * flatten(model).nbytes

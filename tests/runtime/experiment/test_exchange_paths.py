@@ -46,12 +46,12 @@ def test_cpus_pay_nothing_for_a_gpu(rate):
         ("allreduce(compressor=int8)", {}, "gpu_quantise", 1),
         ("async-allreduce", {}, "gloo", 1),
         ("async-allreduce", {}, "zeromq", 0),
-        ("async-allreduce", {}, "gpu_copy", 2),
-        ("async-allreduce", {"shards": 4}, "gpu_copy", 0.5),
+        ("async-allreduce", {}, "gpu_copy", 0.2),  # through pinned memory
+        ("async-allreduce", {"shards": 4}, "gpu_copy", 0.05),
         ("async-allreduce(compressor=int4)", {"has_gpu": False}, "host_quantise", 1),
         ("async-allreduce", {"is_launched": True}, "gloo", 0),
         ("async-allreduce", {"is_launched": True}, "zeromq", 1),
-        ("async-allreduce(compressor=int4)", {"is_launched": True}, "host_quantise", 1),
+        ("async-allreduce(compressor=int4)", {"is_launched": True}, "host_quantise", 0.3),
         ("async-diloco", {}, "gloo", 1),
         ("motef(compressor=topk(0.1))", {}, "gpu_sparsify", 2),
         ("pure", {}, "zeromq", 1),
@@ -66,17 +66,18 @@ def test_every_path_has_only_known_rates():
     assert steps <= {*FREE, "own_pass", "own_compress", "host_compress"}
 
 
-def test_only_the_last_backward_pass_of_allreduce_overlaps():
+def test_only_the_last_backward_pass_of_an_all_reduce_overlaps():
     share = charge("allreduce", "gloo").backward_share
     assert share == pytest.approx(2 / 3, rel=0.03)
     assert charge("allreduce", "gloo", accumulate=4).backward_share == share / 4
-    assert charge("async-allreduce", "gloo").backward_share == 0
+    assert charge("async-allreduce", "gloo").backward_share == pytest.approx(2 / 3 * 15 / 16)
+    assert charge("async-allreduce", "gloo", shards=2).backward_share == 0
 
 
-@pytest.mark.parametrize(("measured_s", "total_s"), [(0.5, 2), (3, 3)])
+@pytest.mark.parametrize(("measured_s", "total_s"), [(0.5, 3), (4, 4)])
 def test_measured_costs_count_as_a_part_of_the_path(measured_s, total_s):
     costs = {"methods": {"async-allreduce": {"step_s": measured_s}}}
-    assert count_seconds(charge("async-allreduce", "gpu_copy", costs=costs)) == pytest.approx(
+    assert count_seconds(charge("async-allreduce", "gpu_pass", costs=costs)) == pytest.approx(
         total_s
     )
 
