@@ -4,9 +4,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TypedDict
 
-from offbeat.runtime.run.loop_folder import read_events, read_machines
+import numpy as np
+
+from offbeat.runtime.experiment.metrics import METRICS
+from offbeat.runtime.report.recorded import read_evaluations
+from offbeat.runtime.run.loop_folder import Event, read_events, read_machines
+from offbeat.runtime.studies.table import Row
 
 MAX_MARKS = 20  # in one picture; the table of events has the others
+MAX_NAMED = 2  # machines in one label
 
 
 class MachineTable(TypedDict):
@@ -18,28 +24,42 @@ class MachineTable(TypedDict):
 
 
 class MachineMark(TypedDict):
-    """Where a machine has left a run or returned to it."""
+    """Where machines have left a run or returned to it."""
 
     label: str
     has_left: bool
-    at: dict[str, float]  # by the key of an x axis
+    at: dict[str, float]  # by the key of an x axis, in its unit
 
 
 def list_marks(folders: Sequence[Path]) -> list[MachineMark]:
     """Return the first departures and returns in these runs. Machines record the same events."""
-    marks: dict[tuple[str, int], MachineMark] = {}
-    for folder in folders:
-        absent: set[str] = set()
-        for one in read_events(folder):
+    events = {folder: read_events(folder) for folder in folders}
+    # A machine that was killed has not seen itself leave, and its clock stood still meanwhile.
+    witnesses = sorted(events, key=lambda key: -sum(one.event == "left" for one in events[key]))
+    found: dict[tuple[int, bool], tuple[Path, Event, list[str]]] = {}
+    for folder in witnesses:
+        known: set[str] = set()
+        for one in events[folder]:
             has_left = one.event == "left"
-            if has_left or (one.event == "joined" and one.machine in absent):
-                absent = absent | {one.machine} if has_left else absent - {one.machine}
-                label = f"{one.machine} {'left' if has_left else 'returned'}"
-                at = {"step": one.step, "time_s": one.time_s}
-                marks.setdefault(
-                    (label, one.step), MachineMark(label=label, has_left=has_left, at=at)
-                )
-    return list(marks.values())[:MAX_MARKS]
+            if has_left or (one.event == "joined" and one.machine in known):
+                found.setdefault((one.step, has_left), (folder, one, []))[2].append(one.machine)
+            known.add(one.machine)
+    places = list(found.values())[:MAX_MARKS]
+    rows = {folder: read_evaluations(folder) for folder in {place[0] for place in places}}
+    return [_make_mark(event, machines, rows[folder]) for folder, event, machines in places]
+
+
+def _make_mark(event: Event, machines: list[str], rows: list[Row]) -> MachineMark:
+    names, has_left = sorted(set(machines)), event.event == "left"
+    subject = ", ".join(names) if len(names) <= MAX_NAMED else f"{len(names)} machines"
+    at = {"step": event.step, "time_s": event.time_s}
+    if rows:
+        steps = [row["step"] for row in rows]
+        for key in ("gradients", "bytes"):
+            at[key] = float(np.interp(event.step, steps, [row[key] for row in rows]))
+    at = {key: value / METRICS[key].unit for key, value in at.items()}
+    label = f"{subject} {'left' if has_left else 'returned'}"
+    return MachineMark(label=label, has_left=has_left, at=at)
 
 
 def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:

@@ -18,7 +18,7 @@ from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER
-from offbeat.runtime.run.loop_folder import is_loop_folder, refuse_loop_folder
+from offbeat.runtime.run.loop_folder import MACHINES, is_loop_folder, refuse_loop_folder
 from offbeat.runtime.run.model_files import TASK_SUMMARY
 from offbeat.runtime.studies.cell import describe_topology
 from offbeat.runtime.studies.lines import Line, Table
@@ -104,6 +104,11 @@ def find_run_folders(folder: Path) -> list[Path]:
     for run in runs:
         path = run / "experiment.toml"
         if not path.exists():
+            if machines := sorted(run.glob(f"*/{MACHINES}")):
+                raise ConfigError(
+                    f"{run}: has the folders of several machines or runs. Each machine records its "
+                    f"whole run, so pass one of them, such as {machines[0].parent}."
+                )
             raise ConfigError(f"{run}: is neither a run (experiment.toml) nor a study (study.toml)")
         read_format(path, read_toml(path), "run folder", RUN_FORMAT)
     return runs

@@ -383,7 +383,14 @@ function makeMachineMark(mark, x, suffix) {
     y0: 0,
     y1: 1,
     line: { color, width: 1, dash: "dash" },
-    label: { text: mark.label, textposition: "end", yanchor: mark.has_left ? "bottom" : "top", font: { color, size: 10 } },
+    // The anchors turn with the text, so "right" keeps it below the line's upper end.
+    label: {
+      text: mark.label,
+      textposition: "end",
+      xanchor: "right",
+      yanchor: mark.has_left ? "bottom" : "top",
+      font: { color, size: 10 },
+    },
   };
 }
 

@@ -17,6 +17,7 @@ from offbeat.runtime.distributed.reporting.run_log import RunLog
 from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.report import recorded, report, watch
 from offbeat.runtime.report.figures import _draw_progress
+from offbeat.runtime.report.machines import list_marks
 
 SETTINGS = {
     "algorithm": "async-allreduce(lr=0.1, compressor='int8', max_grad_norm=None)",
@@ -88,6 +89,24 @@ def test_the_picture_marks_where_a_machine_left_and_returned(tmp_path):
     figure = _draw_progress(report.collect_data([tmp_path / name for name in NAMES]))
     marks = [(text.get_text(), text.get_position()[0]) for text in figure.axes[0].texts]
     assert marks == [("oslo left", 12), ("oslo returned", 25)]
+
+
+def test_marks_are_on_every_axis_and_a_killed_machine_marks_its_own_return(tmp_path):
+    paris, oslo = (RunLog(tmp_path / name, SETTINGS, NAMES) for name in NAMES)
+    lose_and_regain_oslo(paris)
+    for name in NAMES:
+        paris.add_event("left", name, "", 30)
+    for step in (0, 25):
+        oslo.add_event("joined", "oslo", "", step)
+    paris.close(True)
+    oslo.close(True)
+    assert [one["label"] for one in list_marks([tmp_path / "oslo"])] == ["oslo returned"]
+    marks = list_marks([tmp_path / "oslo", tmp_path / "paris"])
+    assert [one["label"] for one in marks] == ["oslo left", "oslo returned", "oslo, paris left"]
+    assert marks[0]["at"]["bytes"] == pytest.approx(20)  # a fifth of the way from 18 MB to 28
+    assert marks[0]["at"]["time_s"] < marks[1]["at"]["time_s"] < marks[2]["at"]["time_s"]
+    with pytest.raises(ConfigError, match=r"pass one of them, such as .*oslo"):
+        report.collect_data([tmp_path])
 
 
 @pytest.mark.parametrize("figures", [False, pytest.param(True, marks=pytest.mark.wide)])
