@@ -44,7 +44,8 @@ rounding: $(VENV)/.installed  ## the tests that compare with stored numbers, wit
 # the tests use that interpreter's torch, and nothing of it is replaced.
 GPU_VENV := build/gpu
 
-gpu:  ## the device tests on a real CUDA GPU, and NCCL on two, with the torch of PYTHON; options: TESTS="-k ray"
+# The race also runs after a test has failed. With TESTS, only those tests run.
+gpu:  ## the device tests and a race against DDP on real GPUs, with the torch of PYTHON; options: TESTS="-k ray", RACE=--quick
 	@$(PYTHON) tests/support/require_gpu.py
 	$(PYTHON) -m venv $(GPU_VENV)
 	$(PYTHON) -c 'import sys; print(*filter(None, sys.path), sep="\n")' > \
@@ -52,7 +53,8 @@ gpu:  ## the device tests on a real CUDA GPU, and NCCL on two, with the torch of
 	$(GPU_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e '.[dev]' \
 	    "torch==$$($(PYTHON) -c 'from importlib.metadata import version; print(version("torch"))')"
 	@$(GPU_VENV)/bin/python tests/support/require_gpu.py
-	CUBLAS_WORKSPACE_CONFIG=:4096:8 $(GPU_VENV)/bin/python -m pytest -q -m gpu $(TESTS)
+	CUBLAS_WORKSPACE_CONFIG=:4096:8 $(GPU_VENV)/bin/python -m pytest -q -m gpu $(TESTS); status=$$?; \
+	    $(if $(TESTS),,$(GPU_VENV)/bin/python benchmarks/gpu_race.py $(RACE) &&) exit $$status
 
 # pip cannot choose the lowest versions, so uv does. Old releases warn about each other.
 OLD_VENV := build/oldest
