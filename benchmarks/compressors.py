@@ -5,6 +5,8 @@ compared with a lower bound. For a sparse message it is log2 C(d, k) bits for th
 seed for rand-k) plus 32 or 16 bits per value. For a dense message it is the empirical entropy of
 its codes. For a combination it is the sum over the parts. Exact top-k is also timed against
 torch.topk, and sign packing against a plain copy.
+
+Last comes one rank's arithmetic in an all-reduce of four ranks, per parameter of a bucket.
 """
 
 import statistics
@@ -18,6 +20,8 @@ from common import arguments, finish, where
 
 from offbeat.algorithms.compression import COMPRESSORS, decode
 from offbeat.algorithms.compression.coding import entropy_bits
+from offbeat.algorithms.compression.entry_scales import EAGER_ROUNDS, UPDATE_PERIOD
+from offbeat.algorithms.compression.partition import Partition, PartReducer
 from offbeat.algorithms.compression.sign import sign_bits
 from offbeat.algorithms.compression.topk import largest_of_many
 
@@ -29,6 +33,8 @@ TEXTS = [
     "compose(topk(0.01), bf16)",
     "compose(topk(0.01), qsgd(16))", "induced(topk(0.01), natural)", "blocks(scaled-sign, 1024)",
 ]  # fmt: skip
+RANKS = 4
+BUCKET = [1021 * 1021, 1021] * 4  # weights and biases, whose lengths are no multiples of a block
 
 
 def median_ms(
@@ -83,6 +89,35 @@ def bound(text: str, message: Any) -> float:
     return entropy_bytes(dense)
 
 
+def prepare_rounds(text: str, has_scales: bool, gradients: np.ndarray) -> Callable[[], None]:
+    """Return a function that does a rank's work for each of the ``gradients``, in steady state."""
+    compressor = COMPRESSORS.parse(text)
+    partition = Partition(compressor, BUCKET, gradients.dtype, RANKS, scales_entries=has_scales)
+    reducer, mean = PartReducer(partition, 0), np.zeros_like(gradients[0])
+
+    def run_rounds() -> None:
+        nonlocal reducer
+        for gradient in gradients:
+            reducer = reducer.copy()  # as the training loop does, in case the round is cancelled
+            data = reducer.encode(gradient, 0.3)  # these bytes also stand for the other ranks'
+            reducer.average_parts([data[partition.parts[0]]] * RANKS)
+            reducer.decode(data, mean)
+
+    for _ in range(EAGER_ROUNDS // len(gradients) if has_scales else 0):
+        run_rounds()
+    return run_rounds
+
+
+def time_all_reduce(repeats: int) -> dict[str, float]:
+    """Return the nanoseconds per parameter to encode all, average a part, and decode all."""
+    rng = np.random.default_rng(0)
+    gradients = rng.standard_normal((UPDATE_PERIOD, sum(BUCKET)), np.float32)
+    cases = {text: (text, False) for text in ("identity", "bf16", "int8", "int4")}
+    cases |= {f"{text} with scales": (text, True) for text in ("int8", "int4")}
+    times = median_ms([prepare_rounds(*case, gradients) for case in cases.values()], repeats)
+    return {name: 1e6 * ms / gradients.size for name, ms in zip(cases, times, strict=True)}
+
+
 def main() -> None:
     options = arguments(__doc__ or "")
     repeats = 5 if options.quick else 25
@@ -130,6 +165,9 @@ def main() -> None:
     signs, copy = median_ms([lambda: sign_bits(x[None]), lambda: np.copyto(out, x)], 4 * repeats)
     print(f"signs: {signs:.3f} ms, copy {copy:.3f} ms, {copy / signs:.2f} x the copy's speed")
     figures |= {"topk_speedup": speedups, "signs_of_copy": copy / signs}
+    figures["all_reduce_ns"] = time_all_reduce(3 if options.quick else 9)
+    for name, nanoseconds in figures["all_reduce_ns"].items():
+        print(f"all-reduce, {name}: {nanoseconds:.1f} ns per parameter")
     targets = {
         "top-k 1 % within 1 % of its bound": figures["topk(0.01)"]["ratio"] <= 1.01,
         "top-k 1 % in 52 kB": figures["topk(0.01)"]["bytes"] <= 52_000,
