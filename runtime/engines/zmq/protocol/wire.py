@@ -159,7 +159,7 @@ def split_message(
         may_be_whole: Whether to use no pieces, if the arrays have at most ``WHOLE_BYTES``.
     """
     arrays = arrays or {}
-    sizes = (memoryview(value).nbytes for value in arrays.values())
+    sizes = (one.nbytes if isinstance(one, np.ndarray) else len(one) for one in arrays.values())
     frame_bytes = WHOLE_BYTES if may_be_whole and sum(sizes) <= WHOLE_BYTES else PIECE_BYTES
     headers = []
     frames = []

@@ -232,7 +232,7 @@ def wait(
     """
     if seconds <= 0 or int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
         return  # the descriptor is edge-triggered, so EVENTS has to be checked first
-    descriptors = [one.fileno() for one in (socket, wake, *full)]
+    descriptors = [socket.fileno(), wake.fileno(), *(one.fileno() for one in full)]
     if wake.fileno() in system.wait_until_readable(descriptors, seconds):
         wake.clear()
 

@@ -5,18 +5,21 @@ from contextlib import ExitStack
 
 import numpy as np
 import pytest
+import zmq
 from loops import together, working
 from peering import made, table
 from sites import Proxy, free_port
 
 import offbeat
+from offbeat.core import system
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.api import api
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
+from offbeat.runtime.engines.zmq.protocol import channel
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, ReliableChannel
 from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
-from offbeat.runtime.engines.zmq.transport import sockets
+from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.sockets import UNSENT_BYTES
 
 RUN = {"stop": {"steps": 9}, "evaluate": {"steps": 3}, "clock": "virtual", "seed": 3}
@@ -95,6 +98,46 @@ def test_peers_use_several_streams(tmp_path):
     assert spoke == [4, 4]  # three streams and the heartbeat connection
     x = np.mean([api.read_checkpoint(folder)["x"] for folder in folders], axis=0)
     np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
+
+
+@pytest.fixture
+def key_folder(tmp_path, monkeypatch):
+    """The keys of machines with six cores."""
+    monkeypatch.setattr(system, "count_usable_cores", lambda: 6)
+    folder = tmp_path / "keys"
+    for name in keys.SERVER, "n0", "n1":
+        keys.new(folder, name)
+        keys.authorize(folder, name, keys.show(folder, name))
+    return folder
+
+
+@pytest.mark.wide
+def test_peers_with_keys_add_streams_to_a_fast_link(tmp_path, key_folder, monkeypatch):
+    monkeypatch.setattr(channel, "FAST_BYTES", 1)
+    monkeypatch.setattr(channel, "FAST_S", 1e3)
+    of = {**table(20, "dsgd(lr=0.1)"), "fleet": "2 0.1", "task": "quadratic(300_000)"}
+    seats = [PeerAddress(f"n{i}", f"tcp://127.0.0.1:{free_port()}") for i in range(2)]
+    with ExitStack() as stack:
+        peers = []
+        for i, seat in enumerate(seats):
+            options = {"keys_folder": key_folder, "suspect_after_s": 3.0}
+            peers.append(PeerProcess(made(of), seats, i, tmp_path / seat.name, **options))
+            stack.callback(peers[i].close)
+        assert together(*[peer.serve for peer in peers]) == ["steps"] * 2
+        assert all(len(peer.sockets.limiter._by_address) > 2 for peer in peers)
+    x = np.mean([api.read_checkpoint(tmp_path / seat.name)["x"] for seat in seats], axis=0)
+    np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
+
+
+@pytest.mark.wide
+def test_a_worker_with_keys_has_a_thread_for_each_stream(key_folder):
+    address = f"tcp://127.0.0.1:{free_port()}"
+    engine = {"name": "zmq", "bind": address, "processes": 0, "keys": str(key_folder)}
+    task = "quadratic(300_000, noise=0.3)", "pure(lr=0.05)", "1 lognormal(1.0)"
+    with working(f"{address}?streams=3", "n0", key_folder) as worker:
+        assert worker._context.get(zmq.IO_THREADS) == 3
+        result = offbeat.run(*task, engine=engine, **RUN)
+    np.testing.assert_array_equal(result.x, offbeat.run(*task, **RUN).x)
 
 
 @pytest.mark.parametrize(
