@@ -4,7 +4,7 @@ All rows train the same model with batches of 32 and one thread per process. The
 `motef`, which has its own step. Compressed methods send the top 1%. "alone" does not communicate.
 "zmq" and "ray" are started by `offbeat.run`, and "peers" are two `offbeat peer` commands over TCP.
 "optimizer" is `offbeat.DistributedOptimizer` over gloo. "decent-dp" needs `pip install decent-dp`,
-and is left out otherwise.
+and is left out otherwise. "plain motef" is a hand-written loop over gloo.
 Each round of measurements runs every row once; the table has the medians.
 
 The slow link is the loopback device of a new network namespace, which the kernel limits to
@@ -30,6 +30,7 @@ import tomli_w
 import torch
 import torch.distributed as dist
 from common import arguments, finish, where
+from plain_motef import PlainMotef
 from shaped_links import run_in_namespace, shape_shared_link
 from torch.nn.parallel import DistributedDataParallel
 
@@ -62,7 +63,7 @@ def list_loopback_rows(aim: float) -> dict[str, float | None]:
     dense = {f"{engine} {name}": aim for engine in ("zmq", "ray") for name in ("allreduce", "dsgd")}
     others = dict.fromkeys(["alone", "ddp", *(["decent-dp"] if find_spec("decent_dp") else [])])
     in_loop = {"optimizer allreduce": 0.9, "optimizer overlapped dsgd": 1.0}
-    return {**others, **in_loop, **dense, "zmq motef": None}
+    return {**others, **in_loop, **dense, "plain motef": None, "zmq motef": None}
 
 
 SLOW_ROWS = {"ddp": None, "optimizer motef": 4.5, "peers choco": 3.5, "peers motef": 4.5}
@@ -86,6 +87,8 @@ def wrap_for_row(row: str, model: Any) -> tuple[Any, Any]:
         from decent_dp.ddp import DecentralizedDataParallel
 
         return DecentralizedDataParallel(model, make_adamw, _local_world_size=PROCESSES), None
+    if row == "plain motef":
+        return model, PlainMotef(model)
     optimizer = make_adamw(model.named_parameters())
     if row == "ddp":
         return DistributedDataParallel(model, gradient_as_bucket_view=True), optimizer
