@@ -46,13 +46,25 @@ FURTHER_FIELDS = {  # those that a full race adds
     "equal": [FLOAT16, POWER_SGD, "allreduce, int4", "async-allreduce, int4", DILOCO, "launch"],
     "equal, micro-batches": ["async-allreduce, balance"],
     "straggler": [POWER_SGD, "allreduce", "async-allreduce", DILOCO, "dsgd", "launch"],
-    "slow links": ["async-allreduce, int4", "dsgd", MOTEF, "launch, int4"],
+    "slow links": [
+        "async-allreduce, int4",
+        "dsgd",
+        MOTEF,
+        "launch, int4",
+        "launch, allreduce, int4",
+    ],
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
 }
 AIMS = {  # in times DDP's speed
     ("equal", "allreduce"): 0.98,
     ("equal, micro-batches", BALANCED): 0.98,
+    ("equal", "async-allreduce"): 0.95,
+    ("equal", "launch"): 0.75,
     ("straggler", BALANCED): 2.3,
+    ("slow links", "allreduce, int4"): 3.3,
+    ("slow links", "async-allreduce, int4"): 3.3,
+    ("slow links", "launch, int4"): 3.0,
+    ("slow links", "launch, allreduce, int4"): 3.0,
 }
 TIMED_STEPS = 5
 

@@ -55,6 +55,7 @@ CONTENDERS = {
     "motef, top 1%": Contender(method="motef(compressor=topk(0.01))", topology=GRAPH),
     "launch": ASYNC._replace(is_launched=True),
     "launch, int4": ASYNC_INT4._replace(is_launched=True),
+    "launch, allreduce, int4": INT4._replace(is_launched=True),
 }
 
 

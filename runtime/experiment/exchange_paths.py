@@ -23,7 +23,7 @@ from offbeat.workers.fleet.rates import Rates
 
 BACKWARD_SHARE = 2 / 3  # of a gradient's time
 BUCKET_BYTES = 25 * 2**20  # DDP's default
-ROUND_BUCKET_BYTES, MAX_ROUND_BUCKETS = 2**23, 16  # those of "async-allreduce"
+ROUND_BUCKET_BYTES, MAX_ROUND_BUCKETS = 2**23, 16  # those of the round thread
 GLOO_PIECE_BYTES = 2**20
 PINNED = 0.1  # the time of a copy through pinned memory, as a share of that of ``gpu_copy``
 NEGLIGIBLE_SHARE = 0.005  # of a gradient's time; without costs, the simulator has faster paths
@@ -68,7 +68,7 @@ PATHS = {
         ExchangePath("gloo", {"own_pass": 1}, EXACT_BUCKETS, overlaps=True),
         ExchangePath("gloo", {"own_pass": 1}, QUANTISED_BUCKETS, overlaps=True),
     ),
-    "async-allreduce under launch": (  # the script also checks the model and the gradient
+    "all-reduces under launch": (  # the script also checks the model and the gradient
         ExchangePath("zeromq", {"own_pass": 3}, EXACT_BUCKETS | {"host_pass": 2}, overlaps=True),
         ExchangePath("zeromq", {"own_pass": 3}, QUANTISED_BUCKETS, overlaps=True),
     ),
@@ -111,8 +111,9 @@ class Deployment(NamedTuple):
 
 def _name_path(method: Algorithm | Gossip, is_launched: bool) -> str:
     if is_launched:
-        assert has_gradient_rounds(method)
-        return "async-allreduce under launch"
+        assert isinstance(method, Gossip)
+        assert method.optimizer_use == "mean"
+        return "all-reduces under launch"
     if not isinstance(method, Gossip):
         return "server"
     if method.channels:
@@ -179,8 +180,10 @@ def charge_path(
         # ZeroMQ encrypts whole messages before they share the link, and decrypts them afterwards.
         is_whole = path.transport == "zeromq"
         changes["pieces"] = 1 if is_whole else math.ceil(nbytes / GLOO_PIECE_BYTES)
-    buckets = _count_buckets(nbytes, method)
-    is_sharded = deployment.shards > 1 and has_gradient_rounds(method)  # then it cannot overlap
+    buckets = math.ceil(nbytes / BUCKET_BYTES)
+    if has_rounds := path.transport != "group":
+        buckets = min(math.ceil(nbytes / ROUND_BUCKET_BYTES), MAX_ROUND_BUCKETS)
+    is_sharded = has_rounds and deployment.shards > 1  # then it cannot overlap
     if path.overlaps and buckets > 1:
         share = 0.0 if is_sharded else BACKWARD_SHARE * (1 - 1 / buckets) / deployment.accumulate
         changes["backward_share"] = own.backward_share or share
@@ -192,12 +195,6 @@ def charge_path(
         methods = costs.methods | {name: costs.methods[name] | changes}
         return replace(fleet, costs=replace(costs, methods=methods))
     return replace(fleet, costs=Costs(**costs.table() | changes))
-
-
-def _count_buckets(nbytes: float, method: Algorithm | Gossip) -> int:
-    if has_gradient_rounds(method):
-        return min(math.ceil(nbytes / ROUND_BUCKET_BYTES), MAX_ROUND_BUCKETS)
-    return math.ceil(nbytes / BUCKET_BYTES)
 
 
 def _find_shortest_step_s(fleet: Fleet) -> float:

@@ -1,5 +1,7 @@
 """The compressed all-reduce in plain PyTorch, tensor by tensor, and training loops that use it."""
 
+from unittest.mock import patch
+
 import numpy as np
 import torch
 from gossip_ranks import N, flatten, make_problem
@@ -10,6 +12,11 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 import offbeat
 from offbeat.algorithms.compression.arrays import allocate_like
 from offbeat.core.tensors import to_numpy
+
+
+def without_entry_scales():
+    """Return a context in which a new loop rounds as with SGD, and as the plain loops here do."""
+    return patch("offbeat.runtime.distributed.settings._is_plain_sgd", lambda *_: True)
 
 
 def round_tensor(values, compressor):

@@ -71,7 +71,7 @@ class ExactMean:
             self._out.copy_(self._on_host, non_blocking=self._out.is_cuda)
 
 
-class Attempt:
+class GlooAttempt:
     """One transfer of a rank's ``values``, which have this ``layout``.
 
     Attributes:
@@ -155,7 +155,7 @@ class GlooRounds:
         self._island = island
         self._means = [self._make_means(layout) for layout in layouts]
         self._memories = [MeanMemory(layout, dtype) for layout in layouts]
-        self._early: Attempt | None = None
+        self._early: GlooAttempt | None = None
         self._settings: Settings = {}  # those that all ranks know
         self._lengths = [0, 0]  # of the longest notes in the last two rounds
         self.last_bytes = 0
@@ -171,8 +171,10 @@ class GlooRounds:
         )
         return [PartitionedMean(self._transport, one, self._island) for one in partitions]
 
-    def _begin_attempt(self, layout: int, values: WeightedSum | None) -> Attempt:
-        return Attempt(self._layouts[layout], self._means[layout], self._memories[layout], values)
+    def _begin_attempt(self, layout: int, values: WeightedSum | None) -> GlooAttempt:
+        return GlooAttempt(
+            self._layouts[layout], self._means[layout], self._memories[layout], values
+        )
 
     def send_early(self, layout: int, values: WeightedSum, ready: int) -> None:
         """Send the first ``ready`` buckets of the ``values`` that it expects for the next round."""
@@ -208,7 +210,7 @@ class GlooRounds:
         means = self._average_edits([note.update.edited for note in notes], edits)
         return None if attempt is None else attempt.mean, notes, means
 
-    def _transfer(self, attempt: Attempt | None, frame: bytes) -> list[bytes]:
+    def _transfer(self, attempt: GlooAttempt | None, frame: bytes) -> list[bytes]:
         """Finish the ``attempt``, if there are values, and return every rank's ``frame``."""
         if attempt is None:
             self.last_bytes = (len(self._transport.ranks) - 1) * len(frame)
@@ -223,7 +225,7 @@ class GlooRounds:
         self.last_bytes = attempt.sent_bytes
         return frames
 
-    def _send_with_values(self, attempt: Attempt, frame: bytes) -> list[bytes]:
+    def _send_with_values(self, attempt: GlooAttempt, frame: bytes) -> list[bytes]:
         """Like ``_transfer``, without a further collective unless a frame has grown."""
         capacity = max(self._lengths) + SPARE_BYTES
         attempt.send(header=len(frame).to_bytes(LENGTH_BYTES) + frame[:capacity].ljust(capacity))

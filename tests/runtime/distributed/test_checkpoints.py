@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gossip_ranks import STORED, N, Trainer, flatten, save_and_load
+from quantised_reference import without_entry_scales
 from script_loops import DILOCO, PlainDiLoCo, assert_same, make_model, train, wrap
 from torch import nn
 
@@ -145,6 +146,7 @@ def test_async_diloco_continues_on_more_ranks(pool, tmp_path):
     np.testing.assert_array_equal(last, [last[0]] * N)
 
 
+@without_entry_scales()  # 0.5.0 had none
 def continue_stored_run(rank, name, graph, saved):
     trainer = Trainer(rank, name, graph)
     trainer.load(saved[rank])

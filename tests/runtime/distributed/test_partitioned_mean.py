@@ -15,6 +15,7 @@ from quantised_reference import (
     assert_resumed_run_is_exact,
     train_allreduce,
     train_diloco,
+    without_entry_scales,
 )
 from strict_group import open_strict_group, simulate_cuda
 from torch import nn
@@ -107,8 +108,10 @@ class Loop:
         self.optimizer.load_state_dict(saved[1])
 
 
-def train_and_resume(rank, method, place):
+def train_and_resume(rank, method, place, scales_entries=False):
     with ExitStack() as stack:
+        if not scales_entries:
+            stack.enter_context(without_entry_scales())
         arguments = rank, method, *open_place(stack, place)
         loop = Loop(*arguments)
         loop.run(7)
@@ -137,6 +140,14 @@ def test_a_loop_equals_the_plain_one_and_resumes_bitwise(method, place, pool):
     models = np.array(pool.run(train_and_resume, method, place))
     np.testing.assert_allclose(models.mean(0), LOOPS[method](), rtol=0, atol=1e-10)
     assert method == OVERLAPPED or (models == models[0]).all()
+
+
+@pytest.mark.wide
+def test_the_scales_of_small_entries_resume_bitwise_and_are_equal_on_all_devices(pool):
+    method = "allreduce(compressor=int4)"
+    models = np.array([pool.run(train_and_resume, method, place, True) for place in PLACES])
+    assert (models == models[0, 0]).all()
+    assert np.abs(models[0, 0] - LOOPS[method]()).max() > 1e-6
 
 
 def resume_on_two_ranks(rank, method):
@@ -196,7 +207,8 @@ def test_timed_rounds_keep_one_anchor(pool):
 
 
 def overflow_once(rank):
-    loop = Loop(rank, "allreduce(compressor=int4)")
+    with without_entry_scales():
+        loop = Loop(rank, "allreduce(compressor=int4)")
     scaler = torch.amp.GradScaler("cpu", 2.0**20, backoff_factor=2.0**-10)
     hook = loop.model[2].bias.register_hook(lambda g: g * torch.inf if rank == 1 else g)
     for _ in range(4):
