@@ -93,7 +93,7 @@ def print_report(records: list[Record], names: list[str], ranks: int, settings: 
     lines = describe_platform(settings.device)
     backend = "gloo" if settings.device == "cpu" else "NCCL"
     lines.append(
-        f"Run: world size {ranks}, {backend}, {settings.steps} timed steps, each of {MICRO_BATCHES} "
+        f"Run: world size {ranks}, {backend}, {settings.steps} timed steps of {MICRO_BATCHES} "
         f"micro-batches of {settings.batch} x {settings.length} tokens per rank"
     )
     if records:
