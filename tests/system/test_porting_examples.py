@@ -2,6 +2,7 @@
 
 import re
 import sys
+from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -12,6 +13,9 @@ import straggling_script
 import torch
 from machines import OFFBEAT, Machines, find_free_ports
 from safetensors.torch import load_file
+from straggling_script import REPLAY, read_steps
+
+from offbeat.runtime.distributed.peers.dealer import LOOKAHEAD_ROUNDS
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "porting"
 RESULT = re.compile(r"^step (\d+), lr (\S+), loss (\S+)$", re.MULTILINE)
@@ -93,6 +97,20 @@ def read_weights(path):
     return torch.cat([state[name].flatten() for name in sorted(state)])
 
 
+def count_samples(batches):
+    return Counter(row.numpy().tobytes() for inputs, *_ in batches for row in inputs)
+
+
+def assert_only_reserved_batches_are_missing(steps, ddp_steps):
+    """No batch is repeated, and each sample is used as often as under DDP, but for the last few."""
+    assert list(map(len, steps)) == list(map(len, ddp_steps))
+    batches, ddp_batches = ([one for step in run for one in step] for run in (steps, ddp_steps))
+    assert len({inputs.numpy().tobytes() for inputs, *_ in batches}) == len(batches)
+    missing = count_samples(ddp_batches) - count_samples(batches)
+    reserved = LOOKAHEAD_ROUNDS * len(steps[0]) // 2  # by the slow one of two machines
+    assert missing.total() <= reserved * len(batches[0][0])
+
+
 @pytest.fixture(scope="module", params=NAMES)
 def ddp_run(request, tmp_path_factory):
     name = request.param
@@ -111,12 +129,24 @@ def test_a_port_ends_where_the_uninterrupted_run_of_ddp_does(ddp_run, launcher, 
     assert ("count only this machine" in output) == (launcher == "launch")
     assert not re.search("run_step|loader:", output)
     assert read_result(output) == (step, rate, pytest.approx(loss, rel=0.1))
-    if port.weights:
-        assert "It now gets" in output  # the steps were divided unequally
-    # Under launch a slow machine uses the batches that it has reserved in later steps than DDP.
-    if port.weights and launcher == "torchrun":
-        found, expected = (read_weights(one / port.weights) for one in (tmp_path / "a", ddp_folder))
-        torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
+    if not port.weights:
+        return
+    assert "It now gets" in output  # the steps were divided unequally
+    steps = read_steps(tmp_path)
+    ddp_steps = read_steps(ddp_folder.parent)[-len(steps) :]
+    if launcher == "torchrun":
+        assert list(map(count_samples, steps)) == list(map(count_samples, ddp_steps))
+    else:
+        # A slow machine uses its reserved batches in later steps. So give DDP the same steps.
+        assert_only_reserved_batches_are_missing(steps, ddp_steps)
+        replay = tmp_path / "replay"
+        replay.mkdir()
+        torch.save(steps, replay / REPLAY)
+        run_script(replay, "torchrun", f"{name}_ddp.py", ddp_folder / port.middle)
+        ddp_folder = replay / "a"
+    found, expected = (read_weights(one / port.weights) for one in (tmp_path / "a", ddp_folder))
+    print(f"{name} under {launcher}: the weights differ by {(found - expected).abs().max():.1e}")
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
 
 
 @pytest.mark.wide
