@@ -21,7 +21,7 @@ log = logging.getLogger("offbeat")
 
 @contextmanager
 def use_device_on_thread(
-    device: torch.device, stream: torch.cuda.Stream | None = None
+    device: torch.device, stream: "torch.cuda.Stream | None" = None
 ) -> Iterator[None]:
     """Run a thread's whole life on ``device``, which stays selected afterwards.
 
