@@ -52,6 +52,7 @@ ROWS = [
     ("allreduce", {}),
     ("allreduce(compressor=int8)", {}),
     ("async-allreduce", {}),
+    ("async-allreduce", {"offload": True}),
     ("async-allreduce(compressor=int8)", {}),
     ("async-allreduce(overlap=true)", {}),
     (DILOCO, {}),

@@ -85,7 +85,7 @@ class DistributedOptimizer(Optimizer):
         seed: The seed of random graphs and compressors, the same on all ranks.
         offload: Whether a DiLoCo keeps its state and messages in host memory, sends them by
             gloo, and takes its outer step on the CPU. By default it does if it uses gloo anyway, as
-            "async-diloco" does.
+            "async-diloco" does. With True, "async-allreduce" holds its gradients on the host.
         fragments: A DiLoCo exchanges the model in so many parts, in turn: one in every
             ``local_steps / fragments`` steps. That divides its messages and their buffers.
         balance: With "micro-batches", ``batches`` divides the accumulated batches of each step

@@ -63,6 +63,7 @@ class Setup(NamedTuple):
             can take part in them.
         is_balanced: Whether a step's micro-batches are divided among the ranks by their speeds.
         is_adaptive: Whether an optimiser may give small gradients steps as large as the others'.
+        offloads_gradients: Whether "async-allreduce" moves each gradient to the host at once.
     """
 
     parameters: LoopParameters
@@ -71,6 +72,7 @@ class Setup(NamedTuple):
     transfers_on_host: bool = False
     is_balanced: bool = False
     is_adaptive: bool = False
+    offloads_gradients: bool = False
 
     @property
     def method(self) -> Gossip:
@@ -99,7 +101,7 @@ class Setup(NamedTuple):
         return Layout(
             self.method.compressor if is_compressed else None,
             [math.prod(shape) for shape in shapes],
-            None if device.type == "cpu" else device,
+            None if device.type == "cpu" or self.offloads_gradients else device,
             self.is_adaptive,
         )
 
@@ -193,6 +195,7 @@ def make_setup(
         network,
         settings,
         is_balanced=options.balance is not None,
+        offloads_gradients=bool(options.offload) and has_gradient_rounds(method),
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
     )
     _check_outer_options(setup, options)
@@ -230,8 +233,9 @@ def _check_outer_options(setup: Setup, options: Options) -> None:
         raise ConfigError(f"offload must be True, False or None, not {offload!r}.")
     if type(fragments) is not int or fragments < 1:
         raise ConfigError(f"fragments must be a whole number of at least 1, not {fragments!r}.")
-    if (offload or fragments > 1) and not setup.has_outer_step:
-        option = "offload" if offload else "fragments"
+    offloads_state = offload and not setup.offloads_gradients
+    if (offloads_state or fragments > 1) and not setup.has_outer_step:
+        option = "offload" if offloads_state else "fragments"
         raise ConfigError(
             f"{option}: {get_method_name(setup.method)} has no outer optimiser to "
             f'which it could apply. Leave it out, or use "async-diloco" or '

@@ -43,6 +43,7 @@ OTHER_CASES = {
     "int4, nothing early": {"algorithm": INT4, "odd": "clamp", "sends_early": False},
     "int4, one bucket": {"algorithm": INT4, "odd": "clamp", "bucket_bytes": 2**24},
     "int4, GPU": {"algorithm": INT4, "odd": "clamp", "device": "cuda"},
+    "int4, offload": {"algorithm": INT4, "odd": "clamp", "device": "cuda", "offload": True},
     "int4, allreduce": {"algorithm": "allreduce(compressor=int4)"},
     "int4, allreduce, one bucket": {
         "algorithm": "allreduce(compressor=int4)",
@@ -129,7 +130,10 @@ def train(stack, algorithm=ASYNC, device="cpu", sends_early=True, bucket_bytes=2
         stack.enter_context(simulate("cuda"))
     network = Network(options.get("has_unused")).to(device)
     inner = make_optimizers(network, options.get("has_two"))
-    wrappers = [offbeat.DistributedOptimizer(network, one, algorithm) for one in inner]
+    wrappers = [
+        offbeat.DistributedOptimizer(network, one, algorithm, offload=options.get("offload"))
+        for one in inner
+    ]
     optimizer, early_steps, has_sent = wrappers[0], set(), threading.Event()
     take_buckets = thread.RoundThread._take_early_buckets
     stepper, place = optimizer._replica.stepper, {}

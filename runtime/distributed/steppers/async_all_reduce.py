@@ -110,8 +110,12 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self.rounds.catch_up()
         if has_batch:
             self._extrapolate()
-            self._early.expect_batch()
+            self._expect_backward_pass()
         self.rounds.expect_batch(has_batch)
+
+    def _expect_backward_pass(self) -> None:
+        if not self._setup.offloads_gradients:  # else no copy may be on the device during that pass
+            self._early.expect_batch()
 
     def count_samples(self, samples: int | None) -> None:
         self._samples += samples or 0
@@ -197,7 +201,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self._has_sent = False
         self._reached.clear()
         if self._loop_thread is None:  # no call announces the next batch
-            self._early.expect_batch()
+            self._expect_backward_pass()
 
     def _warn_of_local_clipping(self, indices: set[int]) -> None:
         index = next((index for index in self._reached if index in indices), None)
@@ -234,6 +238,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
             spare_s = divider.find_spare_s() if divider.is_dividing else 0.0
         weight, scale = self._weigh_share(samples)
         lead_s = self._early.end_batch((weight, scale))
+        local = local.cpu() if self._setup.offloads_gradients else local
         values = rounds.collect(local)
         gradient = Gradient(values, version, time.monotonic() - rounds.free_s + spare_s, weight)
         self._restore_exact()

@@ -65,7 +65,9 @@ def test_the_log_says_that_nothing_is_sent_early_only_if_that_lasts(job):
     assert warned == {"clipping"}
 
 
-@pytest.mark.parametrize("other", ["int4, nothing early", "int4, one bucket", "int4, GPU"])
+@pytest.mark.parametrize(
+    "other", ["int4, nothing early", "int4, one bucket", "int4, GPU", "int4, offload"]
+)
 def test_buckets_and_withdrawn_gradients_leave_no_trace_in_the_rounding(job, other):
     results = read_results(job, "int4")
     assert ODD_STEP in results[ODD_RANK]["early"]
