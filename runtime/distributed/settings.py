@@ -103,6 +103,7 @@ class Setup(NamedTuple):
             [math.prod(shape) for shape in shapes],
             None if device.type == "cpu" or self.offloads_gradients else device,
             self.is_adaptive,
+            reuses_memory=self.holds_one_model,
         )
 
     @property

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
+from offbeat.core.system import find_free_memory
 from offbeat.runtime.distributed.peers.attempts import (
     ATTEMPT,
     Attempt,
@@ -33,7 +34,6 @@ from offbeat.runtime.distributed.peers.saved_state import (
     name_state_folder,
 )
 from offbeat.runtime.distributed.peers.stages import history
-from offbeat.runtime.distributed.rounds.mailbox import find_free_memory
 from offbeat.runtime.distributed.state.state_codec import StateLayout
 from offbeat.runtime.run.checkpoint import SaveSchedule
 

@@ -6,11 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-import psutil
 from torch import Tensor
 
 from offbeat.core.array_types import Array
-from offbeat.core.system import read_container_memory_limits
+from offbeat.core.system import find_free_memory
 
 QUEUE_SHARE = 0.25  # of the host's free memory, for the queues of all its ranks
 MIN_QUEUE, MAX_QUEUE = 2, 16384  # means
@@ -110,11 +109,6 @@ class RoundMailbox:
         self.sent, self.is_sending = 0, False
         self.rounds += 1
         self.ended_s = now_s
-
-
-def find_free_memory() -> int:
-    """Return the bytes of host memory that this process can still get, at most."""
-    return min([psutil.virtual_memory().available, *read_container_memory_limits()])
 
 
 def choose_queue_limit(mean_bytes: int, queues: int) -> int:

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Protocol
 
-from offbeat.core.array_types import Array
 from offbeat.core.errors import OffbeatError
 from offbeat.core.tensors import is_tensor
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
@@ -93,6 +92,7 @@ class RoundThread:
         self._mailbox = mailbox
         self._updates = updates
         self._exchange = exchange
+        self._devices = {layout.device for layout in updates.layouts if layout.device}
         self._sent_s = mailbox.ended_s
         self._thread = threading.Thread(target=self._run, name="offbeat rounds", daemon=True)
 
@@ -114,7 +114,7 @@ class RoundThread:
         exchange, mailbox = self._exchange, self._mailbox
         with exchange.running(), ExitStack() as devices:
             try:
-                for device in {one.device for one in self._updates.layouts if one.device}:
+                for device in self._devices:
                     devices.enter_context(use_device_on_thread(device))
                 while not exchange.is_over(time.monotonic()):
                     if pause_s := self.advance(time.monotonic()):
@@ -186,12 +186,12 @@ class RoundThread:
             finished = self._exchange.take_round(now_s)
             step = self._updates.make_step(finished, now_s - self._sent_s)
             self._mailbox.end_round(now_s)
-            self._exchange.store_step(step and step._replace(mean=self._settle_mean(step.mean)))
+            for device in self._devices:  # the script reads on another stream
+                wait_for_stream(device)
+            if step is not None and is_tensor(step.mean) and self._has_stored_mean():
+                step = step._replace(mean=step.mean.cpu())  # a device holds only the next one
+            self._exchange.store_step(step)
             self._mailbox.changed.notify_all()
 
-    def _settle_mean(self, mean: Array | None) -> Array | None:
-        """Return a mean that the script's stream can read. A device holds only the next one."""
-        if mean is None or not is_tensor(mean):
-            return mean
-        wait_for_stream(mean.device)
-        return mean.cpu() if any(one.mean is not None for one in self._mailbox.outcomes) else mean
+    def _has_stored_mean(self) -> bool:
+        return any(outcome.mean is not None for outcome in self._mailbox.outcomes)

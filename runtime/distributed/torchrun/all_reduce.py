@@ -79,6 +79,7 @@ class GlooAttempt:
         mean: The result, once it has finished.
         has_one_message: Whether a note can travel with its values.
         headers: Those of all ranks, if one did.
+        is_outdated: Whether other errors have been loaded since it began.
     """
 
     def __init__(
@@ -99,6 +100,11 @@ class GlooAttempt:
         self._is_in_place = is_identity(layout.compressor) and is_large
         self.has_one_message = len(means) == 1 and not self._is_in_place
         self.headers: list[bytes] = []
+        self.is_outdated = False
+
+    def can_continue(self, values: WeightedSum | None) -> bool:
+        """Return whether the buckets that it has sent are those of these ``values``."""
+        return values is not None and values.is_same(self.values) and not self.is_outdated
 
     def send(self, ready: int | None = None, header: bytes = b"") -> None:
         """Send the buckets before number ``ready``, or all, as far as it has not yet."""
@@ -180,7 +186,7 @@ class GlooRounds:
         """Send the first ``ready`` buckets of the ``values`` that it expects for the next round."""
         if self._early is None:
             self._early = self._begin_attempt(layout, values)
-        if values.is_same(self._early.values):
+        if self._early.can_continue(values):
             self._early.send(ready)
 
     def run_round(
@@ -188,7 +194,7 @@ class GlooRounds:
     ) -> tuple[Tensor | None, list[RankNote], dict[int, Tensor]]:
         """Return the mean of the values, the ranks' notes, and the means of their ``edits``."""
         attempt, self._early = self._early, None
-        if attempt is not None and not (values and values.is_same(attempt.values)):
+        if attempt is not None and not attempt.can_continue(values):
             own.withdraws, attempt.values = True, None
         elif attempt is None and self._means[layout]:
             attempt = self._begin_attempt(layout, values)
@@ -198,7 +204,7 @@ class GlooRounds:
         frames = self._transfer(attempt, msgspec.msgpack.encode(own))
         notes = [msgspec.msgpack.decode(one, type=RankNote) for one in frames]
         if any(note.withdraws for note in notes):
-            del attempt  # its memory serves the next
+            del attempt  # so that its memory can serve the next
             attempt = self._begin_attempt(layout, values)
             attempt.finish()
             self.last_bytes += attempt.sent_bytes
@@ -260,6 +266,8 @@ class GlooRounds:
 
     def restore_errors(self, errors: Sequence[Any] | None) -> None:
         """Load what ``copy_errors`` returned."""
+        if (early := self._early) is not None:
+            early.is_outdated = True
         for index, means in enumerate(self._means):
             saved = (errors and errors[index]) or {}
             states = saved.get(BUCKETS, [saved])

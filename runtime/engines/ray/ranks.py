@@ -15,6 +15,7 @@ import psutil
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, OffbeatError
+from offbeat.core.interfaces import find_nccl_interface
 from offbeat.core.logs import log
 from offbeat.runtime.compute.watchdog import (
     CHECK_INTERVAL_S,
@@ -82,7 +83,9 @@ class RankActor(SupervisedActor):
         return self._host, port
 
     def connect(self, host: str, port: int, backend: str) -> None:
-        """Join the process group, on the network interface that Ray uses."""
+        """Join the process group, on NCCL's network interface if that is set, or else on Ray's."""
+        if interface := find_nccl_interface():
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
         for name, addresses in psutil.net_if_addrs().items():
             if any(entry.address == self._host for entry in addresses):
                 os.environ.setdefault("GLOO_SOCKET_IFNAME", name)

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError, is_raised_by_script
+from offbeat.core.interfaces import follow_nccl_interface
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.comm.groups import (
     find_timeout,
@@ -67,11 +68,13 @@ class TorchrunJob(RankGroup):
         if self._owns_world:
             size = int(os.environ["WORLD_SIZE"])
             store = launcher.open_empty_store(self.rank, size)
-            dist.init_process_group("gloo", store=store, rank=self.rank, world_size=size)
+            with follow_nccl_interface():
+                dist.init_process_group("gloo", store=store, rank=self.rank, world_size=size)
         self._size = dist.get_world_size()
         # The others wait in this group while rank 0 evaluates, so its timeout is never shortened.
         timeout = max(find_timeout(dist.group.WORLD), dist.default_pg_timeout)
-        self._calls: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=timeout)
+        with follow_nccl_interface():
+            self._calls: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=timeout)
         self._messages: Any = None
         self._store = get_group_store(self._calls)
         key = [f"offbeat/failure/{secrets.token_hex(8)}"]
@@ -189,7 +192,8 @@ class TorchrunJob(RankGroup):
         gpu = _identify_gpu(torch.device(devices.get_task_device(self._experiment.task)))
         if self.rank != 0:
             self._send(gpu, 0)
-            return dist.new_group(**self._receive(0))
+            with follow_nccl_interface():
+                return dist.new_group(**self._receive(0))
         gpus = list(filter(None, [gpu, *map(self._receive, range(1, self._size))]))
         if len(set(gpus)) < len(gpus):
             log.warning('engine = "torch": some ranks share a GPU, so all use gloo and not NCCL.')
@@ -198,7 +202,8 @@ class TorchrunJob(RankGroup):
             settings = {"backend": choose_backend(self._device)}
         for rank in range(1, self._size):
             self._send(settings, rank)
-        return dist.new_group(**settings)
+        with follow_nccl_interface():
+            return dist.new_group(**settings)
 
     def _call_node(self, method: str, arguments: tuple[Any, ...]) -> Any:
         if self._node is None:

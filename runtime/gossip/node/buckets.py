@@ -60,12 +60,14 @@ class Layout(NamedTuple):
         sizes: The lengths of the tensors in an update.
         device: Where the values and their mean are, and are quantised. None for the host.
         scales_entries: Whether small entries get finer steps, as an adaptive optimiser needs.
+        reuses_memory: Whether rounds are so frequent that a mean's memory should stay allocated.
     """
 
     compressor: Compressor | None
     sizes: Sequence[int]
     device: "torch.device | None" = None
     scales_entries: bool = False
+    reuses_memory: bool = False
 
     @property
     def is_scaled(self) -> bool:
@@ -130,13 +132,14 @@ def view_on_host(vector: Array) -> Array:
 class MeanMemory:
     """Provides the vectors for the means of one ``layout``, which have this ``dtype``.
 
-    On the host it hands out the last one again, once nothing refers to it. A thread would otherwise
-    get fresh pages from the system in every round, which takes as long as decoding them.
+    On the host it can hand out the last one again, once nothing refers to it. Otherwise a thread
+    gets fresh pages from the system in every round, which takes as long as decoding them.
     """
 
     def __init__(self, layout: Layout, dtype: np.dtype) -> None:
         self._size = sum(layout.sizes)
         self._device = layout.device
+        self._reuses = layout.reuses_memory
         self._dtype = dtype
         self._last = np.empty(0, dtype)
         self._free_references = sys.getrefcount(self._last)
@@ -148,6 +151,8 @@ class MeanMemory:
 
             dtype = getattr(torch, self._dtype.name)
             return torch.empty(self._size, dtype=dtype, device=self._device)
+        if not self._reuses:
+            return np.empty(self._size, self._dtype)
         if len(self._last) != self._size or sys.getrefcount(self._last) > self._free_references:
             self._last = np.empty(self._size, self._dtype)
         return self._last[:]  # every view of it refers to it

@@ -105,7 +105,7 @@ def test_only_the_bytes_that_travel_leave_a_gpu_and_no_round_pins_memory(job, na
 
 
 def test_the_memory_of_a_mean_is_used_again_only_once_nothing_refers_to_it():
-    memory = MeanMemory(Layout(None, [10]), np.dtype("f4"))
+    memory = MeanMemory(Layout(None, [10], reuses_memory=True), np.dtype("f4"))
     gradient = torch.as_tensor(memory.allocate())[2:4]
     address = memory.allocate().ctypes.data
     assert address != gradient.data_ptr() - 8
