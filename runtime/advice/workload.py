@@ -185,7 +185,11 @@ class Workload:
         fleet = merged or self.fleet
         # Under launch, one process of a machine exchanges all shards.
         shards = 1 if setting.is_launched else self.fleet.workers // fleet.workers
-        accumulate = 1 if setting.balance == DIVIDED else self.accumulate  # the rule counts its own
+        accumulate = self.count_micro_batches(setting)
+        if setting.balance == DIVIDED and not has_gradient_rounds(
+            ALGORITHMS.parse(setting.algorithm)
+        ):
+            accumulate = 1  # the simulator of "allreduce" counts each worker's own
         place = self.has_gpus, accumulate, shards, setting.is_launched
         return adapt_fleet(fleet, setting.algorithm, Deployment(self.parameters, *place))
 

@@ -102,13 +102,15 @@ def flatten(network):
     return nn.utils.parameters_to_vector(network.parameters()).detach().cpu().tolist()
 
 
-def train_plainly(has_unused=False, has_two=False, left_out=None, steps=STEPS, **options):
+def train_plainly(
+    has_unused=False, has_two=False, left_out=None, steps=STEPS, ranks=RANKS, **options
+):
     network = Network(has_unused)
     optimizers = make_optimizers(network, has_two)
     used = list(network.layers.parameters())
     for step in range(steps):
         sums, total = [0] * len(used), 0
-        for rank in range(RANKS):
+        for rank in range(ranks):
             if (rank, step) != left_out:
                 weight = compute_gradient(network, rank, step, nullcontext, **options)
                 sums = [one + weight * p.grad for one, p in zip(sums, used, strict=True)]
@@ -206,16 +208,20 @@ def count_device_bytes(stack, algorithm):
     return rank, result
 
 
+def run_case(name):
+    """Return this rank's number and its result."""
+    # Nobody is late on a busy machine, except in the case that is about that.
+    slack_s = 3 if name == "stall" else 60
+    with ExitStack() as stack:
+        stack.enter_context(patch.multiple(deadlines, MIN_SLACK_S=slack_s, NOISE_S=60))
+        return (count_device_bytes if name in DEVICE_CASES else train)(stack, **CASES[name])
+
+
 def main(folder, *names):
     dist.init_process_group("gloo")
     for name in names:
         print("case:", name, flush=True)
-        with ExitStack() as stack:
-            # Nobody is late on a busy machine, except in the case that is about that.
-            slack_s = 3 if name == "stall" else 60
-            stack.enter_context(patch.multiple(deadlines, MIN_SLACK_S=slack_s, NOISE_S=60))
-            run = count_device_bytes if name in DEVICE_CASES else train
-            rank, result = run(stack, **CASES[name])
+        rank, result = run_case(name)
         Path(folder, f"{name}-{rank}.json").write_text(json.dumps(result))
     dist.destroy_process_group()
 

@@ -12,7 +12,19 @@ from machines import OFFBEAT, Machines, find_free_ports
 
 from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory
 
-LAUNCHERS = ["torchrun", pytest.param("launch", marks=pytest.mark.wide)]
+LAUNCHERS = [pytest.param(name, marks=pytest.mark.wide) for name in ("torchrun", "launch")]
+
+
+def run_case(rank, name):
+    return cases.run_case(name)[1]
+
+
+def test_a_gradient_that_changes_after_it_was_sent_is_sent_again(pool):
+    results = pool.run(run_case, "edit through data")
+    expected = cases.train_plainly(ranks=len(results), odd="clamp")
+    for result in results:
+        assert ODD_STEP in result["early"]
+        assert result["model"] == pytest.approx(expected, abs=1e-12)
 
 
 @pytest.fixture(scope="module", params=LAUNCHERS)
