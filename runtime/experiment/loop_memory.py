@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 QUANTISATION_ERRORS = 1.5  # of the vector, and of the part that a rank adds: at most half
 QUANTISATION_BUFFERS = 2  # the blocks with their padding, and the bytes
-QUEUED_GRADIENTS = 5  # and means, on their way between the script and its thread
+ROUND_VECTORS = 2  # the copy of a gradient, and the mean
+ENCODED = 0.5  # their bytes
+QUEUED_MEANS = 3  # and the messages, on their way between the link, the thread and the script
 LOOK_AHEAD = 4  # the exact model, the one before it, and two temporaries
 LOCAL_SGD = 5  # its model, the update, the mean, the step and the next model
 
@@ -39,8 +41,10 @@ def estimate_loop_memory(
     ``offload`` and ``fragments`` are those of ``DistributedOptimizer``.
     """
     if has_gradient_rounds(method):
-        gpu = 1 if method.exact else 1 + QUANTISATION_ERRORS + QUANTISATION_BUFFERS
-        return LoopMemory(gpu + LOOK_AHEAD * bool(method.usual_delay), QUEUED_GRADIENTS)
+        # A round that may be repeated holds the errors from before it too.
+        vectors = ROUND_VECTORS + (0 if method.exact else 2 * QUANTISATION_ERRORS + ENCODED)
+        gpu, host = (1, vectors + QUEUED_MEANS) if offload else (vectors, QUEUED_MEANS)
+        return LoopMemory(gpu + LOOK_AHEAD * bool(method.usual_delay), host)
     if has_outer_rounds(method):
         state = _count_outer_state(method.outer) + bool(method.max_delay)  # the model that it sent
         buffers = 1.0
