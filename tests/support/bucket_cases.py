@@ -208,6 +208,27 @@ def count_device_bytes(stack, algorithm):
     return rank, result
 
 
+def train_until_stopped(folder):
+    """Note each batch in FOLDER/batches-RANK, until FOLDER/stop exists."""
+    buckets.BUCKET_BYTES = 2000
+    network = Network(has_unused=False)
+    optimizer = offbeat.DistributedOptimizer(network, make_optimizers(network, False)[0], INT4)
+    for step in range(optimizer.run_step, 10**6):
+        for _ in optimizer.batches([0] * 100):
+            time.sleep(0.02)
+            compute_gradient(network, optimizer.rank, step, optimizer.no_sync)
+            optimizer.step()
+            with Path(folder, f"batches-{optimizer.rank}").open("a") as file:
+                file.write(".")
+        if Path(folder, "stop").exists():
+            optimizer.request_stop()
+        if optimizer.should_stop:
+            break
+    rank = optimizer.rank
+    optimizer.close()
+    return rank, {"model": flatten(network)}
+
+
 def run_case(name):
     """Return this rank's number and its result."""
     # Nobody is late on a busy machine, except in the case that is about that.
@@ -221,7 +242,7 @@ def main(folder, *names):
     dist.init_process_group("gloo")
     for name in names:
         print("case:", name, flush=True)
-        rank, result = run_case(name)
+        rank, result = train_until_stopped(folder) if name == "endless" else run_case(name)
         Path(folder, f"{name}-{rank}.json").write_text(json.dumps(result))
     dist.destroy_process_group()
 

@@ -439,7 +439,7 @@ class Transport:
             if self.counts_stream_waits:
                 wait_for_stream(self.device)
         except RuntimeError as error:  # gloo's errors have no class of their own
-            if is_raised_by_script(error):
+            if is_raised_by_script(error) and not isinstance(error, dist.DistError):
                 raise
             if self.device.type != "cpu" and not isinstance(error, dist.DistError):
                 raise  # a GPU reports the error of an earlier kernel at any later call

@@ -27,6 +27,14 @@ def test_a_gradient_that_changes_after_it_was_sent_is_sent_again(pool):
         assert result["model"] == pytest.approx(expected, abs=1e-12)
 
 
+def launch(machines, names, case_names):
+    for name in names:
+        command = [*OFFBEAT, "launch", machines.hosts, "--name", name, *machines.flags]
+        machines.spawn(
+            name, [*command, "--script", cases.__file__, "--", machines.folder, *case_names]
+        )
+
+
 @pytest.fixture(scope="module", params=LAUNCHERS)
 def job(request, tmp_path_factory):
     """Run all cases in one job, whose start takes longer than they do."""
@@ -37,11 +45,7 @@ def job(request, tmp_path_factory):
     try:
         if request.param == "launch":
             machines.configure("abc", "--timeout-s=60", "--max-restarts=0")
-            for name in "abc":
-                command = [*OFFBEAT, "launch", machines.hosts, "--name", name, *machines.flags]
-                machines.spawn(
-                    name, [*command, "--script", cases.__file__, "--", machines.folder, *names]
-                )
+            launch(machines, "abc", names)
         else:
             torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
             address = ["--master-addr=127.0.0.1", f"--master-port={find_free_ports(1)[0]}"]
@@ -114,6 +118,32 @@ def test_only_the_bytes_that_travel_leave_a_gpu_and_no_round_pins_memory(job, na
         assert nbytes <= result["down"] <= nbytes + 0.1
         assert nbytes <= result["up"] <= nbytes + 0.1
         assert result["pinned"] < 4096
+
+
+@pytest.mark.wide
+def test_a_killed_machine_returns_and_decodes_with_the_scales_of_the_others(tmp_path):
+    machines = Machines(tmp_path)
+
+    def wait_for_batches(rank):
+        path = tmp_path / f"batches-{rank}"
+        path.touch()
+        count = path.stat().st_size
+        machines.wait_until(lambda: path.stat().st_size > count + 40)
+
+    try:
+        machines.configure("abc", "--timeout-s=60", "--max-restarts=0")
+        launch(machines, "abc", ["endless"])
+        wait_for_batches(2)
+        machines.kill("c")
+        wait_for_batches(0)
+        launch(machines, "c", ["endless"])
+        wait_for_batches(2)
+        (tmp_path / "stop").touch()
+        machines.wait_for_exit("abc")
+    finally:
+        machines.kill([name for name, one in machines.processes.items() if one.poll() is None])
+    read_results(machines, "endless")
+    assert "rejected" not in machines.read_log("a")
 
 
 def test_the_memory_of_a_mean_is_used_again_only_once_nothing_refers_to_it():
