@@ -142,7 +142,7 @@ class ScaledRows(IntegerRows):
     nodes. A row of zero bytes has the step 0 and the largest cut, so it stands for such zeros.
     """
 
-    def encode(
+    def write_rows(
         self,
         blocks: Any,
         rows: Any,
@@ -175,7 +175,7 @@ class ScaledRows(IntegerRows):
             entry_codes *= _to_ones(is_active)
         self._write_codes(entry_codes, rows)
 
-    def decode(self, rows: Any, blocks: Any, scales: EntryScales | None) -> None:
+    def decode(self, rows: Any, blocks: Any, scales: EntryScales | None = None) -> None:
         steps = self._spread_steps(rows, self.read_steps(rows), _read_boosts(scales), blocks)
         codes = self.read_codes(rows)
         levels = codes - (self.top_level + 1)

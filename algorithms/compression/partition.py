@@ -158,6 +158,13 @@ class Partition:
                 padded[..., place] = values[..., entries]
         return padded.reshape(-1, self.format.block)
 
+    def join_blocks(self, blocks: Array) -> Array:
+        """Invert ``split_blocks`` for one vector."""
+        padded = blocks.reshape(-1)
+        if len(self._runs) <= 1:
+            return padded[: self.d]
+        return get_namespace(padded).concatenate([padded[place] for _, place in self._runs])
+
     def list_segments(self, blocks: slice) -> list[tuple[slice, slice]]:
         """Return each run of the vector's entries in ``blocks``, and its place among theirs."""
         first, last = blocks.start * self.format.block, blocks.stop * self.format.block
@@ -420,7 +427,7 @@ class PartReducer(Stateful):
                 if isinstance(self._format, ScaledRows) and is_update(scales):
                     has_nodes = received is not None and len(received)
                     is_active = self._format.find_active(received, piece) if has_nodes else is_sent
-            self._format.encode(sent, rows[piece], rounded, spare, piece_scales, is_active)
+            self._format.write_rows(sent, rows[piece], rounded, spare, piece_scales, is_active)
             owed -= rounded
         self._errors[role] = new
         self._shared.discard(role)

@@ -65,7 +65,13 @@ class RowFormat:
         self.dtype = dtype
         self.nbytes = dtype.itemsize
 
-    def encode(
+    def encode(self, blocks: Any, rows: Any) -> None:
+        """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and round them alike in place."""
+        rounded, scratch = (allocate_like(blocks, blocks.shape, self.dtype) for _ in range(2))
+        self.write_rows(blocks, rows, rounded, scratch, None, None)
+        blocks[...] = rounded
+
+    def write_rows(
         self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
     ) -> None:
         """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and their values to ``rounded``.
@@ -74,7 +80,7 @@ class RowFormat:
         """
         view_as(rows, self.dtype)[...] = rounded[...] = blocks
 
-    def decode(self, rows: Any, blocks: Any, scales: Any) -> None:
+    def decode(self, rows: Any, blocks: Any, scales: Any = None) -> None:
         """Write the values of ``rows [m, nbytes]`` to ``blocks [m, block]``."""
         blocks[...] = view_as(rows, self.dtype)
 
@@ -92,7 +98,7 @@ class BFloat16Rows(RowFormat):
         super().__init__(dtype)
         self.nbytes = 2
 
-    def encode(
+    def write_rows(
         self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
     ) -> None:
         upper = view_as(rows, np.int16)
@@ -109,7 +115,7 @@ class BFloat16Rows(RowFormat):
             upper[np.isnan(blocks)] = BFLOAT16_NAN  # the carry can turn a NaN into zero
         self.decode(rows, rounded, scales)
 
-    def decode(self, rows: Any, blocks: Any, scales: Any) -> None:
+    def decode(self, rows: Any, blocks: Any, scales: Any = None) -> None:
         bits = borrow_bits(blocks)
         bits[...] = view_as(rows, np.int16)
         bits <<= 16
@@ -136,7 +142,7 @@ class IntegerRows(RowFormat):
         self.nbytes = block * bits // 8 + 2
         self.top_level = STEPS[bits]
 
-    def encode(
+    def write_rows(
         self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
     ) -> None:
         steps = self._choose_steps(self._find_magnitudes(blocks, rounded), 16)
@@ -146,7 +152,7 @@ class IntegerRows(RowFormat):
             levels += 8
         self._write_codes(view_as(levels, np.uint8), rows)
 
-    def decode(self, rows: Any, blocks: Any, scales: Any) -> None:
+    def decode(self, rows: Any, blocks: Any, scales: Any = None) -> None:
         steps = view_as(spread_rows(self.read_steps(rows), blocks), np.float32)
         levels = view_as(self.read_codes(rows), np.int8)
         if self.bits == 4:

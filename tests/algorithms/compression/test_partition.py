@@ -196,3 +196,21 @@ def test_a_round_allocates_little_besides_its_errors():
     finally:
         tracemalloc.stop()
     assert peak < 0.3 * values.nbytes  # the bytes are 0.13 of them
+
+
+@pytest.mark.parametrize("name", ["bf16", "int8", "int4"])
+def test_a_format_rounds_blocks_in_place_as_it_decodes_them(name):
+    partition = Partition(COMPRESSORS.parse(name), [130, 7], np.dtype("f4"), 1)
+    values = np.sin(np.arange(137, dtype="f4"))
+    blocks = partition.split_blocks(values.copy())
+    rows, decoded = (
+        np.empty((len(blocks), partition.format.nbytes), np.uint8),
+        np.empty_like(blocks),
+    )
+    partition.format.encode(blocks, rows)
+    partition.format.decode(rows, decoded)
+    np.testing.assert_array_equal(blocks, decoded)
+    reducer = PartReducer(partition, 0)
+    np.testing.assert_array_equal(
+        partition.join_blocks(blocks), reducer.decode(reducer.encode(values))
+    )
