@@ -35,24 +35,35 @@ import offbeat
 BALANCED = "allreduce, balance"
 DILOCO = "async-diloco, int4"
 MOTEF = "motef, top 1%"
+LAUNCHED_INT4 = ["launch, int4", "launch, allreduce, int4"]
 QUICK_FIELDS = {  # the contenders that run after DDP
-    "equal": ["allreduce", "async-allreduce", "dsgd", MOTEF],
-    "equal, micro-batches": [BALANCED, "launch"],
-    "straggler": [BALANCED, "async-allreduce, balance"],
-    "slow links": [FLOAT16, POWER_SGD, "allreduce, int4", DILOCO],
+    "equal": ["allreduce", "async-allreduce", "launch"],
+    "equal, micro-batches": [BALANCED],
+    "straggler": [BALANCED],
+    "slow links": [POWER_SGD, "allreduce, int4", "async-allreduce, int4", *LAUNCHED_INT4],
     "both": ["allreduce, int4, balance"],
 }
 FURTHER_FIELDS = {  # those that a full race adds
-    "equal": [FLOAT16, POWER_SGD, "allreduce, int4", "async-allreduce, int4", DILOCO, "launch"],
-    "equal, micro-batches": ["async-allreduce, balance"],
-    "straggler": [POWER_SGD, "allreduce", "async-allreduce", DILOCO, "dsgd", "launch"],
-    "slow links": [
+    "equal": [
+        FLOAT16,
+        POWER_SGD,
+        "allreduce, int4",
         "async-allreduce, int4",
+        DILOCO,
         "dsgd",
         MOTEF,
-        "launch, int4",
-        "launch, allreduce, int4",
     ],
+    "equal, micro-batches": ["async-allreduce, balance", "launch"],
+    "straggler": [
+        POWER_SGD,
+        "allreduce",
+        "async-allreduce",
+        "async-allreduce, balance",
+        DILOCO,
+        "dsgd",
+        "launch",
+    ],
+    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF],
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
 }
 AIMS = {  # in times DDP's speed

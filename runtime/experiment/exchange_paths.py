@@ -164,6 +164,10 @@ def charge_path(
         vectors * nbytes * _count_seconds(steps, rates, compressor, deployment.has_gpu)
         for steps in (path.blocking, path.staged)
     )
+    if path.overlaps and deployment.has_gpu:  # its kernels and the backward pass share the GPU
+        on_gpu = {step: models for step, models in path.staged.items() if step.startswith("own")}
+        kernels_s = nbytes * _count_seconds(on_gpu, rates, compressor, has_gpu=True)
+        blocking_s, staged_s = blocking_s + kernels_s, max(staged_s - kernels_s, 0.0)
     rate = rates.zeromq if path.transport == "zeromq" else rates.gloo
     is_nccl = path.transport == "group" and deployment.has_gpu
     byte_s = 0.0 if is_nccl else 1 / (2 * rate * deployment.shards)  # charged at both ends

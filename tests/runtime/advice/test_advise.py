@@ -83,8 +83,8 @@ def test_equal_workers_on_free_links_get_ddp_without_training(advise, tmp_path):
     [
         ("stragglers=1x4", "allreduce with micro-batches", 4 + PASS_S, 5 / 4 + PASS_S),
         # The ring carries 42 GB, and begins a third into DDP's step. int4 sends an eighth,
-        # half of which follows the backward pass.
-        ("bandwidth=84Gbit/s", "allreduce(compressor=int4)", 1 / 3 + 4 + PASS_S, 1.25 + INT4_S),
+        # which the backward pass hides.
+        ("bandwidth=84Gbit/s", "allreduce(compressor=int4)", 1 / 3 + 4 + PASS_S, 1 + INT4_S),
         ("bandwidth=84GB/s", "allreduce", 1 + PASS_S, 1 + PASS_S),
         ("links=direct(bandwidth=84GB/s)", "allreduce", 1 + PASS_S, 1 + PASS_S),
     ],
