@@ -48,7 +48,6 @@ PARENT_POLL_S = 0.2  # between two checks of the parent process, where the kerne
 SHORT_TEMP_FOLDER = "/tmp"
 MAX_TEMP_FOLDER_BYTES = 56  # the whole path of a Unix socket has at most 103 bytes on macOS
 MACOS_MAX_OPEN_FILES = 10240  # OPEN_MAX; the hard limit there is "unlimited", but cannot be set
-CGROUP_ROOT = "/sys/fs/cgroup"
 OWN_CGROUPS = "/proc/self/cgroup"
 MOUNTS = "/proc/self/mountinfo"
 UNLIMITED_BYTES = 2**60  # version 1 of cgroups shows no limit as a larger number
@@ -356,7 +355,7 @@ def find_free_memory() -> int:
 
 def _list_memory_limits() -> list[MemoryLimit]:
     by_folder = {
-        folder: one for folder in _list_memory_cgroups() if (one := _read_cgroup_limit(folder))
+        folder: one for folder in _list_cgroups("memory") if (one := _read_cgroup_limit(folder))
     }
     limits = list(by_folder.values())
     if granted := _read_slurm_grant():
@@ -374,7 +373,7 @@ def count_usable_cores() -> int:
     """Return how many cores this process's affinity mask and its control groups' quotas allow."""
     has_mask = hasattr(os, "sched_getaffinity")
     cores = len(os.sched_getaffinity(0)) if has_mask else os.cpu_count() or 1
-    for folder in _list_cgroup_folders("cpu"):
+    for folder in _list_cgroups("cpu"):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):  # the other version's files, or "max"
                 text = b" ".join((folder / name).read_bytes() for name in names)
@@ -382,19 +381,6 @@ def count_usable_cores() -> int:
                 if quota > 0:
                     cores = min(cores, math.ceil(quota / period))
     return cores
-
-
-def _list_cgroup_folders(controller: str) -> list[Path]:
-    """Return the folders of this process's control group and its ancestors, in both versions."""
-    folders = []
-    with suppress(OSError):
-        for line in Path(OWN_CGROUPS).read_text(encoding="utf-8", errors="replace").splitlines():
-            _, controllers, path = line.split(":", 2)
-            if not controllers or controller in controllers.split(","):
-                root = Path(CGROUP_ROOT, controller if controllers else "")
-                group = Path(path.lstrip("/"))
-                folders += [root / one for one in (group, *group.parents)]
-    return folders
 
 
 def _read_lines(path: str | Path) -> list[str]:
@@ -405,18 +391,18 @@ def _read_lines(path: str | Path) -> list[str]:
         return []
 
 
-def _list_memory_cgroups() -> list[Path]:
-    """Return the folders of this process's memory control group and of its visible ancestors."""
+def _list_cgroups(controller: str) -> list[Path]:
+    """Return the folders of this process's control group and of its visible ancestors."""
     own = {}  # by type of file system
     for line in _read_lines(OWN_CGROUPS):
         _, controllers, path = line.split(":", 2)
-        if not controllers or "memory" in controllers.split(","):
+        if not controllers or controller in controllers.split(","):
             own["cgroup" if controllers else "cgroup2"] = Path(path)
     folders = []
     for line in _read_lines(MOUNTS):
         fields = [field.replace(r"\040", " ") for field in line.split(" ")]
         root, top, kind, options = fields[3], Path(fields[4]), fields[-3], fields[-1].split(",")
-        if kind in own and (kind == "cgroup2" or "memory" in options):
+        if kind in own and (kind == "cgroup2" or controller in options):
             # A container has only its own part of the tree mounted.
             is_inside = own[kind].is_relative_to(root) and ".." not in own[kind].parts
             inner = own[kind].relative_to(root) if is_inside else Path()

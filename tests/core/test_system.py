@@ -131,15 +131,17 @@ def test_sockets_avoid_a_long_temporary_folder(tmp_path, monkeypatch):
         ("0::/", {"cpu.max": "max 100000"}, 6),
         ("0::/", {"cpu.max": "900000 100000"}, 6),
         ("0::/job/step", {"job/cpu.max": "250000 100000", "job/step/cpu.max": "max 100000"}, 3),
-        ("2:cpu,cpuacct:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "1000"}, 6),
-        ("2:cpu:/of/host", {"cpu/cpu.cfs_quota_us": "500", "cpu/cpu.cfs_period_us": "1000"}, 1),
+        ("2:cpu,cpuacct:/", {"cpu.cfs_quota_us": "-1", "cpu.cfs_period_us": "1000"}, 6),
+        ("2:cpu:/of/host", {"cpu.cfs_quota_us": "500", "cpu.cfs_period_us": "1000"}, 1),
     ],
 )
 def test_usable_cores_respect_the_mask_and_the_quotas(tmp_path, monkeypatch, own, files, cores):
-    for name, text in {**files, "own": own}.items():
+    kind = "cgroup2 cgroup2 rw" if own.startswith("0") else "cgroup cgroup rw,cpu,cpuacct"
+    mounts = f"40 36 0:36 / {tmp_path} rw,relatime shared:9 - {kind}"
+    for name, text in {**files, "own": own, "mounts": mounts}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(6)), raising=False)
-    monkeypatch.setattr(system, "CGROUP_ROOT", str(tmp_path))
+    monkeypatch.setattr(system, "MOUNTS", str(tmp_path / "mounts"))
     monkeypatch.setattr(system, "OWN_CGROUPS", str(tmp_path / "own"))
     assert system.count_usable_cores() == cores
