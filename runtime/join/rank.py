@@ -7,8 +7,12 @@ import os
 import signal
 import sys
 import threading
+from pathlib import Path
 
 from offbeat.core import system
+from offbeat.runtime.distributed.peers.attempts import FINAL_CODE, write_line
+from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
 from offbeat.runtime.join.script import run_script
 
 _stores: list[object] = []  # exit handlers still use it
@@ -37,7 +41,15 @@ def main() -> None:
 
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
-    run_script()
+    launch = read_launch_settings()
+    assert launch is not None
+    try:
+        run_script()
+    except SystemExit as error:
+        # A thread of torch can abort the interpreter while it shuts down, which hides this code.
+        if isinstance(error.code, int) and error.code in FINAL_CODES:
+            write_line(Path(launch.scratch, FINAL_CODE), error.code)
+        raise
 
 
 if __name__ == "__main__":

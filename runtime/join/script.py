@@ -32,7 +32,7 @@ def run_script() -> None:
         runpy.run_path(script, run_name="__main__")
     except OffbeatError as error:
         sys.last_value = error  # exit handlers must not wait for other machines
-        print(f"offbeat: {error}", file=sys.stderr)
+        sys.stderr.write(f"offbeat: {error}\n")  # in one piece, since ranks share the stream
         sys.exit(error.exit_code)
     except SystemExit as error:
         if error.code:

@@ -19,7 +19,7 @@ from types import FrameType
 import psutil
 from msgspec.structs import replace
 
-from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, read_line
+from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
 
@@ -49,18 +49,19 @@ class Supervisor:
             signal.signal(number, self._on_signal)
         with tempfile.TemporaryDirectory(prefix="offbeat-") as scratch:
             self._launch = replace(self._launch, scratch=scratch)
-            return self._run_until_done(Path(scratch) / ATTEMPT)
+            return self._run_until_done(Path(scratch))
 
-    def _run_until_done(self, attempt_path: Path) -> int:
+    def _run_until_done(self, scratch: Path) -> int:
         restarts = failures = 0
         furthest = 0, -1  # the stage and the step of a finished batch
         while True:
             code = self._run_once(restarts)
             if self._is_stopping:
                 return INTERRUPTED
+            code = read_line(scratch / FINAL_CODE, int) or code
             if code in (0, INTERRUPTED, *FINAL_CODES):
                 return code
-            attempt = read_line(attempt_path, Attempt)
+            attempt = read_line(scratch / ATTEMPT, Attempt)
             why = f"signal {-code}" if code < 0 else f"exit code {code}"
             if attempt.has_ended:
                 text = "the script has ended with %s after its training, so it is not restarted"

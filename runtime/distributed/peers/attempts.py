@@ -13,6 +13,7 @@ from offbeat.core.errors import StorageError
 T = TypeVar("T")
 
 ATTEMPT = "attempt.json"
+FINAL_CODE = "final-code.json"  # the exit code of an error that no restart can help
 FATAL_CRASHES = 2  # in one batch, after which it is skipped
 
 

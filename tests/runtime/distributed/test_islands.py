@@ -1,5 +1,6 @@
 """Two ranks that hold one model by DDP or ``fully_shard`` equal one node with both batches."""
 
+import time
 from unittest.mock import patch
 
 import numpy as np
@@ -12,8 +13,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.rounds import outer_updates
 from offbeat.runtime.distributed.steppers import gradients
-from offbeat.runtime.gossip.node import buckets
+from offbeat.runtime.gossip.node import buckets, deadlines
 
 pytestmark = pytest.mark.wide
 
@@ -158,13 +160,22 @@ def send_shares(rank, method, kind):
     model = wrap(plain, kind)
     options = {"local_steps": 2} if "diloco" in method else {}
     options |= {} if kind else {"group": get_mesh().get_group("gossip")}
-    with patch.object(buckets, "BUCKET_BYTES", 1), patch.object(gradients, "BUCKET_BYTES", 1):
+    with (
+        patch.object(buckets, "BUCKET_BYTES", 1),
+        patch.object(gradients, "BUCKET_BYTES", 1),
+        # Two runs are equal only if nobody is late, and no clock decides on the local steps.
+        patch.multiple(deadlines, NOISE_S=60.0, MIN_SLACK_S=60.0),
+        patch.object(outer_updates, "MIN_SLACK_S", 60.0),
+    ):
         inner = torch.optim.SGD(model.parameters(), lr=0.05)
         optimizer = offbeat.DistributedOptimizer(model, inner, method, **options)
+        if "diloco" in method:
+            optimizer._replica.stepper.pacer.fix_counts(2, 0)
         rows = [rank] if kind else [rank // 2 * 2, rank // 2 * 2 + 1]
         for step in range(6):
             if step == 4:
                 optimizer.load_state_dict(save_and_load(optimizer.state_dict()))
+            time.sleep(0.2 * (step == 2 and rank == 0))  # as on a busy machine
             optimizer.zero_grad()
             nn.functional.mse_loss(model(inputs[rows]).mean(-1), targets[rows].mean(-1)).backward()
             optimizer.step()

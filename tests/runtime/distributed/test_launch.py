@@ -55,6 +55,7 @@ def run_command(*words):
 
 # No machine is ever late then, however busy this one is.
 PATIENT = "import offbeat.runtime.gossip.node.deadlines as d; d.FIRST_STEPS = 10**9"
+ABORTS_AT_EXIT = "import atexit; atexit.register(os.abort); "
 
 
 def test_machines_with_different_seeds_take_the_steps_of_one_large_batch(machines):
@@ -294,6 +295,7 @@ def test_only_a_machine_with_a_key_and_the_same_run_takes_part(machines, has_rel
         ({"method": "diloco(allreduce=ring)"}, 'with offbeat.join("gossip.toml"'),
         ({"sizes": {"a": 2}}, "Wrap the model in DistributedDataParallel"),
         ({"code": "optimizer.step()"}, "optimizer.batches(loader)"),
+        ({"code": ABORTS_AT_EXIT + "optimizer.step()"}, "optimizer.batches(loader)"),
         ({"code": "list(optimizer.epoch(loader, scheduler=scheduler))"}, "accumulate=..."),
         ({"code": "optimizer.run_step; optimizer.load_state_dict({})"}, "Make this call before"),
         ({"code": "sampler.num_replicas = 2"}, "offbeat.get_world_size() and offbeat"),
