@@ -116,9 +116,14 @@ class Machines:
         self.wait_until(lambda: text in self.read_log(name))
 
     def wait_for_batches(self, names, count=40):
-        """Wait for more batches than a machine takes without a round."""
-        ends = {name: len(self.read(name, "batch")) + count for name in names}
-        self.wait_until(lambda: all(len(self.read(name, "batch")) >= ends[name] for name in names))
+        """Wait for more batches than a machine takes without a round, with a timeout per 40."""
+        starts = {name: len(self.read(name, "batch")) for name in names}
+
+        def count_new():
+            return min(len(self.read(name, "batch")) - starts[name] for name in names)
+
+        for target in (*range(40, count, 40), count):
+            self.wait_until(lambda target=target: count_new() >= target)
 
     def wait_for_exit(self, names, code=0):
         self.wait_until(lambda: all(self.processes[name].poll() is not None for name in names))
