@@ -3,6 +3,7 @@
 from contextlib import closing
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 import offbeat
+from offbeat.runtime.distributed.reporting.status import StatusBoard
 
 pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the libraries' own
 N = 3
@@ -132,7 +134,11 @@ def test_fast_ranks_take_more_batches_although_each_step_logs(settings, pool, tm
 
 
 def test_a_log_at_an_evaluation_has_the_mean_of_all_batches_since_the_last(pool, tmp_path):
-    ranks = run(pool, tmp_path, logging_steps=6, eval_strategy="steps")
+    def train_with_a_slow_store(rank):
+        with patch.object(StatusBoard, "publish_soon"):  # which it would leave for later
+            return train(rank, tmp_path, logging_steps=6, eval_strategy="steps")
+
+    ranks = pool.run(train_with_a_slow_store)
     sums = [sum(one.loss for one in list_batches(ranks, at, at + 6)) for at in (0, 6, 12, 18)]
     for one in ranks:
         logged = [log["loss"] for log in one.state["log_history"] if "loss" in log]

@@ -60,6 +60,8 @@ class StoreTeam:
         rank = dist.get_rank()
         self._votes += 1
         key = f"requests/{self._votes}"
+        if requests:  # if they are granted, all ranks read the statistics up to this place
+            self._connection.board.publish()
         with groups.explaining_lost_store():
             if requests:  # without the rank, a FileStore would take two equal lines for one
                 store.append(key, json.dumps([rank, *requests]) + "\n")
