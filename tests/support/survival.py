@@ -111,7 +111,10 @@ def assert_others_go_on(method, fault, engine, folder, victims=(0,)):
         assert len(set(pids)) == 1 + (i in victims and fault in ("killed", "frozen", "hung"))
         if i not in victims:  # its last job may be unfinished
             assert 0 <= len(pids) - (result.trace[:, 1] == i).sum() <= 1
-    assert result.facts["joined"] == len(victims)
+    if len(victims) == 1:
+        assert result.facts["joined"] == 1
+    else:  # a node may miss the round during which another returns, and then copies the model again
+        assert result.facts["joined"] >= len(victims)
     assert any("node 0 is left out" in note for note in result.notes) == (fault == "nan")
     assert not any("checkpoint" in note for note in result.notes)
     states = read_checkpoint(folder / "run")["nodes"]
