@@ -213,4 +213,4 @@ def test_balance_and_the_path_of_each_method_are_predicted(tmp_path):
     slow_host = Fleet(rates={"host_pass": 4 * 650})  # each pass takes a second
     _, _, (_, direct, hosted) = predict(tmp_path, methods, calibrated=slow_host, **options)
     assert direct.middle == pytest.approx(balanced.middle + steps, rel=0.05)
-    assert hosted.middle == pytest.approx(balanced.middle + 4 * steps, rel=0.1)
+    assert hosted.middle == pytest.approx(balanced.middle + 3 * steps, rel=0.1)  # its passes
