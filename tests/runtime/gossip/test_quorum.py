@@ -285,7 +285,10 @@ class Cluster:
                 if other != node.me:
                     self.serve_link(node, other)
             node.act()
-            if set(node.rounds.modelless) == set(self.nodes):  # so the user starts it once more
+            # A node that has members is in a later view, of which this one has not heard yet.
+            is_outdated = any(one.rounds.members for one in self.nodes.values())
+            if set(node.rounds.modelless) == set(self.nodes) and not is_outdated:
+                # So the user starts it once more.
                 assert not any(one.model_position.progress for one in self.nodes.values())
                 self.counts["all lost"] += 1
                 self.kill(node.me)
