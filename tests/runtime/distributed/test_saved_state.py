@@ -11,7 +11,7 @@ from offbeat.core.errors import is_raised_by_script
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.peers import saved_state
-from offbeat.runtime.distributed.peers.attempts import CrashLog
+from offbeat.runtime.distributed.peers.attempts import ATTEMPT, CrashLog
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFolder
 from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelState
@@ -148,11 +148,11 @@ def test_restarts_count_as_failures_unless_the_run_has_advanced(tmp_path, steps,
     class Failing(Supervisor):
         def _run_once(self, count):
             restarts.append(count)
-            (tmp_path / "attempt").write_text(f'{{"step": {steps[count]}}}')
+            (tmp_path / ATTEMPT).write_text(f'{{"step": {steps[count]}}}')
             return 1
 
     launch = LaunchSettings(["a"], [""], [1], 0, "", 1)
-    assert Failing([], launch, max_restarts=2)._run_until_done(tmp_path / "attempt") == 1
+    assert Failing([], launch, max_restarts=2)._run_until_done(tmp_path) == 1
     assert len(restarts) == runs
 
 
