@@ -125,16 +125,7 @@ def launch(
             f'--{option} is for a script with DistributedOptimizer, but "{address}" is not a host '
             "file. Write: offbeat launch hosts.toml --name NAME --script train.py"
         )
-    place = address
-    if "://" not in address:
-        if is_direct(address) and not hosts:
-            raise ConfigError(
-                f'"{address}" is not a server\'s address or a host file. Write tcp://host:5555, or '
-                "pass --hosts with a gossip experiment."
-            )
-        path = Path(address).expanduser().absolute()
-        # offbeat.join reads a plain path as a gossip experiment, so a mailbox becomes a URL.
-        place = str(path) if hosts or path.is_file() else f"file://{path}"
+    place = address if "://" in address else resolve_join_path(address, has_hosts=bool(hosts))
     os.environ |= Placement(place, name, *paths).to_environment()
     _show_gpus(device, nproc_per_node)
     words = [_expand_home(word).replace(ADDRESS, place) for word in arguments or ()]
@@ -161,6 +152,35 @@ def is_host_file(address: str) -> bool:
     """Return whether ``address`` is the path of a host file, and not of an experiment."""
     path = Path(address).expanduser()
     return "://" not in address and path.is_file() and "hosts" in load_toml(path)
+
+
+def resolve_join_path(address: str, has_hosts: bool) -> str:
+    """Return what ``offbeat.join`` gets for a path: a gossip experiment's file, or a mailbox's URL.
+
+    Raises:
+        ConfigError: The address lacks its scheme, or names a TOML file that does not exist.
+    """
+    path = Path(address).expanduser().absolute()
+    if path.suffix == ".toml" and not path.exists():
+        raise ConfigError(
+            f"there is no file {path}. Give the path of the host file, or of a gossip experiment."
+        )
+    if is_direct(address) and not has_hosts:
+        raise ConfigError(
+            f'"{address}" is not a server\'s address or a host file. Write tcp://host:5555, or '
+            "pass --hosts with a gossip experiment."
+        )
+    if not has_hosts and not path.is_dir():
+        # This can work, since a script may pass its own hosts and a server may start later.
+        problem = "has no [[hosts]]" if path.exists() else "does not exist"
+        print(
+            f"offbeat: {path} {problem}, so it is passed to offbeat.join. "
+            "A script with DistributedOptimizer needs a host file in its place.",
+            file=sys.stderr,
+            flush=True,
+        )
+    # offbeat.join reads a plain path as a gossip experiment, so a mailbox becomes a URL.
+    return str(path) if has_hosts or path.is_file() else f"file://{path}"
 
 
 def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) -> LaunchSettings:

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import tomli_w
@@ -13,7 +14,7 @@ from peering import free_port
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.cli.launch import launch, select_gpus
+from offbeat.runtime.cli.launch import launch, resolve_join_path, select_gpus
 from offbeat.runtime.join.placement import Placement
 
 SHOWS = """
@@ -114,3 +115,21 @@ def test_a_missing_script_and_missing_gpus_are_refused(tmp_path):
         offbeat.ConfigError, match='needs 4 GPUs, but CUDA_VISIBLE_DEVICES is "0,1"'
     ):
         select_gpus("cuda:1", 2, "0,1")
+
+
+@pytest.mark.parametrize("options", [{}, {"hosts": Path("hosts.toml")}])
+def test_a_missing_toml_file_is_named(tmp_path, options):
+    with pytest.raises(offbeat.ConfigError, match=r"there is no file .*missing\.toml"):
+        launch(str(tmp_path / "missing.toml"), Path(__file__), name="a", **options)
+
+
+def test_a_path_that_may_be_a_mistaken_host_file_is_reported(tmp_path, capsys):
+    mistyped = tmp_path / "hosts.toml"
+    mistyped.write_text('[[host]]\nname = "a"')
+    assert resolve_join_path(str(mistyped), has_hosts=False) == str(mistyped)
+    assert f"{mistyped} has no [[hosts]]" in capsys.readouterr().err
+    assert resolve_join_path(str(tmp_path / "hosts"), has_hosts=False) == f"file://{tmp_path}/hosts"
+    assert "hosts does not exist" in capsys.readouterr().err
+    assert resolve_join_path(str(tmp_path), has_hosts=False) == f"file://{tmp_path}"
+    assert resolve_join_path(str(mistyped), has_hosts=True) == str(mistyped)
+    assert not capsys.readouterr().err
