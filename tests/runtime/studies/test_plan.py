@@ -125,9 +125,17 @@ def test_a_plan_charges_the_hosts_path_and_predicts_balance(tmp_path):
     options = {"compressors": ["identity"], "rounds": 20, "wanted": 1000}
     methods = ["allreduce", "async-allreduce"]
     direct, hosted = plan(fleet, 10**8, tmp_path, methods, balance="micro-batches", **options)
-    rates = Rates()
-    host_s = 4e8 * (2 / rates.gpu_copy + 3 / rates.host_pass + 1.5 / rates.gloo)
     assert direct.seconds == pytest.approx(1000 * 5 / 4, rel=0.04)  # with the first, slow steps
-    assert hosted.seconds == pytest.approx(1000 * (5 / 4 + host_s), rel=0.04)
+    # Of sixteen buckets, gloo sends all but the last during the backward pass.
+    last_bucket_s = 4e8 / 16 * (1.5 / Rates().gloo + 0.2 / Rates().gpu_copy)
+    assert hosted.seconds - direct.seconds == pytest.approx(1000 * last_bucket_s, rel=0.1)
+
+    # A gloo that takes three seconds is busy from the first bucket on.
+    slow_host = replace(fleet, rates=Rates(gloo=2e8))
+    (hosted,) = plan(
+        slow_host, 10**8, tmp_path / "slow", methods[1:], balance="micro-batches", **options
+    )
+    first_bucket_s = 5 / 4 * (1 / 3 + 2 / 3 / 16)
+    assert hosted.seconds == pytest.approx(1000 * (first_bucket_s + 3), rel=0.04)
     with pytest.raises(ConfigError, match="none of the methods"):
         plan(fleet, 10**8, tmp_path, ["fedavg"], balance="micro-batches")
