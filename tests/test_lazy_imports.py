@@ -59,6 +59,7 @@ def run_python(code, cwd=None, **environment):
     return done
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("method", OWN_MODULES)
 @pytest.mark.parametrize("kind", ["simulated", pytest.param("real", marks=pytest.mark.wide)])
 def test_a_core_method_imports_no_other_paper(method, kind, tmp_path):

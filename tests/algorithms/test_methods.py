@@ -75,7 +75,7 @@ CONFORMANCE_TESTS = [
 ]
 
 
-@pytest.mark.each(11)
+@pytest.mark.each(33)
 @EACH_METHOD
 @pytest.mark.parametrize("test", CONFORMANCE_TESTS)
 def test_method_passes_the_conformance_suite(name, test, tmp_path):

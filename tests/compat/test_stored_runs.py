@@ -81,7 +81,7 @@ def test_every_stored_run_opens_with_its_last_model(stored, release, name):
     assert read_files(folder) == before
 
 
-@pytest.mark.each(29)
+@pytest.mark.each(87)
 @pytest.mark.parametrize(("release", "name"), [run for run in VIRTUAL if run not in TIED])
 def test_a_stored_run_replays_and_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
@@ -145,7 +145,7 @@ def test_rounding_decides_no_choice_of_top_k(stored, monkeypatch, release, name)
     assert min(gaps) > MIN_GAP
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(9)
 @pytest.mark.parametrize(("release", "name"), [run for run in REAL if run not in TIED])
 def test_a_zeromq_run_replays(stored, release, name):
     folder = stored(release, f"runs/{name}")

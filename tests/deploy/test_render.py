@@ -301,6 +301,7 @@ def test_compose_services_secrets_and_configs_match(shape, device, tmp_path):
     assert f"AS {build['target']}\n" in dockerfile
 
 
+@pytest.mark.each(2)
 @each_shape
 def test_all_files_that_an_experiment_reads_are_shipped(shape, tmp_path, monkeypatch):
     """Relative paths, a path in a nested component, and a glob: each node finds its copy."""
@@ -385,6 +386,7 @@ def test_the_dockerfile_has_cpu_and_cuda_stages(tmp_path):
     assert [base for base, _ in stages][2:] == ["cpu", "cuda"]
 
 
+@pytest.mark.each(3)
 @each_recipe
 def test_experiments_and_host_files_are_read_back(recipe, shape, tmp_path):
     out = deploying.deploy(tmp_path, recipe, shape)

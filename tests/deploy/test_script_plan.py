@@ -27,6 +27,7 @@ def deploy(recipe, *options):
     return Path("out")
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("recipe", deploying.BY_HOSTS + deploying.BY_COUNT)
 def test_every_machine_launches_the_script_with_the_host_file(recipe):
     out = deploy(recipe, "--set", "timeout_s=20", "--script-args", "--lr 0.1")

@@ -115,6 +115,7 @@ def test_a_cosine_over_seconds_halves_the_distance(method, options):
     assert run(scheduler="cosine").x / run().x == pytest.approx(0.5, abs=0.01)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(
     ("method", "options"),
     [

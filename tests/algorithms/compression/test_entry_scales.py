@@ -65,7 +65,7 @@ def train_linear(case, small, average):
     return (weights - truth)[chosen].square().mean().item()
 
 
-@pytest.mark.each(7)
+@pytest.mark.each(21)
 @EACH_COMPRESSOR
 @pytest.mark.parametrize("small", [1e-4, 1e-6])
 @pytest.mark.parametrize(

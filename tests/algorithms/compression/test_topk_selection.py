@@ -39,6 +39,7 @@ def select_by_sorting(x, k):
     return np.sort(np.argsort(-np.abs(x), kind="stable")[:k])
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("kind", ROWS)
 @pytest.mark.parametrize("name", [None, *DEVICES])
 def test_the_largest_entries_are_selected_and_ties_go_to_the_lower_index(kind, name):

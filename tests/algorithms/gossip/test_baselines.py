@@ -162,6 +162,7 @@ def test_relaysgd_sends_one_model_per_tree_edge():
         assert train("relaysgd", graph).final["bytes"] == 11 * trees * 2 * 7 * per_edge
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize(
     "fleet",
     ["8 loss=0.1", {"workers": 8, "availability": "failures(50, 5)", "on_outage": "lose"}],

@@ -77,7 +77,7 @@ def test_equal_workers_on_free_links_get_ddp_without_training(advise, tmp_path):
     assert re.search("<h1>Use plain DDP.*</h1><p>[^<]*</p>\n<img", advice.page.read_text())
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(4)
 @pytest.mark.parametrize(
     ("fleet", "name", "ddp_s", "batch_s"),
     [

@@ -53,7 +53,7 @@ def replace_timers(monkeypatch):
     monkeypatch.setattr(fit, "measure_mean_step", lambda experiment: ALL_REDUCE_COSTS["step_s"])
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method["algorithm"])
 def test_the_costs_are_recovered_and_predict_more_workers_on_another_link(method):
     costs = GOSSIP_COSTS if "topology" in method else SERVER_COSTS

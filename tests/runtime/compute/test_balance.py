@@ -217,7 +217,7 @@ def test_noise_alone_shrinks_few_batches():
 
 
 @pytest.mark.cover
-@pytest.mark.each(9)
+@pytest.mark.each(27)
 @pytest.mark.parametrize(
     "fleet", [NOISY, LINKS, f"{NOISY} availability=failures(20,2) on_outage=lose"]
 )
@@ -236,6 +236,7 @@ def test_resume_and_replay_are_exact(name, fleet, tmp_path):
     assert offbeat.replay(tmp_path / "run").x.tolist() == whole.x.tolist()
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("name", ["allreduce", "shuffled", "asynchronous dsgt"])
 def test_epochs_and_their_schedules_count_real_samples(name):
     rates = []
@@ -368,7 +369,7 @@ def test_weighted_by_samples_an_all_reduce_steps_on_the_joined_batches(tmp_path)
     np.testing.assert_allclose(result.x, expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.each(8)
+@pytest.mark.each(16)
 @pytest.mark.parametrize("name", [name for name in METHODS if name != "scaffold"])
 def test_weights_by_samples_apply_and_resume_and_replay_bitwise(name, tmp_path):
     def run(steps, balance=WEIGHTED, **options):

@@ -80,7 +80,7 @@ def train_with_counts(rank, method, steps, save_after):
     return flatten(loop.model), loop.optimizer.bytes_sent
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_given_step_counts_equal_a_plain_loop(variant, pool):
     method, options, tolerance = VARIANTS[variant]

@@ -170,7 +170,7 @@ def follow_moving_straggler(rank, workers):
 
 
 @pytest.mark.each(2)
-@pytest.mark.parametrize("workers", [2, 0])
+@pytest.mark.parametrize("workers", [0, 2])
 def test_with_a_moving_straggler_and_a_resume_in_mid_epoch_the_model_is_ddps(workers, pool):
     by_step = np.transpose(pool.run(follow_moving_straggler, workers)).tolist()
     assert {sum(counts) for counts in by_step} == {N * K}

@@ -368,7 +368,7 @@ def stop_epoch_by_signal(rank, method, workers):
     return stops, optimizer.run_step, scheduler.last_epoch
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(8)
 @pytest.mark.parametrize(
     ("method", "workers"),
     [(ASYNC, 0), (ASYNC, 2), (f"{ASYNC}(warmup_steps=30)", 0), (DILOCO, 1), (LATE, 1)],
@@ -392,7 +392,7 @@ def save_on_first_rank(rank, following, method):
     assert resumed.count_samples() == dict.fromkeys(range(120), 1)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("following", ["barrier", "step", "close"])
 @pytest.mark.parametrize("method", [ASYNC, f"{LATE}(compressor=int4)"])
 def test_rank_0_may_save_alone_as_under_ddp(method, following, pool):

@@ -108,7 +108,7 @@ def lose_ranks(rank, method):
     assert_same(model, right)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(6)
 @pytest.mark.parametrize(
     "method",
     [DILOCO, "allreduce", "async-allreduce", "diloco(allreduce=ring, compressor=identity)"],

@@ -131,6 +131,7 @@ def compare_fragments(rank, weights):
     assert weights or optimizer.bytes_sent == 3 * 2 * (N - 1) / N * expected.nbytes
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("weights", [None, "steps", "equal"])
 def test_fragments_equal_a_plain_loop(weights, pool):
     pool.run(compare_fragments, weights)

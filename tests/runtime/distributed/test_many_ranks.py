@@ -8,13 +8,15 @@ from offbeat.runtime.distributed.comm.exchange_tracker import LOSS, ROUND
 CASES = [(1, 0), (23, 1), *(pytest.param(2 + 3 * k, k, marks=pytest.mark.wide) for k in range(15))]
 
 
-@pytest.mark.parametrize("count", [64, pytest.param(1024, marks=pytest.mark.wide)])
+@pytest.mark.wide
+@pytest.mark.parametrize("count", [64, 1024])
 def test_a_ranks_load_on_the_store_does_not_grow_with_the_ranks(count):
     (_, few), (_, many) = (run_ranks(n, wait_for_late_rank) for n in (16, count))
     for name in ("requests", "bytes"):
         assert many[name] / count <= 1.1 * few[name] / 16
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("blocks", [True, False])
 @pytest.mark.parametrize(("count", "seed"), CASES)
 def test_all_leave_a_meeting_with_the_exchanges_of_the_furthest(count, seed, blocks):

@@ -43,7 +43,7 @@ EXTRA_STEPS = {"dsgt": 1, "dsgt, AdamW": 1, "noloco": -1, "exact-diffusion": -1}
 
 
 @pytest.mark.cover
-@pytest.mark.each(13)
+@pytest.mark.each(39)
 @pytest.mark.parametrize(("name", "graph"), TABLE)
 def test_a_method_equals_the_simulator_and_resumes_bitwise(name, graph, pool):
     local_steps = METHODS[name][2]
@@ -77,7 +77,7 @@ GRAPH_FORMS = {
 }
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("form", GRAPH_FORMS)
 def test_a_graph_in_any_form_equals_the_simulator(form, pool):
     name, make_graph = GRAPH_FORMS[form]

@@ -86,7 +86,7 @@ def count_reads(rank, name):
         return device.synchronizations / 3, device.stream_waits + device.device_waits
 
 
-@pytest.mark.each(13)
+@pytest.mark.each(39)
 @pytest.mark.parametrize("name", READS)
 def test_a_round_reads_from_the_device_only_what_the_host_must_know(name, pool):
     for reads, waits in pool.run(count_reads, name):

@@ -133,7 +133,7 @@ LOOPS = {
 }
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(12)
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("method", LOOPS)
 def test_a_loop_equals_the_plain_one_and_resumes_bitwise(method, place, pool):

@@ -164,6 +164,7 @@ def check_gradients(simulation, connect):
     assert steps > 30, "the fast replicas have waited for the slowest"
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize("connect", [connect_by_store, connect_by_peers])
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_all_replicas_get_the_same_means_which_have_each_gradient_once(seeds, connect):
@@ -299,6 +300,7 @@ def test_every_local_step_is_in_one_update_also_if_rounds_pass_a_script_by(seeds
     assert followed > len(seeds)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("slow_s", [1, 3, 30])
 def test_rounds_keep_their_length_and_pass_only_a_late_script_by(slow_s):
     def find_step_s(index, step):

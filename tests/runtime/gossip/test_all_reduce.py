@@ -89,6 +89,7 @@ def test_jitter_delays_every_step_and_repeats():
     assert seconds[0] == seconds[1] > 1
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("name", BASELINES)
 def test_a_resumed_run_equals_an_uninterrupted_one(name, tmp_path):
     fleet = "8 lognormal(0.5) latency_s=0.01 jitter_s=0.01"

@@ -59,7 +59,7 @@ def test_with_nobody_late_it_is_allreduce(options):
     np.testing.assert_allclose(late.column("time_s"), waiting.column("time_s"))
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(4)
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_it_equals_a_plain_loop_and_resumes_and_replays_bitwise(variant, tmp_path):
     whole = train_variant(variant, UNEVEN, 30)
@@ -72,6 +72,7 @@ def test_it_equals_a_plain_loop_and_resumes_and_replays_bitwise(variant, tmp_pat
     np.testing.assert_array_equal(resumed.trace, whole.trace)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("compressor", ["bf16", "int8", "int4"])
 def test_a_compressed_run_saves_bytes_and_resumes_bitwise(compressor, tmp_path):
     method = f"async-allreduce(lr=0.01, compressor={compressor})"
@@ -84,6 +85,7 @@ def test_a_compressed_run_saves_bytes_and_resumes_bitwise(compressor, tmp_path):
     np.testing.assert_array_equal(resumed.x, whole.x)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("stop", [{"gradients": 400}, {"steps": 100}, {"seconds": 200}])
 def test_a_cosine_ends_with_the_run_and_is_replayed(stop, tmp_path, monkeypatch):
     rates = []
@@ -123,6 +125,7 @@ def test_it_follows_a_straggler_that_moves():
     assert (recovered[:, 3] == recovered[:, 4]).all()
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("latency_s", [0, 0.03, 0.2])
 def test_a_stall_costs_the_others_under_two_steps(latency_s, overlap):

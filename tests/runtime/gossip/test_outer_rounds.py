@@ -34,7 +34,7 @@ def train(method="async-diloco", fleet=8, task="quadratic(20, noise=0.1)", round
     return offbeat.run(task, method, fleet, **options)
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_it_equals_a_plain_loop_and_resumes_and_replays_bitwise(variant, tmp_path):
     method = VARIANTS[variant][0]

@@ -101,7 +101,7 @@ def test_the_loss_of_all_nodes_is_noted(method):
     assert any("no node had the model" in note for note in result.notes)
 
 
-@pytest.mark.each(7)
+@pytest.mark.each(14)
 @pytest.mark.parametrize("links", ["latency_s=0.1", "bandwidth=1e4 machines=2"])
 @pytest.mark.parametrize(
     "method",

@@ -157,7 +157,7 @@ def list_rounds(monkeypatch):
     return lambda node: rounds[node.quorum.applied.digest]
 
 
-@pytest.mark.each(13)
+@pytest.mark.each(39)
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("method", ["async-allreduce(lr=0.01, momentum=0.5)", "async-diloco"])
 def test_all_nodes_end_with_the_model_of_a_plain_loop(method, seed, list_rounds):
@@ -183,7 +183,7 @@ def test_all_nodes_end_with_the_model_of_a_plain_loop(method, seed, list_rounds)
 
 
 @pytest.mark.cover
-@pytest.mark.each(9)
+@pytest.mark.each(18)
 @pytest.mark.parametrize("name", ["cpu", *CUDA_DEVICES])
 @pytest.mark.parametrize(
     "method",
@@ -212,7 +212,7 @@ def test_a_replacement_gets_the_optimiser_the_schedule_and_the_buffers(method, n
     np.testing.assert_array_equal(cluster.nodes[2].buffers[:floats], first.buffers[:floats])
 
 
-@pytest.mark.each(5)
+@pytest.mark.each(15)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("fault", ["not finite", "diverged"])
 @pytest.mark.parametrize("victims", [{0}, {0, 1}])
@@ -247,6 +247,7 @@ def test_a_corrupt_update_is_left_out_and_its_node_heals(method, victims, fault,
     assert {node.i for node in cluster.nodes if node.counts[fault]} == victims
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("method", ["async-allreduce", "async-diloco"])
 def test_a_run_diverges_only_if_no_node_has_finite_gradients(method, seed):

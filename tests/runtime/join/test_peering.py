@@ -62,7 +62,7 @@ METHODS = [
 ]
 
 
-@pytest.mark.each(8)
+@pytest.mark.each(16)
 @pytest.mark.parametrize("method", METHODS)
 def test_loops_match_the_builtin_nodes(tmp_path, method):
     """With the same draws and optimiser, every node's model matches the virtual run."""

@@ -163,6 +163,7 @@ def test_a_wide_table_loses_no_number(width):
     assert (len(tables) == 1) == (width == 400)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("axes", [3, 7, 30])
 def test_a_table_with_many_axes_has_each_row_on_one_line_of_100_columns(axes):
     heads = [

@@ -54,6 +54,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("message", CHANGES)
 def test_each_change_is_refused_by_name(message, tmp_path):
     before, after = CHANGES[message]

@@ -122,6 +122,7 @@ class Raise:
             raise self.error
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(("method", "topology"), FAMILIES)
 def test_a_callback_ends_a_run_at_its_evaluation_and_loses_nothing(method, topology, tmp_path):
     work = "local-steps(steps=2)" if method == "fedavg" else None

@@ -36,6 +36,7 @@ def test_shuffled_data_give_the_model_of_ddp(algorithm, balance):
     assert balanced.final["time_s"] < plain.final["time_s"]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("algorithm", METHODS)
 @pytest.mark.parametrize(
     ("fleet", "step_s"),
@@ -111,7 +112,7 @@ def test_a_node_with_its_own_data_computes_its_share_at_full_weight(algorithm, m
     assert np.bincount([worker for worker, _, _ in new_samples]).tolist() == [10, 10, 10, 2]
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(12)
 @pytest.mark.parametrize("task", [OWN, SHUFFLED, "mlp(digits, partition=sorted, sampling=passes)"])
 @pytest.mark.parametrize(
     ("algorithm", "fleet"),

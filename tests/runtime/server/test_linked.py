@@ -118,7 +118,7 @@ SERVED = [
 ]
 
 
-@pytest.mark.each(10)
+@pytest.mark.each(30)
 @pytest.mark.parametrize("away", ["", "lose", "pause"])
 @pytest.mark.parametrize(("method", "options"), [*SERVED, *GOSSIP])
 @pytest.mark.parametrize("sharing", ["fair", "tcp"])

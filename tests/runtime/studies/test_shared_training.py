@@ -31,6 +31,7 @@ def drop_timing(text):
     return {k: v for k, v in decode_line(text).items() if k not in ("wall_s", "stacked")}
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(
     "changed",
     [

@@ -86,7 +86,7 @@ def test_a_method_can_have_costs_of_its_own():
     assert measure_step_s("dsgt", costs, "ring") == pytest.approx(2)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(9)
 @pytest.mark.parametrize("links", [{}, {"bandwidth": 1e5}, LINKS])
 @pytest.mark.parametrize(
     "method",

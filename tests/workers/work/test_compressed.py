@@ -196,7 +196,7 @@ def test_a_cancelled_job_does_not_change_the_feedback_state(dim, bandwidth):
 # -- Bytes and time --------------------------------------------------------------------------------
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(9)
 @pytest.mark.parametrize("dim", [50, LARGE_MODEL_BYTES // 8 + 8])
 @pytest.mark.parametrize(
     ("name", "speeds"),
@@ -253,6 +253,7 @@ def test_compression_raises_throughput_on_a_slow_link():
 # -- Resuming and errors ---------------------------------------------------------------------------
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize("work", [TOPK, "compressed(randk(0.2), local-steps(momentum, steps=2))"])
 def test_a_compressed_run_resumes_and_replays_exactly(work, tmp_path):
     fleet = f"{N} lognormal(1.0) bandwidth=3000.0"

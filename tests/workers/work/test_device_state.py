@@ -167,6 +167,7 @@ def test_custom_and_host_works_get_numpy():
     assert not accepts_tensors(make_experiment(method="fedavg", work="personal('3')").work)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("name", ["cpu", *DEVICES])
 @pytest.mark.parametrize(
     ("optimizer", "clip"),

@@ -286,7 +286,7 @@ def run_method(name, l2=0.01, **options):
     return offbeat.run(task, name, fleet, stop={"steps": 6}, **options)
 
 
-@pytest.mark.each(10)
+@pytest.mark.each(30)
 @pytest.mark.parametrize("name", sorted(set(ALGORITHMS) - NEEDS_MORE - {"qsr"}))
 def test_every_method_takes_weight_decay_and_a_schedule(name):
     """Weight decay is the gradient of the task's own L2 penalty, which has no factor 1/2."""

@@ -107,7 +107,7 @@ SETTINGS += [
 ]
 
 
-@pytest.mark.each(5)
+@pytest.mark.each(15)
 @pytest.mark.parametrize(("method", "options"), SETTINGS)
 def test_an_unused_head_keeps_its_weights_and_the_run_resumes(method, options, tmp_path):
     whole = run(method, **options)
@@ -133,6 +133,7 @@ def test_real_processes_equal_the_simulator(engine, method, options):
     assert_close(result.x, run(method, task, fleet=2, **options).x)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("name", CUDA_DEVICES)
 @pytest.mark.parametrize(
     ("method", "options", "reads"),

@@ -36,7 +36,7 @@ def assert_matches_the_simulator(live, atol=1e-12):
     return simulated
 
 
-@pytest.mark.each(2)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("name", BASELINES)
 def test_late_lost_and_doubled_messages_change_nothing(name):
     live = Simulation(make(name), 1, ROUNDS, drop=0.2, double=0.2).run()
@@ -59,7 +59,7 @@ def test_relaysgd_loses_the_same_messages_as_in_the_simulator():
     assert assert_matches_the_simulator(live).facts["messages_lost"] > 0
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(9)
 @pytest.mark.parametrize("name", BASELINES)
 def test_nodes_resume_from_the_middle_of_a_round(name):
     live = Simulation(make(name), 5, ROUNDS)

@@ -21,7 +21,7 @@ CASES |= {name: (ALGORITHMS.parse(spec), graph) for name, (spec, graph) in BASEL
 MODES = [(name, mode) for name in CASES for mode in ("synchronous", "asynchronous")]
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(9)
 @pytest.mark.parametrize(
     ("name", "mode"), [(name, mode) for name, mode in MODES if getattr(CASES[name][0], mode)]
 )

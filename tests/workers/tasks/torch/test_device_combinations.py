@@ -133,7 +133,7 @@ def assert_same_on_device(name, make, **settings):
         np.testing.assert_allclose(found[key], value, rtol=1e-4, atol=1e-6, err_msg=key)
 
 
-@pytest.mark.each(9)
+@pytest.mark.each(27)
 @EACH_DEVICE
 @pytest.mark.parametrize("task", TASKS)
 def test_each_part_of_a_task_moves_to_the_device(name, task):
@@ -141,7 +141,7 @@ def test_each_part_of_a_task_moves_to_the_device(name, task):
 
 
 @pytest.mark.cover("work wrapper", "work name")
-@pytest.mark.each(37)
+@pytest.mark.each(111)
 @EACH_DEVICE
 @pytest.mark.parametrize("wrapper", [*WRAPPERS, "gossip"])
 @pytest.mark.parametrize("work", WORKS)
@@ -171,7 +171,7 @@ class CountingSGD(torch.optim.SGD):
             parameter -= 0.1 * parameter.grad / self.state[parameter]["count"]
 
 
-@pytest.mark.each(15)
+@pytest.mark.each(30)
 @EACH_DEVICE
 @pytest.mark.parametrize("work", ["local-steps(steps=2)", "compressed(bf16, local-steps(steps=2))"])
 @pytest.mark.parametrize("optimizer", ["AdamW(lr=0.01)", "NAdam", "Adafactor", CountingSGD])

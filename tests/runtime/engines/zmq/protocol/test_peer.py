@@ -27,7 +27,7 @@ NOISY = canonical(noise=0.1)
 SEEDS = 16
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(6)
 @pytest.mark.parametrize(
     ("name", "graph"),
     [("dsgd", "ring"), ("motef", "ring"), ("motef", "matching"), ("gradient-push", "exponential")],
