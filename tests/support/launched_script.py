@@ -98,6 +98,7 @@ def main(folder, name, options):
             optimizer.zero_grad()
             loss = (model(inputs.to(device)) - targets.to(device)).square().mean()
             (loss * float("nan") if is_ordered("nan") else loss).backward()
+            report("step", number=int(indices[0]) // BATCH)
             optimizer.step()
             optimizer.record(loss=loss)
             rate = optimizer.param_groups[0]["lr"]
