@@ -376,8 +376,8 @@ def test_a_busy_worker_learns_later_that_the_run_is_over(tmp_path, stack):
         assert all(worker.poll() is None for worker in workers)
         time.sleep(0.05)
     done(site.serve("--set", "stop.seconds=8", "--set", "fleet=1 real"))
-    for worker in workers:  # one finishes its job, however slow the machine is
-        done(worker, limit_s=5 * LIMIT_S)
+    for worker in workers:  # the job must end in the minute for which the server waits
+        done(worker)
     rows = [json.loads(line) for line in (site.out / "trace.jsonl").read_text().splitlines()]
     # Only headers: no job was completed.
     assert len([row for row in rows if isinstance(row, list)]) == 1
