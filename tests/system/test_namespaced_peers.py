@@ -167,7 +167,7 @@ def test_a_second_process_of_a_node_on_another_host_is_refused(tmp_path):
         second = ring.start_peer(0, 2, "again", "--bind", f"tcp://*:{PORT + 1}")
         assert second.wait(LIMIT_S) == 4
         assert "another process is connected as n0" in (tmp_path / "again.log").read_text()
-        assert ring.join() == [0] * 4
+        assert ring.join(limit_s=0.2 * steps) == [0] * 4  # a busy machine takes 0.08 s a round
         assert not [row for i in range(4) for row in ring.events(i, "down")]
         sound(ring, steps)
 
