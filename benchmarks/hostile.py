@@ -26,9 +26,9 @@ from zmq_engine import forked, port, reap
 
 import offbeat
 from offbeat.runtime.engines.zmq import worker
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.wire import pack, split_message
+from offbeat.runtime.network.transport import keys
 
 JOB_S = 0.01
 BUSY_S = 0.2  # duration of an evaluation

@@ -37,12 +37,12 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.compute.backend import ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq import worker
-from offbeat.runtime.engines.zmq.protocol.messages import kinds
-from offbeat.runtime.engines.zmq.routes.relay import RELAY, Relay
 from offbeat.runtime.engines.zmq.server import ZmqBackend
-from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.network.protocol.messages import kinds
+from offbeat.runtime.network.routes.relay import RELAY, Relay
+from offbeat.runtime.network.transport import keys
 
 RATE, DELAY_S, QUEUE_S = 125e6, 0.05, 0.1  # bytes per second, one-way delay, queue limit
 SERVER, WORKER = "10.98.0.1", "10.98.0.2"

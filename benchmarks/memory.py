@@ -141,8 +141,9 @@ def run_peer(setup: Setup, file: Path, hosts: dict[str, str], me: int) -> dict[s
     import torch  # noqa: F401
 
     from offbeat.runtime.engines.zmq.peer import PeerProcess
-    from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
+    from offbeat.runtime.engines.zmq.peer_config import make_standalone
     from offbeat.runtime.experiment.loading import read
+    from offbeat.runtime.network.peer_sockets import PeerAddress
 
     def train() -> None:
         experiment = make_standalone(read(file)[0])

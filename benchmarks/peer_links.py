@@ -22,10 +22,10 @@ import zmq
 from common import arguments, finish, where
 
 from offbeat.core.system import retain_memory_of_threads
-from offbeat.runtime.engines.zmq.links import LinkEvent, PeerLinks
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.network.links import LinkEvent, PeerLinks
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.transport import keys
 
 SIZES = np.linspace(500_000, 5_000_000, 12).astype(int).tolist()
 MIB = 2**20

@@ -19,7 +19,7 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from offbeat.core.system import retain_freed_memory
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.transport import keys
 
 INSIDE = "OFFBEAT_RACE_NAMESPACE"  # an environment variable
 SUBNET = "192.0.2"

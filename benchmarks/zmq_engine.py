@@ -32,11 +32,11 @@ from offbeat.runtime.compute.backend import ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq import worker
-from offbeat.runtime.engines.zmq.protocol.messages import kinds
 from offbeat.runtime.engines.zmq.server import ZmqBackend
-from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.network.protocol.messages import kinds
+from offbeat.runtime.network.transport import keys
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work.contract import gradient
 

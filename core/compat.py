@@ -157,36 +157,36 @@ MOVED_MODULES = {
     "runtime.on_zeromq.gossip": "runtime.engines.zmq.gossip",
     "runtime.on_zeromq.local": "runtime.engines.zmq.local",
     "runtime.on_zeromq.peer": "runtime.engines.zmq.peer",
-    "runtime.on_zeromq.peer_sockets": "runtime.engines.zmq.peer_sockets",
+    "runtime.on_zeromq.peer_sockets": "runtime.network.peer_sockets",
     "runtime.on_zeromq.policies": "runtime.engines.zmq.policies",
     "runtime.on_zeromq.server": "runtime.engines.zmq.server",
     "runtime.on_zeromq.worker": "runtime.engines.zmq.worker",
-    "runtime.protocol.channel": "runtime.engines.zmq.protocol.channel",
-    "runtime.protocol.messages": "runtime.engines.zmq.protocol.messages",
-    "runtime.protocol.peer": "runtime.engines.zmq.protocol.peer",
-    "runtime.protocol.roster": "runtime.engines.zmq.protocol.membership",
-    "runtime.protocol.server": "runtime.engines.zmq.protocol.server",
-    "runtime.protocol.slot": "runtime.engines.zmq.protocol.slot",
-    "runtime.protocol.wire": "runtime.engines.zmq.protocol.wire",
-    "runtime.protocol.worker": "runtime.engines.zmq.protocol.worker",
+    "runtime.protocol.channel": "runtime.network.protocol.channel",
+    "runtime.protocol.messages": "runtime.network.protocol.messages",
+    "runtime.protocol.peer": "runtime.network.protocol.peer",
+    "runtime.protocol.roster": "runtime.network.protocol.membership",
+    "runtime.protocol.server": "runtime.network.protocol.server",
+    "runtime.protocol.slot": "runtime.network.protocol.slot",
+    "runtime.protocol.wire": "runtime.network.protocol.wire",
+    "runtime.protocol.worker": "runtime.network.protocol.worker",
     "runtime.run.callbacks": "runtime.api.callbacks",
     "runtime.run.claim": "runtime.run.lock",
     "runtime.run.loop_model": "runtime.compute.loop_model",
     "runtime.server.blocks": "runtime.server.vectorized.blocks",
     "runtime.server.ledger": "runtime.server.scheduler",
     "runtime.server.timeline": "runtime.server.vectorized.timeline",
-    "runtime.transport.guard": "runtime.engines.zmq.transport.limiter",
-    "runtime.transport.keys": "runtime.engines.zmq.transport.keys",
-    "runtime.transport.listener": "runtime.engines.zmq.transport.listener",
+    "runtime.transport.guard": "runtime.network.transport.limiter",
+    "runtime.transport.keys": "runtime.network.transport.keys",
+    "runtime.transport.listener": "runtime.network.transport.listener",
     "runtime.transport.metrics": "runtime.run.prometheus",
-    "runtime.transport.nursery": "runtime.engines.zmq.transport.launcher",
-    "runtime.transport.sockets": "runtime.engines.zmq.transport.sockets",
-    "runtime.ways.find": "runtime.engines.zmq.routes.resolve",
-    "runtime.ways.letters": "runtime.engines.zmq.routes.mailbox_store",
-    "runtime.ways.mailbox": "runtime.engines.zmq.routes.mailbox",
-    "runtime.ways.plain": "runtime.engines.zmq.routes.direct",
-    "runtime.ways.relay": "runtime.engines.zmq.routes.relay",
-    "runtime.ways.tunnel": "runtime.engines.zmq.routes.tunnel",
+    "runtime.transport.nursery": "runtime.engines.zmq.launcher",
+    "runtime.transport.sockets": "runtime.network.transport.sockets",
+    "runtime.ways.find": "runtime.network.routes.resolve",
+    "runtime.ways.letters": "runtime.network.routes.mailbox_store",
+    "runtime.ways.mailbox": "runtime.network.routes.mailbox",
+    "runtime.ways.plain": "runtime.network.routes.direct",
+    "runtime.ways.relay": "runtime.network.routes.relay",
+    "runtime.ways.tunnel": "runtime.network.routes.tunnel",
     "workers.adaptive": "workers.work.adaptive",
     "workers.attacking": "workers.work.attacking",
     "workers.availability": "workers.fleet.availability",
@@ -247,23 +247,23 @@ PRIVATE_MODULES = {
     "metrics": "runtime.experiment.metrics",
     "net.alike": "runtime.engines.zmq.peer_config",
     "net.cli": "runtime.cli.network",
-    "net.guard": "runtime.engines.zmq.transport.limiter",
-    "net.hub": "runtime.engines.zmq.protocol.server",
-    "net.jobs": "runtime.engines.zmq.protocol.membership",
-    "net.keys": "runtime.engines.zmq.transport.keys",
-    "net.link": "runtime.engines.zmq.protocol.channel",
+    "net.guard": "runtime.network.transport.limiter",
+    "net.hub": "runtime.network.protocol.server",
+    "net.jobs": "runtime.network.protocol.membership",
+    "net.keys": "runtime.network.transport.keys",
+    "net.link": "runtime.network.protocol.channel",
     "net.local": "runtime.engines.zmq.local",
-    "net.mesh": "runtime.engines.zmq.protocol.peer",
-    "net.messages": "runtime.engines.zmq.protocol.messages",
+    "net.mesh": "runtime.network.protocol.peer",
+    "net.messages": "runtime.network.protocol.messages",
     "net.metrics": "runtime.run.prometheus",
     "net.peer": "runtime.engines.zmq.peer",
     "net.peers": "runtime.engines.zmq.gossip",
-    "net.seat": "runtime.engines.zmq.protocol.slot",
+    "net.seat": "runtime.network.protocol.slot",
     "net.server": "runtime.engines.zmq.server",
     "net.shapes": "core.shapes",
-    "net.sockets": "runtime.engines.zmq.transport.sockets",
-    "net.spoke": "runtime.engines.zmq.protocol.worker",
-    "net.wire": "runtime.engines.zmq.protocol.wire",
+    "net.sockets": "runtime.network.transport.sockets",
+    "net.spoke": "runtime.network.protocol.worker",
+    "net.wire": "runtime.network.protocol.wire",
     "net.worker": "runtime.engines.zmq.worker",
     "network": "runtime.gossip.node.network",
     "node": "runtime.gossip.node.node",
@@ -397,102 +397,76 @@ PRIVATE_NAMES = {
     "runtime.engines.zmq.gossip:planned": "runtime.engines.zmq.gossip:plan_peer",
     "runtime.engines.zmq.peer:lines": "runtime.engines.zmq.peer_config:describe_settings",
     "runtime.engines.zmq.peer_config:Seat": "runtime.engines.zmq.peer_config:PeerAddress",
-    "runtime.engines.zmq.protocol.channel:Link": (
-        "runtime.engines.zmq.protocol.channel:ReliableChannel"
+    "runtime.network.protocol.channel:Link": ("runtime.network.protocol.channel:ReliableChannel"),
+    "runtime.network.protocol.channel:MOST_QUEUED": ("runtime.network.protocol.channel:MAX_QUEUED"),
+    "runtime.network.protocol.membership:Jobs": ("runtime.network.protocol.membership:JobTable"),
+    "runtime.network.protocol.membership:MOST_NONCES": (
+        "runtime.network.protocol.membership:MAX_NONCES"
     ),
-    "runtime.engines.zmq.protocol.channel:MOST_QUEUED": (
-        "runtime.engines.zmq.protocol.channel:MAX_QUEUED"
+    "runtime.network.protocol.membership:MOST_OFFENCES": (
+        "runtime.network.protocol.membership:MAX_OFFENCES"
     ),
-    "runtime.engines.zmq.protocol.membership:Jobs": (
-        "runtime.engines.zmq.protocol.membership:JobTable"
+    "runtime.network.protocol.membership:MOST_RESTARTS": (
+        "runtime.network.protocol.membership:MAX_RESTARTS"
     ),
-    "runtime.engines.zmq.protocol.membership:MOST_NONCES": (
-        "runtime.engines.zmq.protocol.membership:MAX_NONCES"
+    "runtime.network.protocol.membership:MOST_STRIKES": (
+        "runtime.network.protocol.membership:MAX_STRIKES"
     ),
-    "runtime.engines.zmq.protocol.membership:MOST_OFFENCES": (
-        "runtime.engines.zmq.protocol.membership:MAX_OFFENCES"
+    "runtime.network.protocol.membership:NotNow": (
+        "runtime.network.protocol.membership:RetryLater"
     ),
-    "runtime.engines.zmq.protocol.membership:MOST_RESTARTS": (
-        "runtime.engines.zmq.protocol.membership:MAX_RESTARTS"
+    "runtime.network.protocol.membership:Roster": (
+        "runtime.network.protocol.membership:MembershipTable"
     ),
-    "runtime.engines.zmq.protocol.membership:MOST_STRIKES": (
-        "runtime.engines.zmq.protocol.membership:MAX_STRIKES"
+    "runtime.network.protocol.membership:WAIT_MOST_S": (
+        "runtime.network.protocol.membership:MAX_WAIT_S"
     ),
-    "runtime.engines.zmq.protocol.membership:NotNow": (
-        "runtime.engines.zmq.protocol.membership:RetryLater"
+    "runtime.network.protocol.messages:Again": ("runtime.network.protocol.messages:RejoinRequest"),
+    "runtime.network.protocol.messages:Ask": ("runtime.network.protocol.messages:StatusRequest"),
+    "runtime.network.protocol.messages:GREETING": (
+        "runtime.network.protocol.messages:HANDSHAKE_KINDS"
     ),
-    "runtime.engines.zmq.protocol.membership:Roster": (
-        "runtime.engines.zmq.protocol.membership:MembershipTable"
+    "runtime.network.protocol.messages:MOST_TEXT": ("runtime.network.protocol.messages:MAX_TEXT"),
+    "runtime.network.protocol.messages:Pulse": (
+        "runtime.network.protocol.messages:WorkerHeartbeat"
     ),
-    "runtime.engines.zmq.protocol.membership:WAIT_MOST_S": (
-        "runtime.engines.zmq.protocol.membership:MAX_WAIT_S"
+    "runtime.network.protocol.messages:Result": ("runtime.network.protocol.messages:ResultMessage"),
+    "runtime.network.protocol.messages:Work": ("runtime.network.protocol.messages:JobMessage"),
+    "runtime.network.protocol.peer:MOST_INCARNATIONS": (
+        "runtime.network.protocol.peer:MAX_INCARNATIONS"
     ),
-    "runtime.engines.zmq.protocol.messages:Again": (
-        "runtime.engines.zmq.protocol.messages:RejoinRequest"
-    ),
-    "runtime.engines.zmq.protocol.messages:Ask": (
-        "runtime.engines.zmq.protocol.messages:StatusRequest"
-    ),
-    "runtime.engines.zmq.protocol.messages:GREETING": (
-        "runtime.engines.zmq.protocol.messages:HANDSHAKE_KINDS"
-    ),
-    "runtime.engines.zmq.protocol.messages:MOST_TEXT": (
-        "runtime.engines.zmq.protocol.messages:MAX_TEXT"
-    ),
-    "runtime.engines.zmq.protocol.messages:Pulse": (
-        "runtime.engines.zmq.protocol.messages:WorkerHeartbeat"
-    ),
-    "runtime.engines.zmq.protocol.messages:Result": (
-        "runtime.engines.zmq.protocol.messages:ResultMessage"
-    ),
-    "runtime.engines.zmq.protocol.messages:Work": (
-        "runtime.engines.zmq.protocol.messages:JobMessage"
-    ),
-    "runtime.engines.zmq.protocol.peer:MOST_INCARNATIONS": (
-        "runtime.engines.zmq.protocol.peer:MAX_INCARNATIONS"
-    ),
-    "runtime.engines.zmq.protocol.peer:Mesh": "runtime.engines.zmq.protocol.peer:PeerProtocol",
-    "runtime.engines.zmq.protocol.server:Hub": "runtime.engines.zmq.protocol.server:ServerProtocol",
-    "runtime.engines.zmq.protocol.slot:Seat": "runtime.engines.zmq.protocol.slot:Member",
-    "runtime.engines.zmq.protocol.wire:MOST_ARRAYS": "runtime.engines.zmq.protocol.wire:MAX_ARRAYS",
-    "runtime.engines.zmq.protocol.wire:MOST_HEADER": "runtime.engines.zmq.protocol.wire:MAX_HEADER",
-    "runtime.engines.zmq.protocol.wire:MOST_NAME": "runtime.engines.zmq.protocol.wire:MAX_NAME",
-    "runtime.engines.zmq.protocol.wire:MOST_RANK": "runtime.engines.zmq.protocol.wire:MAX_RANK",
-    "runtime.engines.zmq.protocol.wire:Message": "runtime.engines.zmq.protocol.wire:Received",
-    "runtime.engines.zmq.protocol.wire:Parcel": "runtime.engines.zmq.protocol.wire:Frames",
-    "runtime.engines.zmq.protocol.wire:opened": "runtime.engines.zmq.protocol.wire:decode_array",
-    "runtime.engines.zmq.protocol.wire:parcels": "runtime.engines.zmq.protocol.wire:split_message",
-    "runtime.engines.zmq.protocol.worker:Spoke": (
-        "runtime.engines.zmq.protocol.worker:WorkerProtocol"
-    ),
+    "runtime.network.protocol.peer:Mesh": "runtime.network.protocol.peer:PeerProtocol",
+    "runtime.network.protocol.server:Hub": "runtime.network.protocol.server:ServerProtocol",
+    "runtime.network.protocol.slot:Seat": "runtime.network.protocol.slot:Member",
+    "runtime.network.protocol.wire:MOST_ARRAYS": "runtime.network.protocol.wire:MAX_ARRAYS",
+    "runtime.network.protocol.wire:MOST_HEADER": "runtime.network.protocol.wire:MAX_HEADER",
+    "runtime.network.protocol.wire:MOST_NAME": "runtime.network.protocol.wire:MAX_NAME",
+    "runtime.network.protocol.wire:MOST_RANK": "runtime.network.protocol.wire:MAX_RANK",
+    "runtime.network.protocol.wire:Message": "runtime.network.protocol.wire:Received",
+    "runtime.network.protocol.wire:Parcel": "runtime.network.protocol.wire:Frames",
+    "runtime.network.protocol.wire:opened": "runtime.network.protocol.wire:decode_array",
+    "runtime.network.protocol.wire:parcels": "runtime.network.protocol.wire:split_message",
+    "runtime.network.protocol.worker:Spoke": ("runtime.network.protocol.worker:WorkerProtocol"),
     "runtime.engines.zmq.server:Claim": "runtime.run.lock:RunLock",
     "runtime.engines.zmq.server:ZmqCrew": "runtime.engines.zmq.server:ZmqBackend",
-    "runtime.engines.zmq.transport.keys:Gate": "runtime.engines.zmq.transport.keys:Authenticator",
-    "runtime.engines.zmq.transport.keys:Identity": "runtime.engines.zmq.transport.keys:KeyPair",
-    "runtime.engines.zmq.transport.keys:knock": (
-        "runtime.engines.zmq.transport.keys:make_local_address"
+    "runtime.network.transport.keys:Gate": "runtime.network.transport.keys:Authenticator",
+    "runtime.network.transport.keys:Identity": "runtime.network.transport.keys:KeyPair",
+    "runtime.network.transport.keys:knock": ("runtime.network.transport.keys:make_local_address"),
+    "runtime.network.transport.sockets:MOST_FRAMES": (
+        "runtime.network.transport.sockets:MAX_FRAMES"
     ),
-    "runtime.engines.zmq.transport.sockets:MOST_FRAMES": (
-        "runtime.engines.zmq.transport.sockets:MAX_FRAMES"
+    "runtime.network.transport.sockets:bound": "runtime.network.transport.sockets:bind",
+    "runtime.network.transport.sockets:connected": ("runtime.network.transport.sockets:connect"),
+    "runtime.network.transport.sockets:limited": ("runtime.network.transport.sockets:make_socket"),
+    "runtime.network.transport.sockets:patient": (
+        "runtime.network.transport.sockets:allow_slow_link"
     ),
-    "runtime.engines.zmq.transport.sockets:bound": "runtime.engines.zmq.transport.sockets:bind",
-    "runtime.engines.zmq.transport.sockets:connected": (
-        "runtime.engines.zmq.transport.sockets:connect"
+    "runtime.network.transport.sockets:sender": (
+        "runtime.network.transport.sockets:receive_address"
     ),
-    "runtime.engines.zmq.transport.sockets:limited": (
-        "runtime.engines.zmq.transport.sockets:make_socket"
-    ),
-    "runtime.engines.zmq.transport.sockets:patient": (
-        "runtime.engines.zmq.transport.sockets:allow_slow_link"
-    ),
-    "runtime.engines.zmq.transport.sockets:sender": (
-        "runtime.engines.zmq.transport.sockets:receive_address"
-    ),
-    "runtime.engines.zmq.transport.sockets:told": (
-        "runtime.engines.zmq.transport.sockets:read_events"
-    ),
-    "runtime.engines.zmq.transport.sockets:unknown": (
-        "runtime.engines.zmq.transport.sockets:describe_unknown_host"
+    "runtime.network.transport.sockets:told": ("runtime.network.transport.sockets:read_events"),
+    "runtime.network.transport.sockets:unknown": (
+        "runtime.network.transport.sockets:describe_unknown_host"
     ),
     "runtime.engines.zmq.worker:built": "runtime.engines.zmq.worker:build_from_welcome",
     "runtime.experiment.engines:Backend": "runtime.engines.contract:Engine",

@@ -130,6 +130,10 @@ class ComputeError(OffbeatError):
     exit_code = 5
 
 
+# The exit codes of errors that a new process would repeat.
+FINAL_CODES = {error.exit_code for error in (ConfigError, Fenced, Refused, Diverged)}
+
+
 # Tracebacks show these as offbeat.ConfigError and so on, the names that users import.
 for public in (
     OffbeatError,

@@ -32,15 +32,15 @@ from offbeat.deploy.plan import SERVER, as_run
 from offbeat.deploy.resources import MARGIN
 from offbeat.runtime.cli.launch import check_machines
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts, endpoint
-from offbeat.runtime.engines.zmq.routes.mailbox import MIN_DELIVERIES
-from offbeat.runtime.engines.zmq.routes.mailbox_store import Letters
-from offbeat.runtime.engines.zmq.routes.relay import RELAY
-from offbeat.runtime.engines.zmq.transport import keys as keyring
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.code_files import hash_shared_option
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.memory import estimate_experiment_memory
 from offbeat.runtime.gossip.quorum.rounds import count_majority
+from offbeat.runtime.network.routes.mailbox import MIN_DELIVERIES
+from offbeat.runtime.network.routes.mailbox_store import Letters
+from offbeat.runtime.network.routes.relay import RELAY
+from offbeat.runtime.network.transport import keys as keyring
 from offbeat.workers.tasks.torch.task_file import imported
 
 __all__ = [

@@ -33,7 +33,7 @@ from offbeat.deploy.doctor import (
 )
 from offbeat.deploy.plan import word
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
-from offbeat.runtime.engines.zmq.routes.mailbox_store import Letters
+from offbeat.runtime.network.routes.mailbox_store import Letters
 
 __all__ = ["compare", "everywhere", "listen", "report"]
 

@@ -47,7 +47,7 @@ settings.register_profile("suite", deadline=None, suppress_health_check=[HealthC
 settings.load_profile("suite")
 
 SLOW_FILES = ("test_docs.py", "test_architecture.py", "test_stored_runs.py")
-SLOW_IMPORTS = "offbeat.runtime.engines.zmq.transport.launcher.SLOW_IMPORTS"
+SLOW_IMPORTS = "offbeat.runtime.engines.zmq.launcher.SLOW_IMPORTS"
 PRELOADED = [  # by the fork server, for the processes of studies and peers
     "offbeat.runtime.cli.commands",
     "offbeat.runtime.cli.network",

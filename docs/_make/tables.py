@@ -15,7 +15,7 @@ import typer
 from offbeat.core.errors import OffbeatError
 from offbeat.runtime.cli import demo
 from offbeat.runtime.cli.commands import LISTS, app
-from offbeat.runtime.engines.zmq.protocol import messages, wire
+from offbeat.runtime.network.protocol import messages, wire
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work import Gradient
 

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from offbeat.runtime.cli.options import Folder, Name
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.transport import keys
 
 keyring = typer.Typer(
     help="Create and authorise the keys of a networked run.", no_args_is_help=True

@@ -19,10 +19,10 @@ from offbeat.runtime.distributed.peers.launch_settings import (
     LaunchSettings,
 )
 from offbeat.runtime.engines.zmq.hosts import Hosts, read_hosts
-from offbeat.runtime.engines.zmq.routes.direct import is_direct
-from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.join.placement import Placement
 from offbeat.runtime.join.supervisor import MAX_RESTARTS, Supervisor
+from offbeat.runtime.network.routes.direct import is_direct
+from offbeat.runtime.network.transport import keys
 
 ADDRESS = "{address}"  # among a script's arguments, stands for the address
 RUNNER = "offbeat.runtime.join.script"

@@ -27,11 +27,11 @@ from offbeat.runtime.cli.options import (
 from offbeat.runtime.cli.runs import INTERRUPTED, choose_run_folder, run_and_report
 from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
 from offbeat.runtime.engines.zmq.replacement import allow_replacement
-from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES, Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read
+from offbeat.runtime.network.transport import keys
 from offbeat.workers.tasks.torch import device as devices
 
 log = getLogger("offbeat")
@@ -184,7 +184,7 @@ def relay(
     form: LogFormat = "text",
 ) -> None:
     """Forward encrypted traffic between machines that cannot accept connections."""
-    from offbeat.runtime.engines.zmq.routes.relay import Relay
+    from offbeat.runtime.network.routes.relay import Relay
 
     with log_events(form):
         Relay(bind, folder).run()
@@ -228,7 +228,8 @@ def peer(
 ) -> None:
     """Run one node of a gossip run. After a restart it rejoins the run."""
     from offbeat.runtime.engines.zmq.peer import PeerProcess
-    from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
+    from offbeat.runtime.engines.zmq.peer_config import make_standalone
+    from offbeat.runtime.network.peer_sockets import PeerAddress
 
     _allow_replacement("peer")
     with log_events(form):

@@ -19,10 +19,10 @@ from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.options import Keys
 from offbeat.runtime.engines.zmq.hosts import HostNode, read_hosts
-from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
-from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages, wire
+from offbeat.runtime.network.routes.resolve import make_outgoing_route
+from offbeat.runtime.network.transport import keys, sockets
 
 STATUS_TIMEOUT_S = 5.0  # timeout of a status request
 MAX_ASKED = 32  # nodes of a host file at a time

@@ -18,11 +18,11 @@ from offbeat.core.model_state import Digests
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import POLL_S
-from offbeat.runtime.engines.zmq.protocol.messages import Welcome, kinds, make_loop_kinds, manifest
-from offbeat.runtime.engines.zmq.protocol.worker import MustRestart
 from offbeat.runtime.engines.zmq.replacement import replace_process
-from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.worker import FAREWELL_S, Worker
+from offbeat.runtime.network.protocol.messages import Welcome, kinds, make_loop_kinds, manifest
+from offbeat.runtime.network.protocol.worker import MustRestart
+from offbeat.runtime.network.transport import sockets
 
 if TYPE_CHECKING:
     from offbeat.algorithms.compression.absmax import Absmax

@@ -13,10 +13,10 @@ from offbeat.runtime.compute.flat import JobExchange, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.make import make_loop_job
+from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.run.stored_loop_model import make_loop_model
 from offbeat.workers.tasks.external import External
 

@@ -10,9 +10,9 @@ import threading
 from pathlib import Path
 
 from offbeat.core import system
+from offbeat.core.errors import FINAL_CODES
 from offbeat.runtime.distributed.peers.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
-from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
 from offbeat.runtime.join.script import run_script
 
 _stores: list[object] = []  # exit handlers still use it

@@ -35,12 +35,12 @@ from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.runtime.compute.flat import JobExchange
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, Source, log
-from offbeat.runtime.engines.zmq.protocol.messages import MAX_TEXT
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.join.client import BackgroundClient
 from offbeat.runtime.join.island import make_island
 from offbeat.runtime.join.placement import read_placement
 from offbeat.runtime.join.sharded_params import ShardedExchange
+from offbeat.runtime.network.protocol.messages import MAX_TEXT
 from offbeat.runtime.run.folders import read_original_rules
 
 if TYPE_CHECKING:
@@ -410,11 +410,12 @@ def _prepare_peer(
 ) -> Callable[[JobExchange], Source]:
     """Return a function that creates the job source of the gossip node ``name``."""
     from offbeat.runtime.engines.zmq.hosts import read_hosts
-    from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
-    from offbeat.runtime.engines.zmq.routes.direct import is_direct
-    from offbeat.runtime.engines.zmq.transport.keys import choose_bind
+    from offbeat.runtime.engines.zmq.peer_config import make_standalone
     from offbeat.runtime.experiment.loading import read
     from offbeat.runtime.join.peering import LoopSource
+    from offbeat.runtime.network.peer_sockets import PeerAddress
+    from offbeat.runtime.network.routes.direct import is_direct
+    from offbeat.runtime.network.transport.keys import choose_bind
 
     if not isinstance(hosts, Mapping):
         hosts = {node.name: node.endpoint for node in read_hosts(Path(hosts)).nodes()}

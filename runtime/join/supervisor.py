@@ -19,9 +19,9 @@ from types import FrameType
 import psutil
 from msgspec.structs import replace
 
+from offbeat.core.errors import FINAL_CODES
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
 
 log = logging.getLogger("offbeat")
 

@@ -11,11 +11,11 @@ import pytest
 from compat.tools.stored_runs import find_free_ports
 from compat.tools.write_fixtures import ROOT, export_release
 
-from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
-from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
-from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages, wire
+from offbeat.runtime.network.protocol.mismatch import describe_mismatch
+from offbeat.runtime.network.protocol.server import ServerProtocol
+from offbeat.runtime.network.protocol.worker import WorkerProtocol
 
 EXPERIMENT = """task = "quadratic(5)"
 algorithm = "pure"

@@ -14,9 +14,9 @@ from compat.tools import stored_runs
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.versions import STUDY_FORMAT
+from offbeat.runtime.network.transport import keys
 from offbeat.runtime.report import report
 from offbeat.runtime.studies.stored import describe_corrected_cells
 from offbeat.runtime.studies.study import open_study

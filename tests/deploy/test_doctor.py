@@ -19,8 +19,8 @@ from offbeat.core.errors import ConfigError
 from offbeat.deploy import doctor, everywhere
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.engines.zmq.hosts import read_hosts
-from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.routes.mailbox_store import Lease, Letters
+from offbeat.runtime.network.transport import keys
 
 # A stand-in for ssh: runs the command locally, in a separate home folder for each host.
 SSH = """#!/usr/bin/env bash

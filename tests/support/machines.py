@@ -10,7 +10,7 @@ import time
 from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.transport import keys
 
 SCRIPT = Path(__file__).with_name("launched_script.py")
 OFFBEAT = [sys.executable, "-m", "offbeat"]

@@ -10,14 +10,14 @@ from collections import Counter
 import numpy as np
 from simulated import experiment
 
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.messages import Stage
-from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, get_incarnation
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Compute, Send
 from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.messages import Stage
+from offbeat.runtime.network.protocol.neighbour import MAX_NONCE, get_incarnation
+from offbeat.runtime.network.protocol.peer import PeerProtocol, StartMode
 
 MAX_EVENTS = 400_000  # a run with more events counts as hung
 LIVENESS = Liveness(4.0)

@@ -19,11 +19,12 @@ from offbeat.core.errors import ComputeError, OffbeatError
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.status import StatusClient
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.engines.zmq.peer_config import make_standalone
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.transport import keys
 from offbeat.runtime.run import checkpoint
 
 LIMIT_S = 60.0  # timeout for anything that a test waits for

@@ -16,12 +16,12 @@ import numpy as np
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import wire
-from offbeat.runtime.engines.zmq.protocol.channel import MAX_QUEUED, WINDOW
-from offbeat.runtime.engines.zmq.protocol.messages import kinds
-from offbeat.runtime.engines.zmq.protocol.server import SERVER, ServerProtocol
-from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import wire
+from offbeat.runtime.network.protocol.channel import MAX_QUEUED, WINDOW
+from offbeat.runtime.network.protocol.messages import kinds
+from offbeat.runtime.network.protocol.server import SERVER, ServerProtocol
+from offbeat.runtime.network.protocol.worker import WorkerProtocol
 from offbeat.workers.work.compressed import SENT
 
 D = 6

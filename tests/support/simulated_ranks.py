@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from offbeat.runtime.engines.zmq.links import LinkEvent
 from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.network.links import LinkEvent
 
 LIMIT_S = 1e4
 

@@ -17,7 +17,7 @@ from processes import free_port
 import offbeat
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.status import StatusClient
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.transport import keys
 
 FILE = """
 task = "{task}"

@@ -37,9 +37,9 @@ from sites import (
 import offbeat
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.status import StatusClient
-from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
-from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.network.protocol import messages, wire
+from offbeat.runtime.network.protocol.server import ServerProtocol
+from offbeat.runtime.network.transport import keys, sockets
 from offbeat.runtime.run import checkpoint
 
 
@@ -68,7 +68,7 @@ def test_a_worker_is_killed_while_it_computes(tmp_path, stack):
 
 HOOK = """
 import os, signal, sys
-from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.network.protocol import wire
 from offbeat.runtime.engines.zmq import worker
 wire.INLINE_BYTES = 0
 send = worker.Worker._send
@@ -641,7 +641,7 @@ def test_a_key_is_revoked_and_authorized_again(guarded):
 UNGUARDED = """
 import sys, threading
 from offbeat.runtime.cli import commands as cli
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.transport import keys
 def end(gate):
     sys.stdin.readline()
     gate._thread.pipe.send(b"TERMINATE")

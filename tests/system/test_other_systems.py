@@ -42,7 +42,7 @@ print(weights[:3])
 """
 ORPHANS = """
 import time
-from offbeat.runtime.engines.zmq.transport.launcher import ProcessLauncher
+from offbeat.runtime.engines.zmq.launcher import ProcessLauncher
 launcher = ProcessLauncher("worker", "ipc://nobody", "2", "")
 time.sleep(600)
 """

@@ -24,13 +24,13 @@ from offbeat.runtime.distributed.reporting.records import summarize_statuses
 from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
-from offbeat.runtime.engines.zmq.links import CLOSED, LinkEvent
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.buckets import WeightedSum
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum import snapshots
 from offbeat.runtime.gossip.quorum.attempt import InvalidMessage
 from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, decode_item
+from offbeat.runtime.network.links import CLOSED, LinkEvent
 
 log = logging.getLogger("offbeat")
 

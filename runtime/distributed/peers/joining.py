@@ -20,9 +20,9 @@ from offbeat.runtime.distributed.peers.stages import StageInfo, StageLinks
 from offbeat.runtime.distributed.rounds.mailbox import RoundMailbox
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.engines.zmq.links import PeerLinks
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.gossip.quorum.views import Position
+from offbeat.runtime.network.links import PeerLinks
+from offbeat.runtime.network.peer_sockets import PeerAddress
 
 FROM_TORCHRUN = "torchrun"  # the run of a checkpoint that names none
 COMPARED = "optimizer", "algorithm", "local_steps", "seed", "the dtype of the parameters"

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from offbeat.core import system
 from offbeat.core.array_types import Array
-from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.errors import FINAL_CODES, ComputeError, ConfigError
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.run_position import RunPosition
@@ -53,7 +53,6 @@ from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
-from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import msgspec
 
 from offbeat.core.errors import ComputeError, ConfigError, PeerError
-from offbeat.runtime.engines.zmq.links import LinkEvent, PeerLinks
-from offbeat.runtime.engines.zmq.protocol.peer import DIFFER_S, describe_difference
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum.rounds import decode_item
+from offbeat.runtime.network.links import LinkEvent, PeerLinks
+from offbeat.runtime.network.protocol.peer import DIFFER_S, describe_difference
 
 log = logging.getLogger("offbeat")
 

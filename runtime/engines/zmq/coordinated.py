@@ -21,16 +21,16 @@ from offbeat.runtime.compute.watchdog import MIN_REPORT_S
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT, RoundCheckpoints
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
 from offbeat.runtime.engines.zmq.policy_host import PolicyHost
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.agreement import Agreement, choose_start
-from offbeat.runtime.engines.zmq.protocol.messages import EXACT_START, Holdings, Stage, Vote
-from offbeat.runtime.engines.zmq.protocol.neighbour import get_process
-from offbeat.runtime.engines.zmq.protocol.peer import StartMode
-from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES, Received
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Network, Uplink
 from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.agreement import Agreement, choose_start
+from offbeat.runtime.network.protocol.messages import EXACT_START, Holdings, Stage, Vote
+from offbeat.runtime.network.protocol.neighbour import get_process
+from offbeat.runtime.network.protocol.peer import StartMode
+from offbeat.runtime.network.protocol.wire import PIECE_BYTES, Received
 from offbeat.runtime.run import checkpoint, folders
 from offbeat.runtime.run.saver import Snapshot
 from offbeat.workers.tasks.torch.buffers import BUFFERS

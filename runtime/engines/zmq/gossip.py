@@ -19,9 +19,10 @@ import tomli_w
 import zmq
 
 from offbeat.core import defaults, system
-from offbeat.core.errors import ComputeError, ConfigError, StorageError
+from offbeat.core.errors import FINAL_CODES, ComputeError, ConfigError, StorageError
 from offbeat.core.state import load_state
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
+from offbeat.runtime.engines.zmq.launcher import ProcessLauncher
 from offbeat.runtime.engines.zmq.local_objects import (
     PEER_PARTS,
     choose_devices,
@@ -32,14 +33,13 @@ from offbeat.runtime.engines.zmq.local_objects import (
     may_need_slow_imports,
 )
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT
-from offbeat.runtime.engines.zmq.protocol.messages import REPORT_KINDS, ReportChunk, ReportRequest
-from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Reader, pack, split_message
 from offbeat.runtime.engines.zmq.reports import decode_report
-from offbeat.runtime.engines.zmq.transport import sockets
-from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES, ProcessLauncher
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.messages import Command, NodeReport, encode_command
+from offbeat.runtime.network.protocol.messages import REPORT_KINDS, ReportChunk, ReportRequest
+from offbeat.runtime.network.protocol.wire import Buffer, Reader, pack, split_message
+from offbeat.runtime.network.transport import sockets
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.lock import RunLock
 from offbeat.workers.tasks.torch import device as devices
@@ -74,9 +74,9 @@ def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[
     ``objects`` is the pickled experiment, if it cannot be read from the folder.
     """
     from offbeat.runtime.engines.zmq.peer import PeerProcess
-    from offbeat.runtime.engines.zmq.peer_config import PeerAddress
     from offbeat.runtime.engines.zmq.policies import DrivenPolicy
     from offbeat.runtime.experiment.loading import read
+    from offbeat.runtime.network.peer_sockets import PeerAddress
 
     plan = json.loads((folder / PLAN).read_text(encoding="utf-8"))
     file = folder / "experiment.toml"
@@ -134,7 +134,7 @@ class ZmqGossip(GossipBackend):
     restarts_processes = True
 
     def __init__(self, experiment: "Experiment", options: "Zmq") -> None:
-        from offbeat.runtime.engines.zmq.peer_config import PeerAddress
+        from offbeat.runtime.network.peer_sockets import PeerAddress
 
         n = experiment.fleet.workers
         if options.keys or not options.bind.startswith("tcp://127.0.0.1:"):

@@ -14,8 +14,8 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import settings
 from offbeat.core.toml_files import load_toml
-from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS
-from offbeat.runtime.engines.zmq.routes.direct import STREAMS
+from offbeat.runtime.network.protocol.wire import MAX_STREAMS
+from offbeat.runtime.network.routes.direct import STREAMS
 
 __all__ = ["Host", "HostNode", "Hosts", "endpoint", "from_table", "matching", "name", "read_hosts"]
 

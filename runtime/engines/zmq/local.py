@@ -26,8 +26,8 @@ from offbeat.core import logs, system
 from offbeat.core.errors import OffbeatError
 from offbeat.core.torch_settings import apply_torch_settings, call_with_torch_settings
 from offbeat.runtime.compute.supervisor import ProcessSupervisor
+from offbeat.runtime.engines.zmq.launcher import END_S, KILL, START
 from offbeat.runtime.engines.zmq.replacement import allow_replacement
-from offbeat.runtime.engines.zmq.transport.launcher import END_S, KILL, START
 
 POLL_S = 0.1
 

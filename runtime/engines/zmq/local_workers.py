@@ -3,9 +3,10 @@
 import time
 from collections import Counter
 
+from offbeat.core.errors import FINAL_CODES
 from offbeat.core.logs import report_fault
 from offbeat.runtime.compute.supervisor import Exit
-from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES, ProcessLauncher
+from offbeat.runtime.engines.zmq.launcher import ProcessLauncher
 
 MAX_RESTARTS = 10  # in a row, per worker
 STABLE_S = 60.0  # this long without an exit ends such a row

@@ -37,17 +37,8 @@ from offbeat.core.errors import ComputeError, ConfigError, PeerError, Refused, S
 from offbeat.core.logs import Reminder, add_fault_note, log_event, report_fault, set_log_identity
 from offbeat.runtime.engines.zmq.coordinated import MAX_WAIT_S, CoordinatedPolicy, RestartNeeded
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settings
-from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
+from offbeat.runtime.engines.zmq.peer_config import describe_settings
 from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, DrivenPolicy, StandalonePolicy
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.messages import Stage
-from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, Neighbour, get_incarnation
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
-from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Kind, pack, split_message
-from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
-from offbeat.runtime.engines.zmq.transport import sockets
-from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
@@ -57,6 +48,15 @@ from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.network.peer_sockets import PeerAddress, PeerSockets
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.messages import Stage
+from offbeat.runtime.network.protocol.neighbour import MAX_NONCE, Neighbour, get_incarnation
+from offbeat.runtime.network.protocol.peer import PeerProtocol, StartMode
+from offbeat.runtime.network.protocol.wire import Buffer, Kind, pack, split_message
+from offbeat.runtime.network.routes.resolve import make_incoming_route
+from offbeat.runtime.network.transport import sockets
+from offbeat.runtime.network.transport.limiter import count_inflight_bytes
 from offbeat.runtime.run import checkpoint, folders
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.prometheus import Exporter

@@ -4,13 +4,13 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib.metadata import version
-from typing import NamedTuple
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.runtime.experiment import code_files, files
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
+from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.workers.tasks.external import External
 from offbeat.workers.tasks.torch.summary import TRAINING_DATA
 
@@ -34,13 +34,6 @@ COMMON = (
     "min_replicas",
 )
 MAX_FROZEN_LINES = 256  # frozen parameters that peers compare by name; the rest share a checksum
-
-
-class PeerAddress(NamedTuple):
-    """A node's name, and the address at which it is reached."""
-
-    name: str
-    endpoint: str
 
 
 def check_portable(experiment: Experiment, others: str) -> None:

@@ -18,9 +18,6 @@ from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.compute.watchdog import Watchdog
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.policy_host import PolicyHost
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.messages import Stage
-from offbeat.runtime.engines.zmq.protocol.peer import StartMode
 from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.reports import encode_report
 from offbeat.runtime.experiment.checks import all_reduces, find_peer_errors, raise_first
@@ -33,6 +30,9 @@ from offbeat.runtime.gossip.node.outer import RUN_STEPS
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.gossip.progress import ProgressCommands
 from offbeat.runtime.gossip.surviving.faults import report_rejections
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.messages import Stage
+from offbeat.runtime.network.protocol.peer import StartMode
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.model_files import write_task_files

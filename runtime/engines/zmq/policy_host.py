@@ -8,12 +8,12 @@ from typing import Any, Protocol, TypeVar
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
-from offbeat.runtime.engines.zmq.protocol.wire import Buffer
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.protocol.peer import PeerProtocol
+from offbeat.runtime.network.protocol.wire import Buffer
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.state import dump_state, extract_arrays, insert_arrays, load_state
-from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
+from offbeat.runtime.network.protocol.wire import PIECE_BYTES
 
 LENGTH_BYTES = 8  # of the header's length, which comes first
 ALIGNMENT = 64  # bytes; every array starts at a multiple of it

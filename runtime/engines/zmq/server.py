@@ -45,6 +45,7 @@ from offbeat.runtime.compute.watchdog import (
     Watchdog,
     describe_failure,
 )
+from offbeat.runtime.engines.zmq.launcher import ProcessLauncher
 from offbeat.runtime.engines.zmq.local_objects import (
     choose_devices,
     dump_objects,
@@ -53,16 +54,15 @@ from offbeat.runtime.engines.zmq.local_objects import (
 )
 from offbeat.runtime.engines.zmq.local_workers import LocalWorkers
 from offbeat.runtime.engines.zmq.peer_config import check_portable
-from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
-from offbeat.runtime.engines.zmq.protocol.messages import make_work_kinds
-from offbeat.runtime.engines.zmq.protocol.server import MAX_LISTED_WORKERS, SERVER, ServerProtocol
-from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.launcher import ProcessLauncher
-from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
-from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.code_files import describe_worker_code
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol.channel import FEED_S
+from offbeat.runtime.network.protocol.messages import make_work_kinds
+from offbeat.runtime.network.protocol.server import MAX_LISTED_WORKERS, SERVER, ServerProtocol
+from offbeat.runtime.network.routes.resolve import make_incoming_route
+from offbeat.runtime.network.transport import keys, sockets
+from offbeat.runtime.network.transport.limiter import count_inflight_bytes
+from offbeat.runtime.network.transport.listener import Listener
 from offbeat.runtime.run import model_files
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.stored_loop_model import make_loop_model

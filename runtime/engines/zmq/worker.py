@@ -30,15 +30,15 @@ from offbeat.core.errors import ComputeError, ConfigError, OffbeatError, Refused
 from offbeat.core.logs import FIRST_REMINDER_S, REMINDER_INTERVAL_S, log_event, set_log_identity
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
-from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
-from offbeat.runtime.engines.zmq.protocol.messages import Welcome, make_work_kinds
-from offbeat.runtime.engines.zmq.protocol.wire import Kind
-from offbeat.runtime.engines.zmq.protocol.worker import MustRestart, WorkerProtocol
 from offbeat.runtime.engines.zmq.replacement import replace_process
-from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.io_threads import IoThreads
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol.channel import FEED_S
+from offbeat.runtime.network.protocol.messages import Welcome, make_work_kinds
+from offbeat.runtime.network.protocol.wire import Kind
+from offbeat.runtime.network.protocol.worker import MustRestart, WorkerProtocol
+from offbeat.runtime.network.routes.resolve import make_outgoing_route
+from offbeat.runtime.network.transport import keys, sockets
+from offbeat.runtime.network.transport.io_threads import IoThreads
 from offbeat.runtime.run.prometheus import Exporter
 from offbeat.runtime.run.signals import Abandoned, exit_after_sigterm
 from offbeat.workers.tasks.contract import Task

@@ -9,8 +9,8 @@ from processes import command, start
 
 from offbeat.runtime.cli import runs
 from offbeat.runtime.engines.zmq.server import format_join_command
-from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.network.transport import keys
 
 SCRIPT = """
 import torch, offbeat

@@ -15,7 +15,7 @@ import pytest
 import torch
 from machines import OFFBEAT, Machines, find_free_ports
 
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.transport import keys
 from offbeat.runtime.run.loop_folder import read_events
 
 METHODS = ["async-allreduce", "async-diloco"]

@@ -8,8 +8,8 @@ import torch
 from loops import Net, digits_loop, little, serving, together
 
 import offbeat
-from offbeat.runtime.engines.zmq.protocol.downloads import ModelSender
 from offbeat.runtime.join import client
+from offbeat.runtime.network.protocol.downloads import ModelSender
 from offbeat.workers.tasks import TASKS
 
 TASK = "mlp(digits, hidden=[16], batch=16, dtype=float64)"

@@ -14,8 +14,9 @@ from loops import digits_loop, free_port, little, together
 import offbeat
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
+from offbeat.runtime.engines.zmq.peer_config import make_standalone
 from offbeat.runtime.experiment.loading import read
+from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS
 

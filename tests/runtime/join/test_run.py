@@ -15,10 +15,10 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core.errors import ComputeError, Refused
 from offbeat.runtime.api import api
 from offbeat.runtime.compute.flat import JobExchange, map_parameter_names
-from offbeat.runtime.engines.zmq.protocol.messages import Welcome
 from offbeat.runtime.engines.zmq.worker import build_from_welcome
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.join.client import BackgroundClient
+from offbeat.runtime.network.protocol.messages import Welcome
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS
 
@@ -232,7 +232,7 @@ def test_bfloat16_halves_the_traffic():
     ("options", "text"), [({"bf16": True}, "bf16"), ({"bits": 4}, "absmax(4)")], ids=str
 )
 def test_differences_are_quantised_and_the_first_model_is_not(monkeypatch, options, text):
-    monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.wire.PIECE_BYTES", 100)
+    monkeypatch.setattr("offbeat.runtime.network.protocol.wire.PIECE_BYTES", 100)
     net = little(64)
     begin, steps = flat(net), torch.optim.SGD(net.parameters(), lr=0.1)
     parts = f"external({len(begin)})", "pure(lr=1.0)", "1 real", "own-loop(steps=1)"

@@ -13,8 +13,9 @@ from saved_loops import STEPS, TASK, assert_complete, make_model, train
 import offbeat
 from offbeat.core import model_state
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
+from offbeat.runtime.engines.zmq.peer_config import make_standalone
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.network.peer_sockets import PeerAddress
 
 PATIENT = {"patience_s": 20.0}
 

@@ -17,16 +17,16 @@ from offbeat.core import system
 from offbeat.core.errors import PeerError
 from offbeat.runtime.compute.backend import ProcessLost
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.links import LinkEvent, PeerLinks
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.channel import ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
-from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
-from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.network.links import LinkEvent, PeerLinks
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.channel import ReliableChannel
+from offbeat.runtime.network.protocol.peer import PeerProtocol, StartMode
+from offbeat.runtime.network.protocol.server import ServerProtocol
+from offbeat.runtime.network.protocol.worker import WorkerProtocol
 
 LIVENESS = Liveness(1.0)
 X = np.zeros(2000)

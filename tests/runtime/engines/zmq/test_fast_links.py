@@ -11,17 +11,17 @@ from sites import Proxy
 
 from offbeat.core import system
 from offbeat.core.errors import BadArray, PeerError
-from offbeat.runtime.engines.zmq.links import PeerLinks
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.protocol import channel, messages, wire
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW_BYTES, ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
-from offbeat.runtime.engines.zmq.transport import keys
-from offbeat.runtime.engines.zmq.transport.io_threads import IoThreads, count_cipher_cores
-from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.network.links import PeerLinks
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.protocol import channel, messages, wire
+from offbeat.runtime.network.protocol.channel import WINDOW_BYTES, ReliableChannel
+from offbeat.runtime.network.protocol.peer import PeerProtocol, StartMode
+from offbeat.runtime.network.transport import keys
+from offbeat.runtime.network.transport.io_threads import IoThreads, count_cipher_cores
+from offbeat.runtime.network.transport.limiter import count_inflight_bytes
 
 MIB = 2**20
 KINDS = messages.make_peer_kinds(np.broadcast_to(np.uint8(0), 32 * MIB))

@@ -13,11 +13,11 @@ from peering import LIMIT_S, Ring, made, table
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.cli.status import StatusClient, build_status_table
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.messages import Stage
-from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.messages import Stage
+from offbeat.runtime.network.protocol.wire import pack, split_message
 
 STEPS = 8
 

@@ -7,8 +7,9 @@ import pytest
 
 from offbeat.core.state import hash_tree
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
+from offbeat.runtime.engines.zmq.peer_config import make_standalone
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.checkpoint_file import CheckpointFile
 

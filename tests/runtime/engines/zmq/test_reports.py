@@ -8,11 +8,11 @@ import numpy as np
 
 from offbeat.core.state import dump_state, hash_tree
 from offbeat.runtime.engines.zmq.policies import DrivenPolicy
-from offbeat.runtime.engines.zmq.protocol.messages import ReportRequest
-from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.engines.zmq.reports import decode_report, encode_report
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.gossip.messages import NodeReport, Notify, encode_command
+from offbeat.runtime.network.protocol.messages import ReportRequest
+from offbeat.runtime.network.protocol.wire import PIECE_BYTES
 
 
 def test_arrays_of_any_shape_survive():

@@ -5,8 +5,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from offbeat.runtime.engines.zmq.protocol.agreement import Agreement
-from offbeat.runtime.engines.zmq.protocol.messages import EXACT_START, Holdings
+from offbeat.runtime.network.protocol.agreement import Agreement
+from offbeat.runtime.network.protocol.messages import EXACT_START, Holdings
 
 N = 6
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, Full, ReliableChannel
+from offbeat.runtime.network.protocol.channel import WINDOW, Full, ReliableChannel
 
 
 def exchange(seed, drop, double, count=300):

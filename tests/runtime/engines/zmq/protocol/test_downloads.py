@@ -6,11 +6,11 @@ import pytest
 from offbeat.algorithms.compression.absmax import absmax
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.downloads import MAX_WRONG_FORECASTS
-from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
-from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.downloads import MAX_WRONG_FORECASTS
+from offbeat.runtime.network.protocol.server import ServerProtocol
+from offbeat.runtime.network.protocol.worker import WorkerProtocol
 
 X = np.linspace(-1, 1, 4096)
 UPDATE = np.cos(np.arange(X.size))

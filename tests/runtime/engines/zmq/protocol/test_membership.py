@@ -5,7 +5,7 @@ from deploying import SERVER
 
 from offbeat.core.errors import ConfigError, OldIncarnation, StaleJob, UnknownJob, WrongNode
 from offbeat.runtime.cli.network import read_served_experiment
-from offbeat.runtime.engines.zmq.protocol.membership import (
+from offbeat.runtime.network.protocol.membership import (
     FREE_RESTARTS,
     MAX_RESTARTS,
     JobTable,

@@ -10,17 +10,17 @@ from simulated import put_in
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import ConfigError, Fenced, Refused
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.channel import MAX_QUEUED
-from offbeat.runtime.engines.zmq.protocol.membership import MAX_OFFENCES
-from offbeat.runtime.engines.zmq.protocol.messages import (
+from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.channel import MAX_QUEUED
+from offbeat.runtime.network.protocol.membership import MAX_OFFENCES
+from offbeat.runtime.network.protocol.messages import (
     GossipMessage,
     PeerHeartbeat,
     Stage,
 )
-from offbeat.runtime.engines.zmq.protocol.peer import LATE_S
-from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
-from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.network.protocol.peer import LATE_S
+from offbeat.runtime.network.protocol.wire import pack, split_message
 from offbeat.workers.fleet.fleet import Fleet
 
 NOISY = canonical(noise=0.1)
@@ -127,7 +127,7 @@ def test_all_peers_die_and_resume_from_checkpoints_of_different_times():
 @pytest.mark.wide
 def test_a_joining_peer_does_not_restart_the_run_when_all_others_die(monkeypatch):
     """It keeps waiting, and returning peers do not give up their checkpoints for its model."""
-    monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.peer.WAIT_S", 20.0)
+    monkeypatch.setattr("offbeat.runtime.network.protocol.peer.WAIT_S", 20.0)
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=60).run(until_s=20.0)
     states = {i: party.node.state() for i, party in live.parties.items() if i != 3}
     live.kill(3)
@@ -150,7 +150,7 @@ def test_a_joining_peer_does_not_restart_the_run_when_all_others_die(monkeypatch
 
 @pytest.mark.parametrize(("there", "begin"), [(4, 0), (5, 5)])
 def test_a_new_run_starts_with_half_of_the_neighbours(there, begin, monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.peer.WAIT_S", 20.0)
+    monkeypatch.setattr("offbeat.runtime.network.protocol.peer.WAIT_S", 20.0)
     live = Net(NOISY, METHODS["dsgd"], "complete", seed=4, limit=5)
     live.heap.clear()
     for i in range(there):

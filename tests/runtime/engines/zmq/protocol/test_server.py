@@ -16,12 +16,12 @@ from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.cli.status import build_status_table
 from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
-from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, MAX_STRIKES
-from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
-from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages, wire
+from offbeat.runtime.network.protocol.channel import WINDOW
+from offbeat.runtime.network.protocol.membership import GRAVE, MAX_OFFENCES, MAX_STRIKES
+from offbeat.runtime.network.protocol.server import ServerProtocol
+from offbeat.runtime.network.protocol.worker import WorkerProtocol
 from offbeat.workers.work.compressed import SENT
 
 D = 4

@@ -24,12 +24,12 @@ from offbeat.core.errors import (
     WrongRun,
     WrongVersion,
 )
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import wire
-from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
-from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
-from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages as say
+from offbeat.runtime.network.protocol import wire
+from offbeat.runtime.network.protocol.server import ServerProtocol
+from offbeat.runtime.network.protocol.worker import WorkerProtocol
+from offbeat.runtime.network.transport import sockets
 
 D = 7
 X = np.arange(D, dtype=np.float32)
@@ -101,7 +101,7 @@ def test_large_arrays_are_not_copied():
 
 
 def test_the_wire_code_does_not_use_pickle():
-    import offbeat.runtime.engines.zmq.protocol as package
+    import offbeat.runtime.network.protocol as package
 
     for file in __import__("pathlib").Path(package.__file__).parent.glob("*.py"):
         assert "import pickle" not in file.read_text()

@@ -20,12 +20,12 @@ from peering import Ring, made, table
 import offbeat
 from offbeat.core.errors import ConfigError, Fenced
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.routes import mailbox_store
-from offbeat.runtime.engines.zmq.routes.mailbox import Sender
-from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
-from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route, make_outgoing_route
-from offbeat.runtime.engines.zmq.transport import sockets
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.routes import mailbox_store
+from offbeat.runtime.network.routes.mailbox import Sender
+from offbeat.runtime.network.routes.mailbox_store import Lease, Letters
+from offbeat.runtime.network.routes.resolve import make_incoming_route, make_outgoing_route
+from offbeat.runtime.network.transport import sockets
 
 LIMIT_S = 20.0
 
@@ -180,7 +180,7 @@ class LateStore(Letters):
 @pytest.mark.wide
 @pytest.mark.parametrize("store", [Letters, LateStore])
 def test_messages_arrive_and_a_dead_server_is_unreachable(tmp_path, monkeypatch, store, hub):
-    monkeypatch.setattr("offbeat.runtime.engines.zmq.routes.mailbox.Letters", store)
+    monkeypatch.setattr("offbeat.runtime.network.routes.mailbox.Letters", store)
     address = str(tmp_path / "box")
     router, held = hub(address)
     with closing(make_outgoing_route(address)) as way, zmq.Context() as context:

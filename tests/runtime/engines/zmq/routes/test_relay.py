@@ -13,10 +13,11 @@ from peering import Ring, keyring, made, table
 import offbeat
 from offbeat.core.errors import ConfigError, Fenced, Refused
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.routes import relay as relays
-from offbeat.runtime.engines.zmq.routes import tunnel
-from offbeat.runtime.engines.zmq.routes.relay import (
+from offbeat.runtime.engines.zmq.worker import Worker
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.routes import relay as relays
+from offbeat.runtime.network.routes import tunnel
+from offbeat.runtime.network.routes.relay import (
     CLOSE,
     DATA,
     GONE_S,
@@ -26,9 +27,8 @@ from offbeat.runtime.engines.zmq.routes.relay import (
     Relay,
     Switch,
 )
-from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route, make_outgoing_route
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.worker import Worker
+from offbeat.runtime.network.routes.resolve import make_incoming_route, make_outgoing_route
+from offbeat.runtime.network.transport import keys, sockets
 
 RUN = {"stop": {"steps": 50}, "clock": "virtual", "seed": 3}
 

@@ -9,9 +9,9 @@ import pytest
 from loops import working
 
 import offbeat
-from offbeat.runtime.engines.zmq.routes import mailbox_store
-from offbeat.runtime.engines.zmq.routes.mailbox import Holder
-from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
+from offbeat.runtime.network.routes import mailbox_store
+from offbeat.runtime.network.routes.mailbox import Holder
+from offbeat.runtime.network.routes.mailbox_store import Lease, Letters
 
 ADDRESS = "s3://bucket/run"
 pytestmark = pytest.mark.soak

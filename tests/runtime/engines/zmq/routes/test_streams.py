@@ -15,12 +15,12 @@ from offbeat.core import system
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.api import api
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.protocol import channel
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, ReliableChannel
-from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.sockets import UNSENT_BYTES
+from offbeat.runtime.network.peer_sockets import PeerAddress
+from offbeat.runtime.network.protocol import channel
+from offbeat.runtime.network.protocol.channel import WINDOW, ReliableChannel
+from offbeat.runtime.network.routes.resolve import make_outgoing_route
+from offbeat.runtime.network.transport import keys, sockets
+from offbeat.runtime.network.transport.sockets import UNSENT_BYTES
 
 RUN = {"stop": {"steps": 9}, "evaluate": {"steps": 3}, "clock": "virtual", "seed": 3}
 
@@ -64,7 +64,7 @@ def test_no_piece_is_refused_after_a_stream_broke_with_a_window_in_flight(monkey
         since.append(len(answers))
         lost(link, now_s)
 
-    monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.wire.PIECE_BYTES", 2**12)
+    monkeypatch.setattr("offbeat.runtime.network.protocol.wire.PIECE_BYTES", 2**12)
     monkeypatch.setattr(sockets, "send", watched)
     monkeypatch.setattr(ReliableChannel, "lost", noticed)
     with ExitStack() as stack:

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from offbeat.core.errors import ConfigError, Refused
-from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.network.transport import keys, sockets
 
 
 @pytest.fixture

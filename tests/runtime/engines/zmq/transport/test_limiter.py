@@ -12,14 +12,14 @@ import pytest
 import zmq
 
 from offbeat.core.errors import Refused
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import wire
-from offbeat.runtime.engines.zmq.protocol.channel import ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_INVALID, MAX_OFFENCES
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport import limiter as limits
-from offbeat.runtime.engines.zmq.transport.limiter import ConnectionLimiter
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages as say
+from offbeat.runtime.network.protocol import wire
+from offbeat.runtime.network.protocol.channel import ReliableChannel
+from offbeat.runtime.network.protocol.membership import GRAVE, MAX_INVALID, MAX_OFFENCES
+from offbeat.runtime.network.transport import keys, sockets
+from offbeat.runtime.network.transport import limiter as limits
+from offbeat.runtime.network.transport.limiter import ConnectionLimiter
 
 LIMIT_S = 20.0
 NEEDS = 2**16

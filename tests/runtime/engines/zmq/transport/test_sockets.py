@@ -8,12 +8,12 @@ import pytest
 import zmq
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.transport import sockets
 
 BUSY = """
 import os, subprocess, sys, time, zmq
-from offbeat.runtime.engines.zmq.transport import sockets
+from offbeat.runtime.network.transport import sockets
 from offbeat.runtime.experiment.engines import Liveness
 
 context = zmq.Context()
@@ -33,7 +33,7 @@ os._exit(0)
 """
 TALKS = """
 import sys, time, zmq
-from offbeat.runtime.engines.zmq.transport import sockets
+from offbeat.runtime.network.transport import sockets
 from offbeat.runtime.experiment.engines import Liveness
 
 socket = sockets.make_socket(zmq.Context(), zmq.DEALER, Liveness())

@@ -27,11 +27,11 @@ import zmq
 
 from offbeat.core import system
 from offbeat.core.errors import Refused
-from offbeat.runtime.engines.zmq.protocol import wire
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
-from offbeat.runtime.engines.zmq.protocol.membership import MAX_INVALID
-from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import wire
+from offbeat.runtime.network.protocol.channel import WINDOW
+from offbeat.runtime.network.protocol.membership import MAX_INVALID
+from offbeat.runtime.network.transport import sockets
 
 POLL_INTERVAL_S = 0.1
 ALERT_POLL_INTERVAL_S = 0.01  # while data is unread or a connection is new

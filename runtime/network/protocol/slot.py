@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from offbeat.runtime.engines.zmq.protocol.channel import AHEAD, WINDOW, ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.downloads import ModelSender
-from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES, Assembly, Frames, Received
+from offbeat.runtime.network.protocol.channel import AHEAD, WINDOW, ReliableChannel
+from offbeat.runtime.network.protocol.downloads import ModelSender
+from offbeat.runtime.network.protocol.wire import PIECE_BYTES, Assembly, Frames, Received
 
 Remote = TypeVar("Remote")
 

@@ -2,9 +2,9 @@
 
 import math
 
-from offbeat.runtime.engines.zmq.protocol.channel import ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.messages import Stage
-from offbeat.runtime.engines.zmq.protocol.wire import Assembly, Frames, Received
+from offbeat.runtime.network.protocol.channel import ReliableChannel
+from offbeat.runtime.network.protocol.messages import Stage
+from offbeat.runtime.network.protocol.wire import Assembly, Frames, Received
 
 # A session number is (incarnation * MAX_NONCE + the process's nonce) * MAX_RESETS + resets.
 MAX_NONCE = 2**20

@@ -4,25 +4,32 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import zmq
 
 from offbeat.core.system import Wakeup
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
-from offbeat.runtime.engines.zmq.protocol.wire import Buffer
-from offbeat.runtime.engines.zmq.routes.direct import TransportRoute
-from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.host_lookup import HostLookup, find_host_name
-from offbeat.runtime.engines.zmq.transport.io_threads import choose_stream_count
-from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol.channel import WINDOW
+from offbeat.runtime.network.protocol.peer import PeerProtocol
+from offbeat.runtime.network.protocol.wire import Buffer
+from offbeat.runtime.network.routes.direct import TransportRoute
+from offbeat.runtime.network.routes.resolve import make_outgoing_route
+from offbeat.runtime.network.transport import keys, sockets
+from offbeat.runtime.network.transport.host_lookup import HostLookup, find_host_name
+from offbeat.runtime.network.transport.io_threads import choose_stream_count
+from offbeat.runtime.network.transport.listener import Listener
 
 RECONNECT_MS = (100, 1000)  # the first and the longest interval
 AUTH_RETRY_S = 2.0  # before reconnecting to a neighbour that rejected this peer's key
 MAX_REPLIES = 2**16  # read from one DEALER at a time, where few are expected
+
+
+class PeerAddress(NamedTuple):
+    """A node's name, and the address at which it is reached."""
+
+    name: str
+    endpoint: str
 
 
 class PeerSockets(Listener):

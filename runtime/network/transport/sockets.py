@@ -14,9 +14,9 @@ from zmq.utils.monitor import recv_monitor_message
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.protocol import wire
-from offbeat.runtime.engines.zmq.protocol.channel import AHEAD, WINDOW
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import wire
+from offbeat.runtime.network.protocol.channel import AHEAD, WINDOW
 
 # The send high-water mark, in messages per peer. libzmq 4.3.5 corrects the sender's count only
 # every half mark, so up to half of it is taken by messages that have already left. The other half

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.compute.jobs import select_model_part
 from offbeat.runtime.compute.moments import replace_with_stamps
-from offbeat.runtime.engines.zmq.protocol.wire import (
+from offbeat.runtime.network.protocol.wire import (
     MAX_ARRAYS,
     MAX_STREAMS,
     PIECE_BYTES,

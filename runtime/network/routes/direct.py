@@ -5,7 +5,7 @@ from functools import cached_property
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS
+from offbeat.runtime.network.protocol.wire import MAX_STREAMS
 from offbeat.runtime.run.lock import RunLock
 
 DIRECT_SCHEMES = ("tcp", "ipc", "inproc")

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.routes.direct import TransportRoute, is_direct
-from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.network.routes.direct import TransportRoute, is_direct
+from offbeat.runtime.network.transport import keys
 
 
 def make_outgoing_route(address: str, folder: Path | None = None, name: str = "") -> TransportRoute:
@@ -21,11 +21,11 @@ def make_outgoing_route(address: str, folder: Path | None = None, name: str = ""
     if is_direct(address):
         return TransportRoute(address)
     if address.startswith("relay://"):
-        from offbeat.runtime.engines.zmq.routes.tunnel import Caller
+        from offbeat.runtime.network.routes.tunnel import Caller
 
         return Caller(address, folder, name)
     _reject_keys(address, folder)
-    from offbeat.runtime.engines.zmq.routes.mailbox import Sender
+    from offbeat.runtime.network.routes.mailbox import Sender
 
     return Sender(address)
 
@@ -42,11 +42,11 @@ def make_incoming_route(address: str, folder: Path | None, name: str) -> Transpo
         keys.check_bind(address, folder)
         return TransportRoute(address)
     if address.startswith("relay://"):
-        from offbeat.runtime.engines.zmq.routes.tunnel import Callee
+        from offbeat.runtime.network.routes.tunnel import Callee
 
         return Callee(address, folder, name)
     _reject_keys(address, folder)
-    from offbeat.runtime.engines.zmq.routes.mailbox import Holder
+    from offbeat.runtime.network.routes.mailbox import Holder
 
     return Holder(address)
 

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from offbeat.runtime.engines.zmq.protocol.messages import EXACT_START, Holdings, Vote
+from offbeat.runtime.network.protocol.messages import EXACT_START, Holdings, Vote
 
 
 def combine_holdings(parts: Iterable[Holdings]) -> Holdings:

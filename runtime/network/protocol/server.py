@@ -23,9 +23,10 @@ from offbeat.core.logs import LogEvent
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeEvent, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.protocol.channel import Full, ReliableChannel, describe_stall
-from offbeat.runtime.engines.zmq.protocol.membership import (
+from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages, wire
+from offbeat.runtime.network.protocol.channel import Full, ReliableChannel, describe_stall
+from offbeat.runtime.network.protocol.membership import (
     GRAVE,
     MAX_OFFENCES,
     MAX_STRIKES,
@@ -34,9 +35,8 @@ from offbeat.runtime.engines.zmq.protocol.membership import (
     MembershipTable,
     RetryLater,
 )
-from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
-from offbeat.runtime.engines.zmq.protocol.slot import PacedSender
-from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol.mismatch import describe_mismatch
+from offbeat.runtime.network.protocol.slot import PacedSender
 
 SERVER = "server"  # its node name
 MAX_LISTED_WORKERS = 400  # workers listed in a status

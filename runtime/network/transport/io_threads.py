@@ -5,7 +5,7 @@ import math
 import zmq
 
 from offbeat.core import system
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW_BYTES
+from offbeat.runtime.network.protocol.channel import WINDOW_BYTES
 
 MAX_THREADS = 16  # for each direction
 MAX_CHOSEN_STREAMS = 8  # to one neighbour, if its address does not specify them

@@ -208,7 +208,7 @@ class Reader:
         kinds: The valid messages.
         takes_whole: Whether it accepts large arrays that are not in pieces.
 
-    >>> from offbeat.runtime.engines.zmq.protocol.wire import *
+    >>> from offbeat.runtime.network.protocol.wire import *
     >>> reader = Reader("", {"piece": PIECE})
     >>> reader.read([b"garbage"])
     Traceback (most recent call last):

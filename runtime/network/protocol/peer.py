@@ -50,26 +50,29 @@ from numpy.typing import NDArray
 from offbeat.core import errors
 from offbeat.core.errors import ConfigError, OldIncarnation, PeerError
 from offbeat.core.logs import LogEvent
-from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.protocol.channel import (
+from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.gossip.node.items import Item
+from offbeat.runtime.network.protocol import messages, wire
+from offbeat.runtime.network.protocol.channel import (
     WINDOW,
     WINDOW_BYTES,
     Full,
     ReliableChannel,
     describe_stall,
 )
-from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, discount_stall
-from offbeat.runtime.engines.zmq.protocol.messages import Stage
-from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
-from offbeat.runtime.engines.zmq.protocol.neighbour import (
+from offbeat.runtime.network.protocol.membership import GRAVE, MAX_OFFENCES, discount_stall
+from offbeat.runtime.network.protocol.messages import Stage
+from offbeat.runtime.network.protocol.mismatch import describe_mismatch
+from offbeat.runtime.network.protocol.neighbour import (
     NO_SESSION,
     Neighbour,
     get_incarnation,
     get_process,
     make_first_session,
 )
-from offbeat.runtime.engines.zmq.protocol.slot import PacedSender
-from offbeat.runtime.engines.zmq.protocol.wire import (
+from offbeat.runtime.network.protocol.slot import PacedSender
+from offbeat.runtime.network.protocol.wire import (
     MAX_NAME,
     Assembly,
     Buffer,
@@ -78,9 +81,6 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
     pack,
     split_message,
 )
-from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.items import Item
 
 MAX_INCARNATIONS = 2**16
 MAX_DIFFERENCE_LENGTH = 500  # characters of a message about differing settings

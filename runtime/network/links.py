@@ -18,18 +18,17 @@ import zmq
 from offbeat.core import system
 from offbeat.core.errors import PeerError, Refused
 from offbeat.core.logs import Reminder, log_event
-from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.neighbour import MAX_NONCE, Neighbour
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol, StartMode
-from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
-from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
-from offbeat.runtime.engines.zmq.transport import sockets
-from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.network.peer_sockets import PeerAddress, PeerSockets
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.neighbour import MAX_NONCE, Neighbour
+from offbeat.runtime.network.protocol.peer import PeerProtocol, StartMode
+from offbeat.runtime.network.protocol.wire import pack, split_message
+from offbeat.runtime.network.routes.resolve import make_incoming_route
+from offbeat.runtime.network.transport import sockets
+from offbeat.runtime.network.transport.limiter import count_inflight_bytes
 from offbeat.runtime.run.lock import RunLock
 
 TICK_S = 0.1  # however long the timeout is, so that a closed connection is noticed at once

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core.logs import LogEvent, log_event
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.transport import keys, sockets
+from offbeat.runtime.network.transport.listener import Listener
 
 RELAY = "relay"  # the name of its key
 HOLD = b"hold"  # register or renew the sender's name

@@ -28,12 +28,13 @@ from offbeat.core.errors import (
 )
 from offbeat.core.model_state import Digests, encode_buffers
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.downloads import ForecastReceiver
-from offbeat.runtime.engines.zmq.protocol.membership import MAX_OFFENCES
-from offbeat.runtime.engines.zmq.protocol.mismatch import complete_refusal
-from offbeat.runtime.engines.zmq.protocol.wire import (
+from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol import messages
+from offbeat.runtime.network.protocol.channel import WINDOW, ReliableChannel
+from offbeat.runtime.network.protocol.downloads import ForecastReceiver
+from offbeat.runtime.network.protocol.membership import MAX_OFFENCES
+from offbeat.runtime.network.protocol.mismatch import complete_refusal
+from offbeat.runtime.network.protocol.wire import (
     PIECE_BYTES,
     Assembly,
     Body,
@@ -47,7 +48,6 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
     pack,
     split_message,
 )
-from offbeat.runtime.experiment.engines import Liveness
 
 MAX_HELLO_INTERVAL_S = 5.0
 

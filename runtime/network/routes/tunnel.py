@@ -25,8 +25,9 @@ import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
 from offbeat.core.errors import ConfigError, Fenced, OffbeatError, Refused
-from offbeat.runtime.engines.zmq.routes.direct import LocalRoute, TransportRoute
-from offbeat.runtime.engines.zmq.routes.relay import (
+from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.routes.direct import LocalRoute, TransportRoute
+from offbeat.runtime.network.routes.relay import (
     ASK,
     CLOSE,
     DATA,
@@ -41,8 +42,7 @@ from offbeat.runtime.engines.zmq.routes.relay import (
     TAKEN,
     WINDOW_BYTES,
 )
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.transport import keys, sockets
 from offbeat.runtime.run.lock import RunLock
 
 log = getLogger("offbeat.net")

@@ -7,7 +7,7 @@ from collections import Counter
 from contextlib import suppress
 from multiprocessing import Pipe
 
-from offbeat.core import errors, system
+from offbeat.core import system
 from offbeat.core.errors import ComputeError
 from offbeat.core.torch_settings import capture_torch_settings
 from offbeat.runtime.compute.supervisor import KILL_WAIT_S, Exit
@@ -17,11 +17,6 @@ PROGRAM = "offbeat.runtime.engines.zmq.local"  # the supervisor that forks them
 SLOW_IMPORTS = ("torch", "torch._dynamo", "sklearn")
 END_S = 3.0  # for the processes to exit by themselves
 START, KILL, STOP = "start", "kill", "stop"  # the supervisor's commands
-# The exit codes of errors that a new process would repeat.
-FINAL_CODES = {
-    error.exit_code
-    for error in (errors.ConfigError, errors.Fenced, errors.Refused, errors.Diverged)
-}
 
 
 class ProcessLauncher:

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError, Fenced, OffbeatError, Refused, StorageError
-from offbeat.runtime.engines.zmq.routes.direct import LocalRoute
-from offbeat.runtime.engines.zmq.routes.mailbox_store import (
+from offbeat.runtime.network.routes.direct import LocalRoute
+from offbeat.runtime.network.routes.mailbox_store import (
     LETTER_BYTES,
     Lease,
     Letters,

@@ -11,11 +11,11 @@ from typing import Any, Protocol
 import zmq
 
 from offbeat.core.logs import LogEvent, RateLimitedLogger
-from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS, Buffer
-from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.io_threads import IoThreads, count_cipher_cores
-from offbeat.runtime.engines.zmq.transport.limiter import ConnectionLimiter
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol.wire import MAX_STREAMS, Buffer
+from offbeat.runtime.network.transport import keys, sockets
+from offbeat.runtime.network.transport.io_threads import IoThreads, count_cipher_cores
+from offbeat.runtime.network.transport.limiter import ConnectionLimiter
 
 MAX_MESSAGES_PER_DRAIN = 256  # messages read in one call of ``drain``
 

@@ -13,10 +13,10 @@ from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 from offbeat.core.errors import OldIncarnation, StaleJob, UnknownJob, WrongNode
-from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
-from offbeat.runtime.engines.zmq.protocol.neighbour import Neighbour
-from offbeat.runtime.engines.zmq.protocol.slot import Member
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.protocol.channel import WINDOW
+from offbeat.runtime.network.protocol.neighbour import Neighbour
+from offbeat.runtime.network.protocol.slot import Member
 
 T = TypeVar("T")
 MAX_OFFENCES = 10  # invalid messages before a node is disconnected
