@@ -13,8 +13,7 @@ from torch.utils.data import DataLoader
 
 from offbeat.core.errors import ConfigError
 from offbeat.integrations.mean_model import gather_objects
-from offbeat.runtime.distributed.checks import collectives
-from offbeat.runtime.distributed.comm import groups
+from offbeat.runtime.distributed.comm import collectives, groups
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
 from offbeat.runtime.distributed.launchers import is_elastic
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer

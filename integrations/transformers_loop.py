@@ -24,8 +24,8 @@ from offbeat.integrations.shared_steps import (
 from offbeat.integrations.transformers_progress import TrainerProgress
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
 from offbeat.runtime.distributed.launchers import is_elastic
-from offbeat.runtime.distributed.loop.balancing import assign_slots
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
+from offbeat.runtime.distributed.steppers.balancing import assign_slots
 
 if TYPE_CHECKING:
     from transformers import Trainer

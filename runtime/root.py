@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from offbeat.runtime.api.callbacks import Callback, StopTraining
     from offbeat.runtime.api.result import Result
     from offbeat.runtime.calibration.calibrate import calibrate
-    from offbeat.runtime.distributed.data.balanced_sampler import BalancedBatchSampler
+    from offbeat.runtime.distributed.balanced_sampler import BalancedBatchSampler
     from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
     from offbeat.runtime.distributed.place import get_rank, get_world_size
@@ -61,7 +61,7 @@ _EXPORTS = {
         "Refused",
         "StorageError",
     ),
-    "offbeat.runtime.distributed.data.balanced_sampler": ("BalancedBatchSampler",),
+    "offbeat.runtime.distributed.balanced_sampler": ("BalancedBatchSampler",),
     "offbeat.runtime.distributed.data.sampler": ("SharedBatchSampler",),
     "offbeat.runtime.distributed.optimizer": ("DistributedOptimizer",),
     "offbeat.runtime.distributed.place": ("get_rank", "get_world_size"),

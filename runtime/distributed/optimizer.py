@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.system import retain_freed_memory
+from offbeat.runtime.distributed import checkpoints
 from offbeat.runtime.distributed.data.sampler import check_count
 from offbeat.runtime.distributed.launchers import iterate_epoch
 from offbeat.runtime.distributed.loop.schedule import Schedule, Scheduler
@@ -23,7 +24,7 @@ from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.reporting.records import RunStats
 from offbeat.runtime.distributed.settings import Options, check_optimized_parameters
 from offbeat.runtime.distributed.stages import open_replica
-from offbeat.runtime.distributed.state import checkpoints, state_dicts
+from offbeat.runtime.distributed.state import state_dicts
 from offbeat.runtime.distributed.steppers.base import Closure
 from offbeat.topologies.convert import TopologyLike
 

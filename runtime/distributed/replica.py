@@ -20,18 +20,18 @@ from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import Transport
 from offbeat.runtime.distributed.data.workers import protect_loader_workers
 from offbeat.runtime.distributed.loop.backend import Backend
-from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.loop.batch_loop import BatchLoop
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
 from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 from offbeat.runtime.distributed.steppers.async_diloco import AsyncDiLoCoStepper
 from offbeat.runtime.distributed.steppers.background import BackgroundThread
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper
 from offbeat.runtime.distributed.steppers.diloco import DiLoCoStepper
 from offbeat.runtime.distributed.steppers.gossip import (

@@ -16,9 +16,9 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
 from offbeat.core.state import hash_state, is_offbeat_class
 from offbeat.runtime.distributed.comm.ranks import find_island
+from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import divide_model
 from offbeat.runtime.distributed.model.parameters import LoopModel, LoopParameters
-from offbeat.runtime.distributed.steppers.anchors import find_fields
 from offbeat.runtime.experiment import checks
 from offbeat.runtime.experiment.components import complete_topology, make_part
 from offbeat.runtime.experiment.momentum import fit_momentum, replaces_momentum

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import offbeat
-from offbeat.runtime.distributed.loop.step_timer import SpanTimer
+from offbeat.runtime.distributed.steppers.step_timer import SpanTimer
 
 pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the libraries' own
 N = 3

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 import offbeat
-from offbeat.runtime.distributed.reporting.status import StatusBoard
+from offbeat.runtime.distributed.comm.status import StatusBoard
 
 pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the libraries' own
 N = 3

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from simulated_ranks import LIMIT_S, Simulation
 
 from offbeat.runtime.distributed.comm import exchange_tracker, groups
+from offbeat.runtime.distributed.comm.status import StatusBoard
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.reporting.status import StatusBoard
 
 LATENCY_S = 1e-3
 

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.runtime.distributed.checks import collectives
+from offbeat.runtime.distributed.comm import collectives
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 
 log = logging.getLogger("offbeat")

@@ -11,13 +11,13 @@ from contextlib import contextmanager, suppress
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
-from offbeat.runtime.distributed.checks.collectives import unobserved
+from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.exchange_tracker import ExchangeTracker
 from offbeat.runtime.distributed.comm.groups import open_store
 from offbeat.runtime.distributed.comm.ranks import Ranks, find_island, find_replicating_group
+from offbeat.runtime.distributed.comm.status import StatusBoard
 from offbeat.runtime.distributed.comm.transport import Transport
 from offbeat.runtime.distributed.model.parameters import LoopParameters
-from offbeat.runtime.distributed.reporting.status import StatusBoard
 
 log = logging.getLogger("offbeat")
 

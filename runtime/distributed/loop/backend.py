@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor
 
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.data.feeds import Feed
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.reporting.progress import Progress
-from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.contract import RoundsBackend
 from offbeat.runtime.distributed.steppers.base import Stepper
 

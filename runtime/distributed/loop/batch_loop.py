@@ -15,12 +15,12 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce, describe_first_step
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 from offbeat.runtime.distributed.reporting.records import Recorder, RunStats, summarize_statuses
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.base import Stepper
 
 PUBLISH_S = 0.2  # between two statuses of a plain loop

@@ -11,8 +11,8 @@ from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, poll_until_timeout
+from offbeat.runtime.distributed.comm.status import Call, RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.reporting.status import Call, RankStatus
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.base import Stepper
 

@@ -6,7 +6,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.dealer import LedgerDealer
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
@@ -14,6 +13,7 @@ from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.peers.team import PeerTeam
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.shards import is_sharded
 from offbeat.runtime.distributed.steppers.base import Stepper
 

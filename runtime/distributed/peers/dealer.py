@@ -21,12 +21,12 @@ from offbeat.runtime.distributed.data.dealers import Dealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
-from offbeat.runtime.distributed.loop.run_position import MAX_LOADERS, RunPosition
 from offbeat.runtime.distributed.peers.ledger import NEVER
 from offbeat.runtime.distributed.peers.member import TakenBatch
 from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.place import rank_was_read
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import MAX_LOADERS, RunPosition
 from offbeat.runtime.distributed.steppers.base import Stepper
 
 log = logging.getLogger("offbeat")

@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError, PeerError, Refused
 from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.peers.fetching import StateFetcher
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.member import RunMember
 from offbeat.runtime.distributed.peers.stages import StageIsOver, StageLinks
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
-from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.gossip.messages import Envelope

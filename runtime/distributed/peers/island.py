@@ -16,7 +16,7 @@ from torch import Tensor
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import dtype_of, is_tensor
-from offbeat.runtime.distributed.checks.collectives import unobserved
+from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.groups import open_host_group
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
 from offbeat.runtime.distributed.model.parameters import LoopParameters

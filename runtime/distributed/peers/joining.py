@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from offbeat.core.system import retain_memory_of_threads
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.peers.attempts import Attempt
 from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
@@ -20,6 +19,7 @@ from offbeat.runtime.distributed.peers.stages import StageInfo, StageLinks
 from offbeat.runtime.distributed.rounds.mailbox import RoundMailbox
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.gossip.quorum.views import Position
 from offbeat.runtime.network.links import PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress

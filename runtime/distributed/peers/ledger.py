@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.data.sampler import Ranges, merge_ranges
-from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.notes import RoundNote
 from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, count_votes, find_winning_group
 

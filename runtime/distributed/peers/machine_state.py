@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round, load_round
 from offbeat.runtime.distributed.peers.attempts import Attempt
@@ -30,6 +29,7 @@ from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.model_state import BufferBackup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.script_state import ScriptState
 from offbeat.runtime.distributed.state.state_codec import StateLayout
 

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from offbeat.core import system
 from offbeat.core.errors import Diverged, PeerError
 from offbeat.core.tensors import is_finite
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, unpack_rounds
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.ledger import (
@@ -31,7 +32,6 @@ from offbeat.runtime.distributed.peers.ledger import (
     Posting,
 )
 from offbeat.runtime.distributed.reporting.records import merge_statuses
-from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import Updates

@@ -21,7 +21,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import FINAL_CODES, ComputeError, ConfigError
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.loop.run_position import RunPosition
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import copy_to_tensor
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round
@@ -40,7 +40,6 @@ from offbeat.runtime.distributed.peers.member import (
     ScriptRequests,
 )
 from offbeat.runtime.distributed.peers.stages import StageInfo, StageIsOver, history
-from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.mailbox import (
@@ -52,6 +51,7 @@ from offbeat.runtime.distributed.rounds.mailbox import (
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest

@@ -22,7 +22,7 @@ from torch import Tensor
 from offbeat.core.logs import Reminder
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
-from offbeat.runtime.distributed.loop.run_position import RunPosition
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.peers.ledger import GATHER_BYTES, Gathered
 from offbeat.runtime.distributed.peers.session import INTERRUPTED, PAUSE_S, PeerSession
@@ -30,7 +30,7 @@ from offbeat.runtime.distributed.peers.shared_folder import WriteClaim
 from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.reporting.progress import Progress
 from offbeat.runtime.distributed.reporting.records import merge_statuses
-from offbeat.runtime.distributed.reporting.status import RankStatus
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 log = logging.getLogger("offbeat")

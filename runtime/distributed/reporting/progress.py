@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from offbeat.core.errors import OffbeatError
-from offbeat.runtime.distributed.reporting.status import RankStatus
+from offbeat.runtime.distributed.comm.status import RankStatus
 
 if TYPE_CHECKING:
     from offbeat.runtime.distributed.reporting.run_log import RunLog

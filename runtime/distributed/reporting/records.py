@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.reporting.status import RankStatus
+from offbeat.runtime.distributed.comm.status import RankStatus
 
 RECENT_STEPS = 20  # of the run, whose values make up a mean
 READ_STEPS = 10  # between two reads from a GPU

@@ -16,8 +16,8 @@ import tomli_w
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.registry import parse_call
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
-from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.experiment.files import describe_differences, flatten
 from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.experiment.metrics import COSTS

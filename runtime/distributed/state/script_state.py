@@ -11,11 +11,11 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.parameter_vector import get_local
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.state.model_state import ModelState
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.shards import shard_like
 from offbeat.runtime.distributed.state.state_codec import LARGE_BYTES, StateLayout
 from offbeat.runtime.distributed.torch_internals import map_leaves

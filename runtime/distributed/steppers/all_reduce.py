@@ -9,19 +9,19 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.checks.consistency import ConsistencyCheck
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import LOSS
 from offbeat.runtime.distributed.comm.transport import find_share
-from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.model.scaling import unscale_and_average
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
+from offbeat.runtime.distributed.steppers.consistency import ConsistencyCheck
 from offbeat.runtime.distributed.steppers.gossip import GradientGossipStepper
 from offbeat.runtime.distributed.steppers.gradients import GradientAverager
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
+from offbeat.runtime.distributed.steppers.scaling import unscale_and_average
 from offbeat.runtime.experiment.training import is_all_reduce_sgd
 
 

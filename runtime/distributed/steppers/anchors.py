@@ -12,20 +12,17 @@ entries: a change there is a replacement if it is larger than the parameter's la
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import product
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from offbeat.algorithms.base import get_method_name
-from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.distributed.checks.sketches import Sketch, Sketcher
 from offbeat.runtime.distributed.comm.transport import Transport
+from offbeat.runtime.distributed.model.fields import Fields
 from offbeat.runtime.distributed.model.fragments import Fragment
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.state_dicts import AnchorState, DetectorState
-from offbeat.runtime.experiment.training import is_all_reduce_sgd
 
 CHECKSUM_SPREAD = 4  # how many times larger than its entries a weighted sum may be by chance
 MAX_HABITUAL_STEPS = 4  # the size of an edit after every step, relative to that step
@@ -119,29 +116,6 @@ class EditDetector:
 
 def _have_one_shape(first: Sketch, second: Sketch) -> bool:
     return all(one.shape == other.shape for one, other in zip(first, second, strict=True))
-
-
-class Fields(NamedTuple):
-    """The names of a node's ``models`` and ``momenta``, and of those ``shared`` by all nodes."""
-
-    models: tuple[str, ...] = ()
-    momenta: tuple[str, ...] = ()
-    shared: tuple[str, ...] = ()
-
-
-FIELDS = {
-    "slowmo": Fields(("z",), ("slow",)),
-    "noloco": Fields(("x",), ("m",)),
-    "relaysgd": Fields(),  # older models are on their way through the tree, so it must restart
-}
-
-
-def find_fields(method: Gossip) -> Fields | None:
-    """Return what an edit must reset; None if the method may take it for a local step."""
-    if is_all_reduce_sgd(method):
-        is_plain_mean = method.is_plain_sgd and method.lr == 1 and not method.momentum
-        return None if is_plain_mean else Fields(("x",), ("u",), ("x", "u"))
-    return FIELDS.get(get_method_name(method))
 
 
 class Anchors:

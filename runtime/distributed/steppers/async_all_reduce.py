@@ -15,12 +15,8 @@ from torch.optim import Optimizer
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
-from offbeat.runtime.distributed.loop.run_position import RunPosition
-from offbeat.runtime.distributed.model.mean_steps import MeanSteps
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import sample_entries
-from offbeat.runtime.distributed.model.scaling import unscale_gradients
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsBackend, UpdateSource
 from offbeat.runtime.distributed.rounds.gradient_updates import (
     GradientDetail,
@@ -30,11 +26,15 @@ from offbeat.runtime.distributed.rounds.gradient_updates import (
 from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.notes import DENSE, MISSING, NO_INFO, OVERFLOW, BatchInfo
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import ROUNDING
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, Weight
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
+from offbeat.runtime.distributed.steppers.mean_steps import MeanSteps
+from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.torch_internals import (
     call_after_backward,
     get_autograd_node,

@@ -23,7 +23,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.state import Tree, dump_state, load_state
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.transfer import name_errors
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsBackend, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
@@ -36,6 +35,7 @@ from offbeat.runtime.distributed.rounds.outer_updates import (
 )
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import AnchorState, Entry, convert_to_tensors
 from offbeat.runtime.distributed.steppers.anchors import Anchors
 from offbeat.runtime.distributed.steppers.base import Closure

@@ -11,13 +11,13 @@ import torch
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError, OffbeatError
-from offbeat.runtime.distributed.checks.collectives import find_blocking_call
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
+from offbeat.runtime.distributed.comm.collectives import find_blocking_call
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE, START
 from offbeat.runtime.distributed.comm.groups import find_shortest_pause_s
+from offbeat.runtime.distributed.comm.status import MIN_REFRESH_S
 from offbeat.runtime.distributed.comm.thread_device import select_device_for_thread
-from offbeat.runtime.distributed.reporting.status import MIN_REFRESH_S
 from offbeat.runtime.distributed.steppers.base import RoundStepper, Stepper
 
 log = logging.getLogger("offbeat")

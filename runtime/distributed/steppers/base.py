@@ -14,13 +14,13 @@ from torch.optim import Optimizer
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import START
-from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
-from offbeat.runtime.distributed.model.scaling import unscale_gradients
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import Anchors
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
+from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 
 Closure = Callable[[], Any]
 

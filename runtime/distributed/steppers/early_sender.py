@@ -10,9 +10,9 @@ from torch import Tensor
 
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
-from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.rounds.contract import Rounds
 from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 
 WARNED_MISTAKES = 2  # the first may be due to the number of backward passes, which was a guess

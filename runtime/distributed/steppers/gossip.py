@@ -20,9 +20,9 @@ from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.node import DistributedNode
+from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import Fragment
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.model.scaling import unscale_gradients
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import (
     AnchorState,
@@ -30,13 +30,14 @@ from offbeat.runtime.distributed.state.state_dicts import (
     convert_to_arrays,
     convert_to_tensors,
 )
-from offbeat.runtime.distributed.steppers.anchors import Anchors, find_fields
+from offbeat.runtime.distributed.steppers.anchors import Anchors
 from offbeat.runtime.distributed.steppers.base import (
     FAILED_ROUND,
     Closure,
     RoundStepper,
     evaluate_closure,
 )
+from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.tracked_step import TrackedStep
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings

@@ -12,16 +12,17 @@ from typing import TYPE_CHECKING
 from offbeat.core.errors import ComputeError
 from offbeat.core.state import Tree
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.loop.step_timer import CudaStepTimer, StepTimer
+from offbeat.runtime.distributed.model.fields import Fields
 from offbeat.runtime.distributed.model.fragments import InPlaceFragment
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry, convert_to_arrays, migrate_round
 from offbeat.runtime.distributed.steppers.all_reduce import WarmupStepper
-from offbeat.runtime.distributed.steppers.anchors import Anchors, Fields
+from offbeat.runtime.distributed.steppers.anchors import Anchors
 from offbeat.runtime.distributed.steppers.base import FAILED_ROUND, RoundStepper, Stepper
 from offbeat.runtime.distributed.steppers.in_place_round import InPlaceRound, InPlaceTransfer
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
+from offbeat.runtime.distributed.steppers.step_timer import CudaStepTimer, StepTimer
 from offbeat.runtime.gossip.node.network import Network
 
 if TYPE_CHECKING:

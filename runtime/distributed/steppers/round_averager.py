@@ -15,8 +15,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.loop.balancing import MicroBatchDivider
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, Rounds, UpdateSource
@@ -32,6 +30,8 @@ from offbeat.runtime.distributed.rounds.notes import (
     describe_layouts,
 )
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, Weight
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 from offbeat.runtime.distributed.steppers.gradients import set_gradient

@@ -7,10 +7,10 @@ import torch.distributed as dist
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.runtime.distributed.torchrun.dealer import TicketDealer
 from offbeat.runtime.distributed.torchrun.rounds import StoreRounds

@@ -14,10 +14,10 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.data.dealers import Dealer, ReservingDealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
-from offbeat.runtime.distributed.loop.balancing import assign_slots
 from offbeat.runtime.distributed.loop.meetings import Meetings, Reason
-from offbeat.runtime.distributed.loop.run_position import MAX_LOADERS, RunPosition
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import MAX_LOADERS, RunPosition
+from offbeat.runtime.distributed.steppers.balancing import assign_slots
 from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.runtime.distributed.torchrun.claims import LockStepClaims, SharedClaims
 

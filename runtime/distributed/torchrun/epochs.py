@@ -17,9 +17,9 @@ from offbeat.runtime.distributed.data.feeds import (
     make_feed,
 )
 from offbeat.runtime.distributed.loop.meetings import Reason
-from offbeat.runtime.distributed.loop.run_position import MAX_LOADERS
 from offbeat.runtime.distributed.loop.schedule import ROUNDING, Schedule
 from offbeat.runtime.distributed.replica import Replica
+from offbeat.runtime.distributed.state.run_position import MAX_LOADERS
 from offbeat.runtime.distributed.torchrun.dealer import TicketDealer
 
 BREAK_GRACE = 2  # batches in which a rank may leave by itself, after it has seen another leave

@@ -22,7 +22,6 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
 from offbeat.runtime.distributed.comm.partitioned import drop_unequal_scales
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import (
     EarlyUpdate,
@@ -33,6 +32,7 @@ from offbeat.runtime.distributed.rounds.mailbox import (
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.torchrun.all_reduce import GlooRounds, RankNote
 from offbeat.runtime.distributed.torchrun.exchange import (
     MAX_POLL_S,

@@ -13,8 +13,8 @@ from offbeat.core.errors import ComputeError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.progress import Progress
-from offbeat.runtime.distributed.reporting.status import RankStatus
 
 
 class StoreTeam:

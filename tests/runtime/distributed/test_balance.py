@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import offbeat
-from offbeat.runtime.distributed.loop import balancing, step_timer
+from offbeat.runtime.distributed.steppers import balancing, step_timer
 from offbeat.runtime.report.machines import tabulate_machines
 
 K = 4  # micro-batches per rank

@@ -21,10 +21,10 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 import offbeat
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.runtime.distributed.comm import transport
-from offbeat.runtime.distributed.loop.step_timer import CudaStepTimer
 from offbeat.runtime.distributed.model import fragments
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.steppers.anchors import EditDetector
+from offbeat.runtime.distributed.steppers.step_timer import CudaStepTimer
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 
 GPU = "cuda:1"

@@ -26,9 +26,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
-from offbeat.runtime.distributed.checks import consistency
 from offbeat.runtime.distributed.comm import transport
 from offbeat.runtime.distributed.comm.groups import find_timeout
+from offbeat.runtime.distributed.steppers import consistency
 from offbeat.runtime.engines.torch import job
 
 GPU = "cuda:1"

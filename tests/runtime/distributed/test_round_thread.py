@@ -17,8 +17,6 @@ from simulated_ranks import Condition, Gloo, Links, Simulation, Store, run_ranks
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.runtime.distributed.comm import groups
-from offbeat.runtime.distributed.loop import step_timer
-from offbeat.runtime.distributed.loop.run_position import RunPosition
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers import exchange as peer_exchange
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
@@ -29,7 +27,8 @@ from offbeat.runtime.distributed.rounds.gradient_updates import GradientPayload,
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox
 from offbeat.runtime.distributed.rounds.notes import BatchInfo
 from offbeat.runtime.distributed.settings import Options, make_setup
-from offbeat.runtime.distributed.steppers import async_diloco
+from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.steppers import async_diloco, step_timer
 from offbeat.runtime.distributed.torchrun import claims
 from offbeat.runtime.distributed.torchrun import exchange as store_exchange
 from offbeat.runtime.distributed.torchrun import rounds as store_rounds

@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 import offbeat
 from offbeat.core.errors import ConfigError, Fenced
 from offbeat.runtime.cli.commands import app
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting import run_log
 from offbeat.runtime.distributed.reporting.run_log import RunLog
-from offbeat.runtime.distributed.reporting.status import RankStatus
 from offbeat.runtime.report import recorded, report, watch
 from offbeat.runtime.report.figures import _draw_progress
 from offbeat.runtime.report.machines import list_marks

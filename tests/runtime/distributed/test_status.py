@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 
-from offbeat.runtime.distributed.reporting import status
+from offbeat.runtime.distributed.comm import status
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.loop.step_timer import CudaSpanTimer, SpanTimer
 from offbeat.runtime.distributed.rounds.contract import RoundsBackend
 from offbeat.runtime.distributed.rounds.notes import Speed
+from offbeat.runtime.distributed.steppers.step_timer import CudaSpanTimer, SpanTimer
 from offbeat.workers.fleet.balance import CHANGE_JOBS, Balance, Balancer
 from offbeat.workers.fleet.division import divide_step, find_step_s
 
