@@ -34,7 +34,7 @@ from offbeat.integrations.shared_steps import (
     has_shared_sampler,
 )
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
-from offbeat.runtime.distributed.launchers import is_elastic
+from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.place import find_place
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def install_lightning_loop(trainer: Trainer, patches: ExitStack) -> FitProgress 
 
     Every rank must call it.
     """
-    if not can_share_steps(OWNER, _find_obstacle(trainer)):
+    if not can_share_steps(OWNER, trainer.optimizers[0], _find_obstacle(trainer)):
         return None
     loop = LightningLoop(trainer)
     patches.enter_context(patch.object(trainer.fit_loop.epoch_loop, "run", loop.run_epoch))
@@ -74,7 +74,7 @@ def _find_obstacle(trainer: Trainer) -> str | None:
     if is_param_in_hook_signature(module.training_step, "dataloader_iter", explicit=True):
         return "training_step draws its own batches from dataloader_iter"
     members = trainer.optimizers[0]._replica.connection.ranks.members
-    if len(members) != trainer.world_size and not is_elastic():
+    if len(members) * find_backend().count_replica_processes() != trainer.world_size:
         return "the optimiser's group has only some of the ranks"
     if trainer.val_check_batch is None:
         return "val_check_interval is a duration. Give it in batches"

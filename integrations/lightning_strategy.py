@@ -19,7 +19,7 @@ from offbeat.integrations.lightning_progress import FitProgress
 from offbeat.integrations.mean_model import ROUNDING, SAMPLED_ENTRIES, find_custom_hooks, show_mean
 from offbeat.integrations.shared_steps import move_clipping_to_mean, needs_shared_steps
 from offbeat.runtime.distributed.comm.groups import open_host_group
-from offbeat.runtime.distributed.launchers import is_elastic
+from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.place import find_place
@@ -68,8 +68,13 @@ class DistributedStrategy(DDPStrategy):
         self, *, lock_step: bool = False, balance: str | None = None, **options: Any
     ) -> None:
         import_optional("lightning", "lightning", "a Lightning Trainer's strategy")
-        if is_elastic():  # also within a job of Slurm
+        self._fixed_nodes: int | None = None
+
+        def confine_to_machine() -> None:  # also within a job of Slurm
             options["cluster_environment"] = _MachineEnvironment()
+            self._fixed_nodes = 1
+
+        find_backend().prepare_trainer(confine_to_machine)
         super().__init__(**options)
         if self._ddp_kwargs:
             raise ConfigError(
@@ -95,7 +100,7 @@ class DistributedStrategy(DDPStrategy):
     @property
     def num_nodes(self) -> int:
         """The machines in the process group. Under ``offbeat launch`` each has its own."""
-        return 1 if is_elastic() else self._num_nodes
+        return self._fixed_nodes or self._num_nodes
 
     @num_nodes.setter
     def num_nodes(self, count: int) -> None:
@@ -104,13 +109,13 @@ class DistributedStrategy(DDPStrategy):
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """All machines share the training data. Under ``offbeat launch`` each validates on all."""
-        if not (is_elastic() and self.lightning_module.trainer.training):
+        if not (dist.is_initialized() and self.lightning_module.trainer.training):
             return super().distributed_sampler_kwargs
         return dict(zip(("rank", "num_replicas"), find_place(), strict=True))
 
     def configure_ddp(self) -> None:
         """Leave the module unwrapped, unless a machine's processes are to be one replica."""
-        if is_elastic() and self.world_size > 1:
+        if find_backend().count_replica_processes() > 1:
             super().configure_ddp()
             trainer_wrappers[self.lightning_module] = self.model
 
@@ -280,7 +285,7 @@ class DistributedStrategy(DDPStrategy):
         shares_steps = needs_shared_steps(OWNER, self.optimizers, accumulate, self._lock_step)
         if shares_steps and not is_tuning:
             self._progress = install_lightning_loop(trainer, self._patches)
-        for callback in trainer.checkpoint_callbacks if is_elastic() else ():
+        for callback in trainer.checkpoint_callbacks:
             if link := getattr(callback, "_link_checkpoint", None):
                 own_link = partial(self._call_on_writer, link)
                 self._patches.enter_context(patch.object(callback, "_link_checkpoint", own_link))

@@ -15,7 +15,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.integrations.mean_model import gather_objects
 from offbeat.runtime.distributed.comm import collectives, groups
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
-from offbeat.runtime.distributed.launchers import is_elastic
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 
@@ -40,27 +39,15 @@ LOADER_OPTIONS = (
 )
 
 
-def warn_of_lock_step(owner: str, reason: str) -> None:
-    """Log on the first rank why all take the same number of batches."""
-    if dist.get_rank() == 0:
-        text = "%s: fast ranks wait for slow ones, because %s. Pass lock_step=True to accept that."
-        log.warning(text, owner, reason)
-
-
-def can_share_steps(owner: str, obstacle: str | None) -> bool:
+def can_share_steps(owner: str, optimizer: DistributedOptimizer, obstacle: str | None) -> bool:
     """Return whether no rank has an ``obstacle``, and warn if one has. Every rank must call it.
 
     Raises:
         ConfigError: One has, and the trainer's own loop would not survive a lost machine.
     """
     reason = next(filter(None, gather_objects(obstacle)), None)
-    if reason and is_elastic():
-        raise ConfigError(
-            f"{owner}: it cannot follow machines that come and go, because {reason}. Change that, "
-            "or start the script with torchrun."
-        )
     if reason:
-        warn_of_lock_step(owner, reason)
+        optimizer._replica.loop.team.fall_back_to_lock_step(owner, reason)
     return not reason
 
 
@@ -69,14 +56,8 @@ def needs_shared_steps(
 ) -> bool:
     """Return whether the trainer's own loop must give way to one on ``SharedSteps``."""
     is_unequal = any(_has_unequal_shares(owner, one, accumulate) for one in optimizers)
-    if not is_elastic():
-        return is_unequal and dist.get_world_size() > 1 and not lock_step
-    if is_unequal and lock_step:
-        raise ConfigError(
-            f'{owner}: lock_step=True is for torchrun. Under offbeat launch, use "allreduce" '
-            "without balance, which takes every step on all live machines."
-        )
-    return True
+    teams = (one._replica.loop.team for one in optimizers)
+    return any(team.needs_shared_steps(owner, is_unequal, lock_step) for team in teams)
 
 
 def _has_unequal_shares(owner: str, optimizer: DistributedOptimizer, accumulate: int) -> bool:
@@ -139,8 +120,8 @@ class SharedSteps:
         self.values: dict[str, float] = {}
         self._store: Any = groups.open_store(f"offbeat/{gather_objects(secrets.token_hex(8))[0]}")
         self._keys = [f"rank/{rank}" for rank in range(dist.get_world_size())]
-        # A collective call reaches only this machine if the run is elastic, so it is always safe.
-        self._is_trial = self._watches = not is_elastic()
+        # A collective call is always safe if it cannot reach another replica.
+        self._is_trial = self._watches = len(get_optimizer()._replica.transport.ranks) > 1
         self._pending: set[str] = set()
         self._store.set(self._keys[dist.get_rank()], "{}")
 
@@ -159,9 +140,8 @@ class SharedSteps:
 
     def register_state(self, **objects: object) -> None:
         """Have a machine that returns copy these objects, if there can be one. Skip any None."""
-        if is_elastic():
-            given = {name: one for name, one in objects.items() if one is not None}
-            self._get_optimizer().register_state(**given)
+        optimizer = self._get_optimizer()
+        optimizer.register_state(**optimizer._replica.loop.team.select_copied(objects))
 
     def join(self) -> bool:
         """Before a step, continue at the others' step. Return False if they have ended training.
@@ -239,7 +219,7 @@ class SharedSteps:
         if reasons := granted & {COMMUNICATES, SETS_RATE}:
             self.is_lock_step = True
             self._pending -= {COMMUNICATES, SETS_RATE}
-            warn_of_lock_step(self._owner, min(reasons))
+            optimizer._replica.loop.team.fall_back_to_lock_step(self._owner, min(reasons))
         return granted
 
     def read_values(self) -> list[dict[str, float]]:

@@ -23,7 +23,6 @@ from offbeat.integrations.shared_steps import (
 )
 from offbeat.integrations.transformers_progress import TrainerProgress
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
-from offbeat.runtime.distributed.launchers import is_elastic
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.steppers.balancing import assign_slots
 
@@ -51,7 +50,7 @@ def open_trainer_loop(trainer: Trainer, wrapper: DistributedOptimizer) -> Traine
             "the training data is a stream, or has a custom sampler or loader. The ranks can share "
             "a dataset with a length, in random or sequential order"
         )
-    if not can_share_steps(OWNER, obstacle):
+    if not can_share_steps(OWNER, wrapper, obstacle):
         return None
     assert loader is not None
     return TrainerLoop(trainer, wrapper, loader)
@@ -214,11 +213,12 @@ class TrainerLoop:
         """Return the batches, and for each the tokens by which its loss is divided, or None."""
         trainer, replica = self._trainer, self._wrapper._replica
         device, transport, divider = trainer.args.device, replica.transport, replica.stepper.divider
+        counts_own_replica = len(transport.ranks) == 1  # the process group has no other
         if trainer.args.average_tokens_across_devices:  # it waits for the other ranks' counts
             with transport.waiting_for(None, stops_host=False):
                 batches, count = trainer.get_batch_samples(iter(group), len(group), device)
-            if count is not None and is_elastic():
-                # That is this machine's count. As a weight it gives the mean over all tokens.
+            if count is not None and counts_own_replica:
+                # As a weight, that count gives the mean over all tokens.
                 count = count.clamp(min=1) * size / len(group)
                 replica.optimizers.find_weight = partial(float, count / trainer.args.world_size)
             return batches, [count] * len(batches)
@@ -226,7 +226,7 @@ class TrainerLoop:
         is_equal = divider is None or not divider.is_dividing or set(divider.counts) == {size}
         if count is None or divider is None or (is_equal and len(group) == size):
             return batches, [count] * len(batches)
-        if not self._steps.is_synchronous or is_elastic():
+        if not self._steps.is_synchronous or counts_own_replica:
             return batches, [count * size / len(group)] * len(batches)
         # Under DDP, a loss is divided by the tokens of the rank that would have had its batch.
         nodes = len(divider.counts)
@@ -262,9 +262,10 @@ class TrainerLoop:
         now = defaultdict(float, stats.sums, groups=stats.counts.get("train_loss", 0))
         trainer.state.num_input_tokens_seen += round(now["input_tokens"] - before["input_tokens"])
         trainer._total_loss_scalar += (now["train_loss"] - before["train_loss"]) / len(stats.steps)
-        if is_elastic() and now["groups"] and not now["invalid_losses"]:  # steps may lack machines
+        if now["groups"] and not now["invalid_losses"]:
             steps = trainer.state.global_step - self._first_step
-            trainer._total_loss_scalar = steps * now["train_loss"] / now["groups"]
+            shares = self._wrapper._replica.loop.team.count_shares_per_step(now["groups"], steps)
+            trainer._total_loss_scalar = now["train_loss"] / shares
         self._progress.counted = now
 
     def _log_if_due(self, start_time: float) -> None:

@@ -22,7 +22,7 @@ from offbeat.core.imports import import_optional
 from offbeat.integrations.mean_model import find_custom_hooks, show_mean
 from offbeat.integrations.shared_steps import move_clipping_to_mean, needs_shared_steps
 from offbeat.integrations.transformers_loop import OWNER, open_trainer_loop, share_loader
-from offbeat.runtime.distributed.launchers import is_elastic
+from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.place import find_place
 from offbeat.runtime.distributed.reporting.first_step import StepSize
@@ -134,7 +134,7 @@ class DistributedTrainer(Trainer):
             while isinstance(self.optimizer, AcceleratedOptimizer):  # from an earlier train()
                 self.optimizer = self.optimizer.optimizer
             replica = self.model
-            if is_elastic() and self.args.world_size > 1:  # a machine's processes are one replica
+            if find_backend().count_replica_processes() > 1:
                 model = replica = self._prepare_ddp(self.model)
                 self._training.callback(setattr, self, "model_wrapped", self.model)
             wrapper = self._wrap_optimizer(replica, self.optimizer)
@@ -180,10 +180,14 @@ class DistributedTrainer(Trainer):
         self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **options: Any
     ) -> TrainOutput:
         """Train like ``Trainer``, and leave the mean model on all ranks."""
+
+        def confine_to_machine() -> None:
+            nonlocal resume_from_checkpoint
+            self._span_machines()
+            resume_from_checkpoint = self._find_complete_checkpoint(resume_from_checkpoint)
+
         with self._training:
-            if is_elastic():
-                self._span_machines()
-                resume_from_checkpoint = self._find_complete_checkpoint(resume_from_checkpoint)
+            find_backend().prepare_trainer(confine_to_machine)
             return super().train(resume_from_checkpoint, *arguments, **options)
 
     def _span_machines(self) -> None:
@@ -245,13 +249,12 @@ class DistributedTrainer(Trainer):
     @contextmanager
     def _claiming_write(self, folder: str) -> Iterator[bool]:
         """Yield whether this machine writes. Of those that share the folder, only one does."""
-        if self._wrapper is None or self._is_writing or not is_elastic():
+        if self._wrapper is None or self._is_writing:
             yield True
             return
         team = self._wrapper._replica.loop.team
         with (
-            self._averaged(),
-            team.claim_write(Path(folder)) as writes,
+            team.claim_write(Path(folder), self._averaged) as writes,
             patch.object(self, "_is_writing", True),
         ):
             yield writes

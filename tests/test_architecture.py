@@ -17,6 +17,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("core", "topologies", "algorithms", "workers", "runtime", "integrations", "deploy")
+LOOP = "runtime/distributed/"
 # Bottom to top. A file imports only from its own layer and from those before it.
 LAYERS = (
     "core/",
@@ -38,6 +39,24 @@ LAYERS = (
     "runtime/network/routes/",
     "runtime/network/",
     "runtime/distributed/",
+    "runtime/distributed/model/",
+    "runtime/distributed/comm/",
+    "runtime/distributed/checks/",
+    "runtime/distributed/settings.py",
+    "runtime/distributed/data/",
+    "runtime/distributed/reporting/",
+    "runtime/distributed/state/",
+    "runtime/distributed/rounds/",
+    "runtime/distributed/steppers/",
+    "runtime/distributed/loop/",
+    "runtime/distributed/replica.py",
+    "runtime/distributed/checkpoints.py",
+    "runtime/distributed/torchrun/",
+    "runtime/distributed/peers/",
+    "runtime/distributed/launchers.py",
+    "runtime/distributed/stages.py",
+    "runtime/distributed/optimizer.py",
+    "runtime/distributed/balanced_sampler.py",
     "runtime/engines/",
     "runtime/join/",
     "runtime/api/",
@@ -141,6 +160,23 @@ def test_a_layer_imports_only_layers_below_it():
         if other in ENTRY_POINTS or find_layer(other) > find_layer(path)
     ]
     assert upward == []
+
+
+def test_every_folder_of_the_training_loop_is_a_layer():
+    folders = {f"{Path(path).parent}/" for path in SOURCES if path.startswith(LOOP)}
+    assert folders - set(LAYERS) == set()
+
+
+def test_only_one_file_above_the_back_ends_knows_them():
+    back_ends = f"{LOOP}torchrun/", f"{LOOP}peers/"
+    importers = {
+        path
+        for path, tree in parse_sources().items()
+        if path.startswith((LOOP, "integrations/"))
+        for other in list_imported_files(tree)
+        if other.startswith(back_ends) and Path(other).parent != Path(path).parent
+    }
+    assert importers == {f"{LOOP}launchers.py"}
 
 
 def sort_by_imports(trees):

@@ -18,7 +18,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.distributed import checkpoints
 from offbeat.runtime.distributed.data.sampler import check_count
-from offbeat.runtime.distributed.launchers import iterate_epoch
+from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.loop.schedule import Schedule, Scheduler
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.reporting.records import RunStats
@@ -422,7 +422,7 @@ class DistributedOptimizer(Optimizer):
         replica = self._get_open_replica("epoch()")
         if steps is not None:
             check_count("epoch(): steps", steps)
-        return iterate_epoch(replica, loader, Schedule(scheduler), steps)
+        return find_backend().iterate_epoch(replica, loader, Schedule(scheduler), steps)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

@@ -6,7 +6,7 @@ import threading
 import torch.distributed as dist
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_SIZE
 
 rank_was_read = threading.Event()  # a script that has read it is taken to split its data by it
 
@@ -47,6 +47,4 @@ def find_place() -> tuple[int, int]:
             "set and there is no process group. Start the script with torchrun or offbeat launch, "
             "or call torch.distributed.init_process_group() first."
         )
-    if (launch := read_launch_settings()) is None:
-        return rank, size
-    return launch.first_rank + rank, launch.world_size
+    return int(os.environ.get(FIRST_RANK, 0)) + rank, int(os.environ.get(RUN_SIZE, size))

@@ -22,7 +22,7 @@ from offbeat.runtime.distributed.comm.ranks import (
     select_gossip_group,
 )
 from offbeat.runtime.distributed.comm.transport import choose_wire_device
-from offbeat.runtime.distributed.launchers import adapt_setup, find_backend
+from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.model.optimizer_set import list_parameter_ids, list_state_tensors
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.settings import Options, Setup, make_setup, place_rounds
@@ -59,14 +59,16 @@ def open_replica(
     island = Ranks(group, device).run_on_all(lambda: find_island(model))
     island_groups = list_island_groups(model)
     everyone = Ranks(group, device, island_groups)
-    gossip_group = everyone.run_on_all(lambda: select_gossip_group(everyone, island))
+    backend = find_backend()
+    replica_size = backend.count_replica_processes()
+    gossip_group = everyone.run_on_all(lambda: select_gossip_group(everyone, island, replica_size))
     ranks = Ranks(gossip_group, device, island_groups)
     uses_gloo = _sends_by_gloo(gossip_group, device)
 
     def validate() -> Setup:
         setup = make_setup(model, optimizer, algorithm, topology, options, len(ranks.members))
         setup = place_rounds(setup, options.offload, uses_gloo, has_group=group is not None)
-        return adapt_setup(setup, optimizer, island)
+        return backend.adapt_setup(setup, optimizer, len(island))
 
     setup = everyone.run_on_all(validate)
     compared = setup.settings | setup.parameters.describe_untrained()
@@ -85,7 +87,7 @@ def open_replica(
             _share_moments(old)
         old.close()
     ranks = Ranks(_separate_group(gossip_group, setup), device, island_groups)
-    replica = Replica(setup, ranks, optimizer, earlier, find_backend())
+    replica = Replica(setup, ranks, optimizer, earlier, backend)
     if replica.stepper.overlaps:
         warn_of_launch_order(ranks.group, replica.transport.device)
     for old in earlier:

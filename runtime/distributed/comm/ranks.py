@@ -12,7 +12,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import use_device
 from offbeat.runtime.distributed.comm.groups import borrow_group
 from offbeat.runtime.distributed.comm.transport import choose_wire_device
-from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 
 T = TypeVar("T")
 
@@ -192,16 +191,16 @@ def list_island_groups(model: nn.Module) -> list[dist.ProcessGroup]:
     return list(dict.fromkeys(groups))
 
 
-def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
+def select_gossip_group(ranks: Ranks, island: list[int], replica_size: int) -> dist.ProcessGroup:
     """Return the group in which this rank gossips, which has one rank of each island.
 
     Raises:
-        ConfigError: There is only one island, or no such group can be made.
+        ConfigError: No such group can be made, or the only island exceeds ``replica_size``.
     """
     by_member = [tuple(one) for one in ranks.gather(island)]
     islands = sorted(set(by_member))
     members = set(ranks.members)
-    if len(islands) == 1 and len(island) > 1 and read_launch_settings() is None:
+    if len(islands) == 1 and len(island) > replica_size:
         raise ConfigError(
             f"model: ranks {island} already train it together, with DistributedDataParallel or "
             "fully_shard, so there is nobody to gossip with. Pass the model without that wrapper, "

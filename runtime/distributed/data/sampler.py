@@ -1,6 +1,7 @@
 """``offbeat.SharedBatchSampler``: one order of the samples, from which all ranks take batches."""
 
 import math
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -11,7 +12,7 @@ from torch import Tensor
 from torch.utils.data import IterableDataset, Sampler
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.distributed.variables import RUN_SIZE
 
 # Half-open ranges of places in the order. With N samples, epoch e has those from e N to (e + 1) N.
 Ranges = list[tuple[int, int]]
@@ -57,8 +58,8 @@ class SharedBatchSampler(Sampler[list[int]]):
                 "SharedBatchSampler: dataset needs a length and an index. For a stream, give each "
                 "rank a plain DataLoader over its own part."
             )
-        if num_replicas is None and (launch := read_launch_settings()):
-            num_replicas = launch.world_size
+        if num_replicas is None and RUN_SIZE in os.environ:
+            num_replicas = int(os.environ[RUN_SIZE])
         if num_replicas is None and not dist.is_initialized():
             raise ConfigError(
                 "SharedBatchSampler: torch.distributed is not initialised. Call "

@@ -5,11 +5,12 @@ ZeroMQ between machines that come and go. ``rounds/`` has the interfaces of the 
 """
 
 from collections.abc import Callable, Generator, Iterable, Sequence, Set
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.status import RankStatus
@@ -17,8 +18,10 @@ from offbeat.runtime.distributed.data.feeds import Feed
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.reporting.progress import Progress
 from offbeat.runtime.distributed.rounds.contract import RoundsBackend
+from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.base import Stepper
 
+Scope = Callable[[], AbstractContextManager[None]]
 Shares = Generator[list[int], None, None]
 
 
@@ -127,15 +130,45 @@ class Team(Protocol):
     def average_buffers(self, buffers: Sequence[Tensor]) -> None:
         """After a meeting, replace them by their means over replicas beyond the process group."""
 
-    def claim_write(self, folder: Path) -> AbstractContextManager[bool]:
+    def claim_write(
+        self, folder: Path, show_mean: Scope = nullcontext
+    ) -> AbstractContextManager[bool]:
         """Return a block that says whether this machine writes what all would put into ``folder``.
 
-        All must enter it. After it, the machine that writes has finished.
+        All must enter it. A machine that writes for others does so within ``show_mean``, and has
+        finished after the block.
         """
+
+    def describe_path(self, setup: Setup) -> tuple[str, int]:
+        """Return for the log what carries the updates, and between how many ranks."""
+
+    def needs_shared_steps(self, owner: str, is_unequal: bool, lock_step: bool) -> bool:
+        """Return whether the dealer must drive the loop of the trainer that is called ``owner``."""
+
+    def fall_back_to_lock_step(self, owner: str, reason: str) -> None:
+        """Warn that all ranks take equal steps for a ``reason``, or raise ConfigError."""
+
+    def select_copied(self, objects: dict[str, object]) -> dict[str, object]:
+        """Return those of a trainer's ``objects`` that another replica may have to copy."""
+
+    def count_shares_per_step(self, shares: float, steps: int) -> float:
+        """Return the shares in a step, if the ranks have reported so many in so many ``steps``."""
 
 
 class Backend(RoundsBackend, Protocol):
-    """One replica's back end."""
+    """One replica's back end. The static methods are for the time before there is a replica."""
+
+    @staticmethod
+    def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
+        """Return the setup as it runs a replica of so many ``processes``, or raise ConfigError."""
+
+    @staticmethod
+    def count_replica_processes() -> int:
+        """Return the fewest processes that hold one model together, as by DDP."""
+
+    @staticmethod
+    def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
+        """Call the function if a trainer must not take its process group for the whole run."""
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor

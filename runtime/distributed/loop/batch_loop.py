@@ -261,8 +261,9 @@ class BatchLoop:
         size = self._step_size
         size.batches = size.batches or self._status.batches  # those that ``epoch`` has fetched
         if dist.get_rank() == self._connection.all_ranks[0]:
-            parts = self._setup, self._connection, self._optimizers.in_use.values()
-            announce(describe_first_step(*parts, size, self.position.step))
+            path, ranks = self.team.describe_path(self._setup)
+            optimizers, step = self._optimizers.in_use.values(), self.position.step
+            announce(describe_first_step(self._setup, path, ranks, optimizers, size, step))
 
     def weigh_batch(self, count: int) -> float:
         """Weight the next step. ``DistributedOptimizer.weigh_batch`` has more."""

@@ -1,5 +1,7 @@
 """Assembles the back end of a machine under ``offbeat launch``."""
 
+from collections.abc import Callable
+
 from torch.optim import LBFGS, Optimizer
 
 from offbeat.core.errors import ConfigError
@@ -8,7 +10,8 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.dealer import LedgerDealer
-from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
+from offbeat.runtime.distributed.peers.epochs import iterate_steps
+from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.peers.team import PeerTeam
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
@@ -18,16 +21,67 @@ from offbeat.runtime.distributed.state.shards import is_sharded
 from offbeat.runtime.distributed.steppers.base import Stepper
 
 
-def adapt_to_machines(
-    setup: Setup, optimizer: Optimizer | None, launch: LaunchSettings, processes: int
-) -> Setup:
-    """Return the setup of a replica of so many ``processes``, whose rounds run on the host.
+class PeerBackend:
+    """A ``Backend`` over ZeroMQ. All processes of the machine must create it."""
 
-    Raises:
-        ConfigError: It cannot run between machines that come and go.
-    """
+    spans_replicas = False
+    iterate_epoch = staticmethod(iterate_steps)
+    _session: PeerSession
+
+    def __init__(
+        self,
+        setup: Setup,
+        connection: GroupConnection,
+        optimizers: OptimizerSet,
+        position: RunPosition,
+    ) -> None:
+        launch = read_launch_settings()
+        assert launch is not None
+        self._launch = launch
+        self._setup = setup
+        self._connection = connection
+        self._optimizers = optimizers
+        self._position = position
+        self.replica_names, self.index = launch.names, launch.index
+
+    @staticmethod
+    def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
+        _check_setup(setup, optimizer, processes)
+        if setup.has_outer_step:
+            setup.parameters.is_offloaded = setup.parameters.device.type != "cpu"
+        return setup._replace(transfers_on_host=setup.is_timed)
+
+    @staticmethod
+    def count_replica_processes() -> int:
+        launch = read_launch_settings()
+        assert launch is not None
+        return launch.processes[launch.index]
+
+    @staticmethod
+    def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
+        confine_to_machine()
+
+    def open_rounds(self, method: RoundMethod) -> PeerSession:
+        parts = self._setup, self._connection, self._optimizers, self._position
+        self._session = PeerSession(self._launch, *parts, method)
+        return self._session
+
+    def open_dealer(
+        self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor
+    ) -> LedgerDealer:
+        parts = stepper, monitor, self._position, self._session
+        return LedgerDealer(self._setup, self._connection, *parts)
+
+    def open_team(self, meetings: Meetings, monitor: ScriptMonitor) -> PeerTeam:
+        team = PeerTeam(self._connection, self._position, self._session)
+        meetings.after["status"] = lambda: team.publish(may_wait=False)
+        return team
+
+
+def _check_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> None:
+    """Raise ConfigError if it cannot run between machines that come and go."""
     parameters, name = setup.parameters, setup.settings["algorithm"]
-    if processes != launch.processes[launch.index]:
+    if processes != PeerBackend.count_replica_processes():
         raise ConfigError(
             "model: the processes of a machine are one replica under offbeat launch. Wrap the "
             "model in DistributedDataParallel or fully_shard over all of them; or give the host "
@@ -52,45 +106,3 @@ def adapt_to_machines(
             "fragments: under offbeat launch they must be the same on machines with any number of "
             "GPUs, which those of a sharded model are not. Leave fragments out."
         )
-    if setup.has_outer_step:
-        parameters.is_offloaded = parameters.device.type != "cpu"
-    return setup._replace(transfers_on_host=setup.is_timed)
-
-
-class PeerBackend:
-    """A ``Backend`` over ZeroMQ. All processes of the machine must create it."""
-
-    spans_replicas = False
-    _session: PeerSession
-
-    def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-    ) -> None:
-        launch = read_launch_settings()
-        assert launch is not None
-        self._launch = launch
-        self._setup = setup
-        self._connection = connection
-        self._optimizers = optimizers
-        self._position = position
-        self.replica_names, self.index = launch.names, launch.index
-
-    def open_rounds(self, method: RoundMethod) -> PeerSession:
-        parts = self._setup, self._connection, self._optimizers, self._position
-        self._session = PeerSession(self._launch, *parts, method)
-        return self._session
-
-    def open_dealer(
-        self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor
-    ) -> LedgerDealer:
-        parts = stepper, monitor, self._position, self._session
-        return LedgerDealer(self._setup, self._connection, *parts)
-
-    def open_team(self, meetings: Meetings, monitor: ScriptMonitor) -> PeerTeam:
-        team = PeerTeam(self._connection, self._position, self._session)
-        meetings.after["status"] = lambda: team.publish(may_wait=False)
-        return team

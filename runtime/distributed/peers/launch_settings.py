@@ -4,6 +4,8 @@ import os
 
 import msgspec
 
+from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_SIZE
+
 VARIABLE = "OFFBEAT_LAUNCH"
 TIMEOUT_S = 10.0
 HANG_TIMEOUT_S = 300.0
@@ -44,8 +46,9 @@ class LaunchSettings(msgspec.Struct, frozen=True):
         return sum(self.processes[: self.index])
 
     def to_environment(self) -> dict[str, str]:
-        """Return the variable that ``read_launch_settings`` reads."""
-        return {VARIABLE: msgspec.json.encode(self).decode()}
+        """Return the variables that ``read_launch_settings`` and ``find_place`` read."""
+        place = {FIRST_RANK: str(self.first_rank), RUN_SIZE: str(self.world_size)}
+        return place | {VARIABLE: msgspec.json.encode(self).decode()}
 
 
 def read_launch_settings() -> LaunchSettings | None:

@@ -9,7 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence, Set
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -19,10 +19,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from offbeat.core.errors import ConfigError
 from offbeat.core.logs import Reminder
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.comm.status import RankStatus
+from offbeat.runtime.distributed.loop.backend import Scope
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.peers.ledger import GATHER_BYTES, Gathered
 from offbeat.runtime.distributed.peers.session import INTERRUPTED, PAUSE_S, PeerSession
@@ -30,6 +32,7 @@ from offbeat.runtime.distributed.peers.shared_folder import WriteClaim
 from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.reporting.progress import Progress
 from offbeat.runtime.distributed.reporting.records import merge_statuses
+from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
@@ -160,7 +163,11 @@ class PeerTeam:
             buffer.copy_(mean.view(buffer.shape))
 
     @contextmanager
-    def claim_write(self, folder: Path) -> Iterator[bool]:
+    def claim_write(self, folder: Path, show_mean: Scope = nullcontext) -> Iterator[bool]:
+        with show_mean():
+            yield from self._elect_writer(folder)
+
+    def _elect_writer(self, folder: Path) -> Iterator[bool]:
         """All wait for each other first, so each has chosen its file's name before any writes."""
         session, island = self._session, self._session.island
         if self.is_behind or not session.has_started or self._position.is_in_step:
@@ -194,7 +201,33 @@ class PeerTeam:
             known = sorted(self._session.member.ledger.statuses.items()), self._late_writes[folder]
         return hashlib.blake2b(msgspec.msgpack.encode(known), digest_size=16).hexdigest()
 
+    # -- Trainers --------------------------------------------------------------------------------
+
+    def needs_shared_steps(self, owner: str, is_unequal: bool, lock_step: bool) -> bool:
+        if is_unequal and lock_step:
+            raise ConfigError(
+                f'{owner}: lock_step=True is for torchrun. Under offbeat launch, use "allreduce" '
+                "without balance, which takes every step on all live machines."
+            )
+        return True
+
+    def fall_back_to_lock_step(self, owner: str, reason: str) -> None:
+        raise ConfigError(
+            f"{owner}: it cannot follow machines that come and go, because {reason}. Change that, "
+            "or start the script with torchrun."
+        )
+
+    def select_copied(self, objects: dict[str, object]) -> dict[str, object]:
+        return {name: one for name, one in objects.items() if one is not None}
+
+    def count_shares_per_step(self, shares: float, steps: int) -> float:
+        return shares / steps if steps else math.inf  # steps may lack machines
+
     # -- Statistics ------------------------------------------------------------------------------
+
+    def describe_path(self, setup: Setup) -> tuple[str, int]:
+        machines = "1 machine" if len(self.names) == 1 else f"{len(self.names)} machines"
+        return f"over ZeroMQ between {machines}", self._session.launch.world_size
 
     def publish(self, may_wait: bool) -> None:
         session, board = self._session, self._connection.board

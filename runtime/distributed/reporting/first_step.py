@@ -5,12 +5,9 @@ import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-import torch.distributed as dist
 from torch.optim import Optimizer
 
 from offbeat.algorithms.base import get_method_name
-from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.settings import Setup
 
 log = logging.getLogger("offbeat")
@@ -31,20 +28,13 @@ class StepSize:
 
 def describe_first_step(
     setup: Setup,
-    connection: GroupConnection,
+    path: str,
+    ranks: int,
     optimizers: Iterable[Optimizer],
     size: StepSize,
     step: int,
 ) -> str:
     """Return the method and its path, the ranks, the samples, the step and the learning rates."""
-    if (launch := read_launch_settings()) is not None:
-        ranks = launch.world_size
-        path = f"over ZeroMQ between {_count(len(launch.names), 'machine', 'machines')}"
-    else:
-        ranks = len(connection.all_ranks)
-        path = f"over the process group ({dist.get_backend(connection.ranks.group)})"
-        if setup.transfers_on_host:
-            path = "over gloo through the host"
     parts = [f"{_describe_method(setup)} {path}", _count(ranks, "rank", "ranks")]
     if size.batches:
         batches = _count(ranks * size.batches, "batch", "batches")

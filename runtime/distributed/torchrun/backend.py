@@ -1,8 +1,10 @@
 """Assembles the back end of a rank under torchrun."""
 
 import socket
+from collections.abc import Callable
 
 import torch.distributed as dist
+from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -13,6 +15,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.runtime.distributed.torchrun.dealer import TicketDealer
+from offbeat.runtime.distributed.torchrun.epochs import iterate_epoch
 from offbeat.runtime.distributed.torchrun.rounds import StoreRounds
 from offbeat.runtime.distributed.torchrun.team import StoreTeam
 
@@ -21,6 +24,7 @@ class StoreBackend:
     """A ``Backend`` on the process group and its store. Every rank must create it."""
 
     spans_replicas = True
+    iterate_epoch = staticmethod(iterate_epoch)
 
     def __init__(
         self,
@@ -35,6 +39,18 @@ class StoreBackend:
         self.index = connection.transport.index
         own_name = f"rank {dist.get_rank()} on {socket.gethostname()}"
         self.replica_names = connection.ranks.gather(own_name) if setup.is_balanced else []
+
+    @staticmethod
+    def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
+        return setup
+
+    @staticmethod
+    def count_replica_processes() -> int:
+        return 1
+
+    @staticmethod
+    def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
+        """Leave it as it is, since trainers are made for a process group of the whole run."""
 
     def open_rounds(self, method: RoundMethod) -> StoreRounds:
         return StoreRounds(self._setup, self._connection, self._position, method)

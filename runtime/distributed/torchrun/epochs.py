@@ -375,3 +375,10 @@ class AsyncEpoch(Epoch):
             )
         history.extra_batches += max(0, history.taken - self._total)
         history.total = history.taken = history.scheduled = history.ahead = 0
+
+
+def iterate_epoch(
+    replica: Replica, loader: Iterable[Any], schedule: Schedule, steps: int | None
+) -> Iterator[Any]:
+    """Return the batches of ``DistributedOptimizer.epoch``, which describes the arguments."""
+    return iter((AsyncEpoch if replica.setup.is_timed else Epoch)(replica, loader, schedule, steps))

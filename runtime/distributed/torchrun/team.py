@@ -10,11 +10,14 @@ import torch.distributed as dist
 from torch import Tensor
 
 from offbeat.core.errors import ComputeError
+from offbeat.core.logs import log
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.status import RankStatus
+from offbeat.runtime.distributed.loop.backend import Scope
 from offbeat.runtime.distributed.reporting.progress import Progress
+from offbeat.runtime.distributed.settings import Setup
 
 
 class StoreTeam:
@@ -89,5 +92,25 @@ class StoreTeam:
     def average_buffers(self, buffers: Sequence[Tensor]) -> None:
         """Do nothing, since the process group reaches all replicas."""
 
-    def claim_write(self, folder: Path) -> AbstractContextManager[bool]:
+    def claim_write(
+        self, folder: Path, show_mean: Scope = nullcontext
+    ) -> AbstractContextManager[bool]:
         return nullcontext(True)
+
+    def describe_path(self, setup: Setup) -> tuple[str, int]:
+        group = f"over the process group ({dist.get_backend(self._connection.ranks.group)})"
+        return "over gloo through the host" if setup.transfers_on_host else group, len(self.names)
+
+    def needs_shared_steps(self, owner: str, is_unequal: bool, lock_step: bool) -> bool:
+        return is_unequal and dist.get_world_size() > 1 and not lock_step
+
+    def fall_back_to_lock_step(self, owner: str, reason: str) -> None:
+        text = "%s: fast ranks wait for slow ones, because %s. Pass lock_step=True to accept that."
+        if dist.get_rank() == 0:
+            log.warning(text, owner, reason)
+
+    def select_copied(self, objects: dict[str, object]) -> dict[str, object]:
+        return {}
+
+    def count_shares_per_step(self, shares: float, steps: int) -> float:
+        return len(self.names)

@@ -1,0 +1,4 @@
+"""The environment variables that place a process group within a larger run."""
+
+FIRST_RANK = "OFFBEAT_FIRST_RANK"  # of the run, that the group's rank 0 has
+RUN_SIZE = "OFFBEAT_WORLD_SIZE"
