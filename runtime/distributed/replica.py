@@ -27,52 +27,10 @@ from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
-from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
-from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
-from offbeat.runtime.distributed.steppers.async_diloco import AsyncDiLoCoStepper
 from offbeat.runtime.distributed.steppers.background import BackgroundThread
-from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
-from offbeat.runtime.distributed.steppers.base import Closure, Stepper
-from offbeat.runtime.distributed.steppers.diloco import DiLoCoStepper
-from offbeat.runtime.distributed.steppers.gossip import (
-    GradientGossipStepper,
-    LocalStepGossipStepper,
-)
-from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
-from offbeat.runtime.experiment.training import is_all_reduce_sgd
+from offbeat.runtime.distributed.steppers.base import Closure
 
 BackendClass = Callable[[Setup, GroupConnection, OptimizerSet, RunPosition], Backend]
-
-
-def _make_stepper(
-    setup: Setup,
-    connection: GroupConnection,
-    optimizers: OptimizerSet,
-    optimizer: Optimizer | None,
-    position: RunPosition,
-    backend: Backend,
-) -> Stepper:
-    divider = None
-    if setup.is_balanced:
-        divider = MicroBatchDivider(connection, setup.parameters.device, backend)
-    if setup.has_late_gradients:
-        return AsyncAllReduceStepper(setup, connection, optimizers, position, backend, divider)
-    if setup.averages_gradients:
-        remote = None
-        if not backend.spans_replicas:
-            remote = RoundAverager(
-                setup.parameters, optimizers, connection, position, divider, False
-            )
-            rounds = backend.open_rounds(remote)
-            rounds.use_updates(remote.connect(rounds, setup))
-        return AllReduceStepper(setup, connection, optimizers, divider, remote)
-    if setup.takes_gradients:
-        return GradientGossipStepper(setup, connection, optimizers, optimizer)
-    if setup.is_asynchronous:
-        return AsyncDiLoCoStepper(setup, connection, optimizers, position, backend)
-    if setup.has_outer_step:
-        return DiLoCoStepper(setup, connection, optimizers)
-    return LocalStepGossipStepper(setup, connection, optimizers)
 
 
 class Replica:
@@ -113,10 +71,7 @@ class Replica:
             self.optimizers.after_step = old.optimizers.after_step
             position = old.loop.position
         backend = backend_class(setup, connection, self.optimizers, position)
-        self._spans_replicas = backend.spans_replicas
-        self.stepper = stepper = _make_stepper(
-            setup, connection, self.optimizers, optimizer, position, backend
-        )
+        self.stepper = stepper = backend.make_stepper(optimizer)
         self.monitor = monitor = ScriptMonitor(connection, parameters.device, self._leave)
         self.meetings = Meetings(setup, connection, self.optimizers, stepper, monitor)
         self.loop: BatchLoop = BatchLoop(
@@ -141,13 +96,8 @@ class Replica:
 
     @property
     def uses_node(self) -> bool:
-        """Whether each rank has a state of its own, beyond what DDP would save.
-
-        A machine that may be lost always has, because its state must bring back the model.
-        """
-        setup, method = self.setup, self.setup.method
-        is_plain = setup.averages_gradients and is_all_reduce_sgd(method) and method.exact
-        return not (is_plain and setup.has_optimizer and self._spans_replicas)
+        """Whether each rank has a state of its own, beyond what DDP would save."""
+        return self.stepper.has_own_state
 
     def find_latest(self) -> "Replica":
         """Return the replica that has the model now."""

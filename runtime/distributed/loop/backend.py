@@ -17,7 +17,6 @@ from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.data.feeds import Feed
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.reporting.progress import Progress
-from offbeat.runtime.distributed.rounds.contract import RoundsBackend
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.base import Stepper
 
@@ -155,7 +154,7 @@ class Team(Protocol):
         """Return the shares in a step, if the ranks have reported so many in so many ``steps``."""
 
 
-class Backend(RoundsBackend, Protocol):
+class Backend(Protocol):
     """One replica's back end. The static methods are for the time before there is a replica."""
 
     @staticmethod
@@ -169,6 +168,9 @@ class Backend(RoundsBackend, Protocol):
     @staticmethod
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
         """Call the function if a trainer must not take its process group for the whole run."""
+
+    def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
+        """Return the stepper of the method, on the user's optimiser. Every rank must call it."""
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor

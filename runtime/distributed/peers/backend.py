@@ -10,23 +10,30 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.dealer import LedgerDealer
+from offbeat.runtime.distributed.peers.diloco import PeerDiLoCoStepper
 from offbeat.runtime.distributed.peers.epochs import iterate_steps
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.distributed.peers.meetings import PeerMeetings
+from offbeat.runtime.distributed.peers.rounds import PeerRounds
 from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.peers.team import PeerTeam
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.shards import is_sharded
+from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
+from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Stepper
+from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
 
 
 class PeerBackend:
     """A ``Backend`` over ZeroMQ. All processes of the machine must create it."""
 
-    spans_replicas = False
     iterate_epoch = staticmethod(iterate_steps)
     _session: PeerSession
+    _meetings: PeerMeetings
 
     def __init__(
         self,
@@ -42,7 +49,6 @@ class PeerBackend:
         self._connection = connection
         self._optimizers = optimizers
         self._position = position
-        self.replica_names, self.index = launch.names, launch.index
 
     @staticmethod
     def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
@@ -61,19 +67,37 @@ class PeerBackend:
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
         confine_to_machine()
 
-    def open_rounds(self, method: RoundMethod) -> PeerSession:
-        parts = self._setup, self._connection, self._optimizers, self._position
-        self._session = PeerSession(self._launch, *parts, method)
-        return self._session
+    def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
+        setup, connection, optimizers = self._setup, self._connection, self._optimizers
+        launch, position, parameters = self._launch, self._position, setup.parameters
+
+        def connect(method: RoundMethod) -> PeerRounds:
+            self._session = PeerSession(launch, setup, connection, optimizers, position, method)
+            self._meetings = PeerMeetings(self._session, position)
+            return PeerRounds(self._session, self._meetings)
+
+        divider = remote = None
+        if setup.is_balanced:
+            divider = MicroBatchDivider(connection, parameters.device, launch.names, launch.index)
+        if setup.has_late_gradients:
+            return AsyncAllReduceStepper(setup, connection, optimizers, position, connect, divider)
+        if setup.averages_gradients:
+            remote = RoundAverager(parameters, optimizers, connection, position, divider, False)
+            rounds = connect(remote)
+            rounds.use_updates(remote.connect(rounds, setup))
+            return AllReduceStepper(setup, connection, optimizers, divider, remote)
+        if setup.warmup_steps:
+            remote = RoundAverager(parameters, optimizers, connection, position, None, True)
+        return PeerDiLoCoStepper(setup, connection, optimizers, connect, remote)
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor
     ) -> LedgerDealer:
-        parts = stepper, monitor, self._position, self._session
+        parts = stepper, monitor, self._position, self._session, self._meetings
         return LedgerDealer(self._setup, self._connection, *parts)
 
     def open_team(self, meetings: Meetings, monitor: ScriptMonitor) -> PeerTeam:
-        team = PeerTeam(self._connection, self._position, self._session)
+        team = PeerTeam(self._connection, self._position, self._session, self._meetings)
         meetings.after["status"] = lambda: team.publish(may_wait=False)
         return team
 

@@ -22,6 +22,7 @@ from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.peers.ledger import NEVER
+from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.member import TakenBatch
 from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.place import rank_was_read
@@ -111,7 +112,9 @@ class LedgerDealer:
         monitor: ScriptMonitor,
         position: RunPosition,
         session: PeerSession,
+        meetings: PeerMeetings,
     ) -> None:
+        self._meetings = meetings
         self._setup = setup
         self._connection = connection
         self._stepper = stepper
@@ -136,7 +139,7 @@ class LedgerDealer:
         self._session.script.note_step()
         with self._session.requesting() as requests:
             requests.step = self.position.step
-            requests.place = self._session.pass_place(is_last=True)
+            requests.place = self._meetings.pass_place(is_last=True)
         feed = self.position.find_feed(request.loader) or self._add_loader(request.loader)
         return Deal(feed, self._iterate_shares(feed, request), self.is_lock_step)
 
@@ -146,7 +149,7 @@ class LedgerDealer:
         if not self._has_had_batch and self._has_missed_step():
             yield from self._give_void_batch(feed, request.size)
         while (numbers := self._take_batch(feed, request)) is not None:
-            began_s, version = time.monotonic() - transport.waited_s, session.version
+            began_s, version = time.monotonic() - transport.waited_s, session.applied.version
             self._has_had_batch, state.turn_step = True, step
             self._stepper.expect_step(True)
             try:
@@ -154,7 +157,7 @@ class LedgerDealer:
             except GeneratorExit:
                 if self.is_lock_step:
                     self._stepper.expect_step(False)
-                    if session.version == version:
+                    if session.applied.version == version:
                         state.turn_step, state.unfinished_step = step - 1, step
                 raise
             self._stepper.expect_step(False)
@@ -203,7 +206,7 @@ class LedgerDealer:
         count = request.size
         if turn is not None and turn.is_due:
             if request.is_divided:
-                count = self._stepper.divide_step(request.size)[session.index]
+                count = self._stepper.divide_step(request.size)[session.launch.index]
             key, needed = (
                 (feed.key, count * island.size) if isinstance(feed, DealtFeed) else ("", 0)
             )

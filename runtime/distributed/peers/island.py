@@ -50,7 +50,8 @@ class MachineProcesses:
         self._group = open_host_group() if self.size > 1 else None
         self.shapes = [tuple(p.shape) for p in self._tensors]
         self.sizes = [p.numel() for p in self._tensors]
-        dtype = dtype_of(torch.empty(0, dtype=parameters.dtype))
+        self.weight = self.size
+        self.dtype = dtype = dtype_of(torch.empty(0, dtype=parameters.dtype))
         self.zeros = np.broadcast_to(np.zeros(1, dtype), sum(self.sizes))
         self._copies = self._add(np.array(parameters.sizes, float)) / np.maximum(self.sizes, 1)
         self._fingerprints = 0
@@ -82,7 +83,7 @@ class MachineProcesses:
             dist.all_reduce(torch.from_numpy(numbers), group=self._group)
         return numbers
 
-    def gather_vector(self, local: Array) -> Array:
+    def collect(self, local: Array) -> Array:
         """Return the whole vector in the first process, and ``zeros`` in the others.
 
         It is on the device of ``local``, and complete also for another stream.
@@ -107,6 +108,10 @@ class MachineProcesses:
             if places:
                 places[index].copy_(piece.reshape(-1))
         return whole
+
+    def distribute(self, whole: Array) -> Tensor:
+        """Invert ``collect``, with a copy."""
+        return self.scatter_vector(np.array(whole), len(whole))
 
     def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
         """Return this process's part of the first one's vector of that ``size``, maybe as a view.

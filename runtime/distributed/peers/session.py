@@ -8,18 +8,13 @@ import logging
 import math
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, NamedTuple, TypeVar
 
-import numpy as np
-from torch import Tensor
-
 from offbeat.core import system
-from offbeat.core.array_types import Array
-from offbeat.core.errors import FINAL_CODES, ComputeError, ConfigError
-from offbeat.core.tensors import is_finite
+from offbeat.core.errors import FINAL_CODES, ComputeError
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
@@ -29,21 +24,18 @@ from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.joining import Start, connect_machine, join_lines
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.distributed.peers.ledger import NEVER, Distance, Gathered, Posting
+from offbeat.runtime.distributed.peers.ledger import NEVER
 from offbeat.runtime.distributed.peers.machine_files import CopyFailed, pack_state
 from offbeat.runtime.distributed.peers.machine_state import MachineState
 from offbeat.runtime.distributed.peers.member import (
-    NOT_FINITE,
-    Damage,
     HandoverLabel,
     RunMember,
     ScriptRequests,
 )
 from offbeat.runtime.distributed.peers.stages import StageInfo, StageIsOver, history
-from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
+from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.mailbox import (
-    EarlyUpdate,
     Handover,
     RoundMailbox,
     choose_queue_limit,
@@ -54,7 +46,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
-from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest
+from offbeat.runtime.gossip.quorum.snapshots import SnapshotRequest
 
 log = logging.getLogger("offbeat")
 
@@ -63,10 +55,7 @@ T = TypeVar("T")
 INTERRUPTED = 130
 PAUSE_S = 0.1  # after which a waiting process looks at signals, and tells the others
 LEAVE_S = 10.0  # from SIGTERM until it leaves also with an update that no round has
-LONG_SHARE = 0.1  # of the model's norm, from which on an update may be corrupt
-MAX_BAD_UPDATES = 5  # that are not finite, in a row, before the model counts as their cause
 MAX_REASON = 300  # characters
-EDITED = "its weights were changed outside the optimiser's step"
 
 
 class Duty(Enum):
@@ -93,7 +82,7 @@ class Wait(NamedTuple):
 
 
 class PeerSession:
-    """The ``Rounds`` of one machine in one stage. All its processes must make each call.
+    """One machine's part in one stage of the run. All its processes must make each call.
 
     Attributes:
         state: What it copies, saves and loads.
@@ -105,10 +94,9 @@ class PeerSession:
         on_leave: Functions to call if it leaves without ``finish``, with whether the run has ended.
     """
 
-    carries_edits = False
     member: RunMember
-    _exchange: PeerExchange
-    _updates: Updates
+    exchange: PeerExchange
+    updates: Updates
 
     def __init__(
         self,
@@ -126,12 +114,8 @@ class PeerSession:
         self.island = island = MachineProcesses(setup.parameters, connection.island_transport)
         self.state = MachineState(launch, setup, island, optimizers, position, method)
         self.script = self.state.script
-        self.replicas, self.index, self.weight = len(launch.names), launch.index, island.size
-        self.shapes = island.shapes
-        self.dtype = island.zeros.dtype
         limit = choose_queue_limit(island.zeros.nbytes // setup.fragments, queues=1)
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
-        self.free_s = time.monotonic()
         self.has_started = self.is_over = self.is_skipped = False
         self.has_dealt = self.is_lock_step = False
         self.knows_rank = False  # whether the script has asked for it
@@ -139,23 +123,11 @@ class PeerSession:
         self.terminated_s = math.inf
         self.on_leave: list[Callable[[bool], None]] = []
         self._is_outside_loop = False
-        self._place = 0, 0
-        self._mean: Any = None  # of the round that the first process has just taken
-        self._snapshot: Snapshot | None = None  # likewise
-        self._served: list[OpenRequest] = []  # the requests that it is about to answer
-        self._bad_updates = 0  # in a row
-
-    def use_updates(self, updates: Updates) -> None:
-        self._updates = updates
 
     @property
     def applied(self) -> AppliedRound:
         """The last round that the model has."""
         return self.state.applied
-
-    @property
-    def version(self) -> int:
-        return self.applied.version
 
     # -- Joining ---------------------------------------------------------------------------------
 
@@ -172,7 +144,7 @@ class PeerSession:
         self.has_started = True
         if later_ends is not None:
             self._skip_stage(later_ends)
-        self.wait(lambda: self._exchange.has_joined or None)
+        self.wait(lambda: self.exchange.has_joined or None)
         history.lacks_model = self.is_skipped
         self._is_outside_loop = False
 
@@ -180,12 +152,12 @@ class PeerSession:
         self.mailbox.ended_s = time.monotonic()
         settings, files = join_lines(self.state.settings), self.state.files
         stage = StageInfo(self._position.stage or 0, settings, dict(history.ends))
-        parts = stage, self.island, self.mailbox, self._updates, start
-        self.member, self._exchange = connect_machine(
+        parts = stage, self.island, self.mailbox, self.updates, start
+        self.member, self.exchange = connect_machine(
             self.launch, *parts, lambda: files.has_own_state
         )
         first_round = self.member.describe_round()
-        self._thread = RoundThread(self.mailbox, self._updates, self._exchange)
+        self._thread = RoundThread(self.mailbox, self.updates, self.exchange)
         self._thread.start()
         atexit.register(self._leave_at_exit)
         return first_round
@@ -200,94 +172,26 @@ class PeerSession:
             return
         with self.mailbox.changed:
             yield self.member.requests
-        self._exchange.wake()
+        self.exchange.wake()
 
-    @property
-    def next_round(self) -> int:
-        return self.mailbox.next_round
-
-    def follow_clock(self, follows: bool) -> None:
-        """Do nothing, since the method alone decides whether rounds have deadlines."""
-
-    def find_maxima(self, *values: float) -> list[float]:
-        return self.island.find_maxima(*values)
-
-    def count_samples(self, own: int) -> int:
-        return own * self.island.size
-
-    def expect_batch(self, has_batch: bool) -> None:
-        self.state.is_in_batch, self.free_s = has_batch, time.monotonic()
-        self.mailbox.batch_began_s = self.free_s if has_batch else None
-
-    def collect(self, vector: Array) -> Array:
-        return self.island.gather_vector(vector)
-
-    def distribute(self, whole: Array | None) -> Tensor:
-        assert whole is not None
-        return self.island.scatter_vector(np.array(whole), len(whole))
-
-    def send_early(self, early: EarlyUpdate | None) -> None:
-        if self.has_started and not (self.is_over or self.island.rank):
-            with self.mailbox.changed:
-                self.mailbox.early = early if self.script.pending is None else None
-            self._exchange.wake()
-
-    def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
-        label = HandoverLabel() if source is None else self._examine(source)
-        if source is not None and label.fault:
-            handover = Handover(source.replacement if label.damage is Damage.GRADIENT else None)
-        return self._add_handover(handover, label, source is not None and source.is_partial)
-
-    def report_edit(self) -> None:
-        self._add_handover(Handover(), HandoverLabel(fault=EDITED, damage=Damage.MODEL))
-
-    def _add_handover(
+    def add_handover(
         self, handover: Handover, label: HandoverLabel, is_partial: bool = False
     ) -> int:
+        """Give the thread an update, and return the rounds that the next batch has to wait for."""
         if self.island.rank or self.is_over or self.script.pending is not None:
             return 0
         with self.mailbox.changed:
             self.member.hand_over(handover, label, is_partial)
-            needed = self._updates.count_needed_rounds(self.mailbox)
-        self._exchange.wake()
+            needed = self.updates.count_needed_rounds(self.mailbox)
+        self.exchange.wake()
         return needed
 
-    def _examine(self, source: UpdateSource) -> HandoverLabel:
-        """Return what lets the others judge an update. Only the first process's result counts."""
-        island, values, distance = self.island, source.values, None
-        fingerprint = island.take_fingerprint(source.model, self.version)
-        if source.local_steps:
-            norm = island.measure_norm(island.split(np.asarray(values))) / source.weight
-            distance = Distance(norm, source.local_steps, norm > LONG_SHARE * island.norm)
-            has_finite_values = math.isfinite(norm)
-        else:
-            has_finite_values = values is None or bool(island.rank) or is_finite(values)
-        self._bad_updates = 0 if has_finite_values else self._bad_updates + 1
-        if self._bad_updates >= MAX_BAD_UPDATES or not math.isfinite(fingerprint.total):
-            return HandoverLabel(fault=NOT_FINITE, damage=Damage.MODEL)
-        if not has_finite_values:
-            damage = Damage.LOCAL_STEPS if source.local_steps else Damage.GRADIENT
-            return HandoverLabel(fault=NOT_FINITE, damage=damage)
-        return HandoverLabel(fingerprint, distance)
-
-    def hurry(self) -> None:
-        """Do nothing, since the others see every round that this machine has entered."""
+    def flush(self) -> None:
+        """Hand over all batches, also those that have had no step."""
+        self.method.flush()
+        self.add_handover(Handover(), HandoverLabel())
 
     # -- Waiting ---------------------------------------------------------------------------------
-
-    def catch_up(self) -> None:
-        """Do nothing, since the wait for each batch applies the means."""
-
-    def wait_for_rounds(self, rounds: int) -> None:
-        mailbox = self.mailbox
-        self.wait(lambda: not mailbox.handovers or mailbox.rounds >= rounds or None)
-        self.free_s = time.monotonic()
-
-    def wait_until(self, is_done: Callable[[], bool]) -> None:
-        self.wait(lambda: is_done() or self.script.pending is not None or None, is_for_batch=True)
-
-    def apply_alone(self, is_done: Callable[[], bool]) -> None:
-        """Do nothing, since a machine saves only after a meeting."""
 
     def wait(
         self, decide: Callable[[], T | None], is_for_batch: bool = False, is_turn: bool = False
@@ -328,7 +232,7 @@ class PeerSession:
         with mailbox.changed:
             member.requests.seen_s = now_s = time.monotonic()
             member.requests.waiting_s = math.inf
-            self._connection.counts["bytes"] = self._exchange.links.bytes_sent
+            self._connection.counts["bytes"] = self.exchange.links.bytes_sent
             if isinstance(mailbox.failure, StageIsOver):
                 return Duty.SKIP, mailbox.failure.later.ends
             if mailbox.failure is not None:
@@ -350,7 +254,7 @@ class PeerSession:
                 self._served, first = served, served[0]
                 for request in served:
                     member.healer.snapshots.accept(request.node)
-                self._exchange.wake()
+                self.exchange.wake()
                 return Duty.SERVE, first.request.frozen if first.results is None else None
             elif self._is_save_due(now_s, wait.is_turn):
                 return Duty.SAVE, None
@@ -389,7 +293,7 @@ class PeerSession:
             raise ComputeError("the run has ended before this machine had its model.")
         if self.terminated_s < math.inf:
             raise SystemExit(INTERRUPTED)  # its script has nothing to save
-        self._exchange.wake()
+        self.exchange.wake()
         return None
 
     def _load(self, path: str, is_turn: bool) -> None:
@@ -444,7 +348,7 @@ class PeerSession:
                     self.member.healer.refuse(request, why)
                 else:
                     self.member.healer.offer(request, self.applied.position, data)
-            self._exchange.wake()
+            self.exchange.wake()
 
     def _is_save_due(self, now_s: float, is_turn: bool) -> bool:
         is_paused = self.member.is_paused
@@ -456,7 +360,7 @@ class PeerSession:
 
     def _has_sound_model(self) -> bool:
         """Return in the first process whether the model is one from which the run could go on."""
-        has_model = self._exchange.has_joined and self.member.model_round is not None
+        has_model = self.exchange.has_joined and self.member.model_round is not None
         return has_model and self.method.can_be_copied
 
     def _save_last_state(self, is_alone: bool) -> None:
@@ -469,71 +373,6 @@ class PeerSession:
 
         if is_due() if is_alone else self.island.share(is_due):
             self.state.save(in_background=False, is_alone=is_alone)
-
-    # -- Meetings --------------------------------------------------------------------------------
-
-    def flush(self) -> None:
-        """Hand over all batches, also those that have had no step."""
-        self.method.flush()
-        self.hand_over(Handover())
-
-    def begin_meeting(self) -> None:
-        """Do nothing, since the machine's own processes meet first."""
-
-    def poll_meeting(self) -> None:
-        """Do nothing, likewise."""
-
-    def finish_meeting(self) -> None:
-        """Wait until the model has the batches that the live machines took before this step."""
-        if not self.has_started or self.is_skipped:
-            return
-        if self._position.is_in_step:
-            raise ConfigError(
-                "batches(): averaged(), synchronize(), state_dict() and close() wait for all "
-                "batches of a step. Move them behind the loop over the batches."
-            )
-        if self.script.pending is not None:  # its peer had passed this place
-            return
-        step = self._position.step
-        self.flush()
-        with self.requesting() as requests:
-            requests.meeting = step
-        self.wait(lambda: self.applied.met >= step or self.script.pending is not None or None)
-
-    def pass_place(self, is_last: bool = False) -> tuple[int, int]:
-        """Return the script's next place before the current step, or its last, and move there."""
-        step = self._position.step
-        calls = self._place[1] if self._place[0] == step else 0
-        self._place = step, NEVER if is_last else calls + 1
-        return self._place
-
-    def gather(self, purpose: str, data: bytes | None) -> Gathered | None:
-        """Return what the live machines have at this place of the script, if it has ``data``.
-
-        Return None also if it cannot wait for them: inside a step, or outside the run.
-        """
-        if not self.has_started or self.is_over or self._position.is_in_step:
-            return None
-        place = self.pass_place()
-        is_posted = data is not None and not self.script.is_behind
-        posting = Posting(place, purpose, data or b"") if is_posted else None
-        with self.requesting() as requests:
-            requests.place, requests.posting = place, posting
-        if posting is None:
-            return None
-        gathered = self.wait(lambda: self.member.ledger.find_gathered(posting))
-        with self.requesting() as requests:
-            requests.posting = None
-        return gathered
-
-    def check_model(self, is_comparable: bool) -> None:
-        """Do nothing, since every round compares the models, and replaces one that differs."""
-
-    def copy_errors(self) -> None:
-        """Return None, since they belong to the parts of the present members."""
-
-    def restore_errors(self, errors: Sequence[Any] | None) -> None:
-        """Do nothing, likewise."""
 
     # -- Leaving ---------------------------------------------------------------------------------
 
@@ -552,9 +391,6 @@ class PeerSession:
             self.state.note_attempt(has_ended=True)
         self._position.stage = history.count
 
-    def close(self) -> None:
-        self._leave_alone("its script has left the optimiser with an exception", has_crashed=True)
-
     def _skip_stage(self, ends: dict[int, int]) -> None:
         history.ends |= ends
         history.lacks_model = self.is_skipped = True
@@ -568,7 +404,7 @@ class PeerSession:
     def _disconnect(self, why: str, has_crashed: bool = False) -> None:
         if not self.island.rank:
             atexit.unregister(self._leave_at_exit)
-            self._exchange.leave(why, has_crashed)
+            self.exchange.leave(why, has_crashed)
             self._thread.join()
         self.is_over = True
 
@@ -578,7 +414,7 @@ class PeerSession:
             self._leave("it has received SIGTERM", has_crashed=False)
             self._save_last_state(is_alone=False)
 
-    def _leave_alone(self, why: str, has_crashed: bool) -> None:
+    def leave_alone(self, why: str, has_crashed: bool) -> None:
         """Like ``leave_for_sigterm``, in a process whose machine's others may have ended."""
         if self.has_started and not self.is_over and not self.island.rank:
             self._leave(why, has_crashed)
@@ -598,12 +434,12 @@ class PeerSession:
         """A script that has ended without ``close`` still counts towards ``min_replicas``."""
         member, mailbox, error = self.member, self.mailbox, getattr(sys, "last_value", None)
         if error is None and not self._position.is_in_step:
-            self.hand_over(Handover())
+            self.add_handover(Handover(), HandoverLabel())
             end_s = time.monotonic() + self.launch.hang_timeout_s
             with mailbox.changed:
                 member.requests.is_closed = member.requests.has_exited = True
                 member.requests.waiting_s = time.monotonic()
-                self._exchange.wake()
+                self.exchange.wake()
                 while not (member.ledger.has_ended or mailbox.failure):
                     member.requests.seen_s = time.monotonic()
                     if member.requests.seen_s > min(end_s, self.terminated_s):
@@ -612,4 +448,4 @@ class PeerSession:
                     mailbox.changed.wait(PAUSE_S)
         why = "its script has ended" if error is None else f"its script has failed: {error!r}"
         is_final = getattr(error, "exit_code", None) in FINAL_CODES or self.terminated_s < math.inf
-        self._leave_alone(why[:MAX_REASON], has_crashed=error is not None and not is_final)
+        self.leave_alone(why[:MAX_REASON], has_crashed=error is not None and not is_final)

@@ -27,6 +27,7 @@ from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.loop.backend import Scope
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.peers.ledger import GATHER_BYTES, Gathered
+from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.session import INTERRUPTED, PAUSE_S, PeerSession
 from offbeat.runtime.distributed.peers.shared_folder import WriteClaim
 from offbeat.runtime.distributed.peers.stages import history
@@ -45,8 +46,13 @@ class PeerTeam:
     """The ``Team`` of one machine. All its processes must make each call that waits."""
 
     def __init__(
-        self, connection: GroupConnection, position: RunPosition, session: PeerSession
+        self,
+        connection: GroupConnection,
+        position: RunPosition,
+        session: PeerSession,
+        meetings: PeerMeetings,
     ) -> None:
+        self._meetings = meetings
         self._connection = connection
         self._position = position
         self._session = session
@@ -112,12 +118,12 @@ class PeerTeam:
 
     def vote(self, requests: Set[str]) -> list[set[str]]:
         own = self._session.island.gather(set(requests))
-        gathered = self._session.gather("vote", msgspec.msgpack.encode(own) if any(own) else None)
+        gathered = self._meetings.gather("vote", msgspec.msgpack.encode(own) if any(own) else None)
         if not requests:
             return []
         others = {} if gathered is None else gathered.values
         for node, data in others.items():
-            if node != self._session.index:
+            if node != self._session.launch.index:
                 own += [set()] if data is None else decode_item(data, list[set[str]])
         return own
 
@@ -130,7 +136,9 @@ class PeerTeam:
             return
         session = self._session
         checksums = session.island.share(lambda: compute_checksums(buffers))
-        if (gathered := session.gather("checksums", msgspec.msgpack.encode(checksums))) is None:
+        if (
+            gathered := self._meetings.gather("checksums", msgspec.msgpack.encode(checksums))
+        ) is None:
             return
         rows = [decode_item(data, list[int]) for data in gathered.values.values() if data]
         columns = zip(buffers, *rows, strict=True)
@@ -142,10 +150,9 @@ class PeerTeam:
                 self._combine_buffers(alike, torch.float64 if is_float else torch.int64)
 
     def _combine_buffers(self, buffers: Sequence[Tensor], dtype: torch.dtype) -> None:
-        session = self._session
         joined = torch.cat([one.detach().to("cpu", dtype).reshape(-1) for one in buffers])
         for piece in joined.split(GATHER_BYTES // (joined.itemsize * len(self.names))):
-            gathered = session.gather("buffers", piece.numpy().tobytes())
+            gathered = self._meetings.gather("buffers", piece.numpy().tobytes())
             values = [] if gathered is None else filter(None, gathered.values.values())
             vectors = [
                 np.frombuffer(data, piece.numpy().dtype)
@@ -173,13 +180,13 @@ class PeerTeam:
         if self.is_behind or not session.has_started or self._position.is_in_step:
             yield not self.is_behind
             return
-        gathered = session.gather("write", secrets.token_bytes(8))
+        gathered = self._meetings.gather("write", secrets.token_bytes(8))
         claim = WriteClaim(folder, island.share(lambda: self._name_write(folder, gathered)))
         writes = island.share(claim.take)
         yield writes
         if writes:
             island.share(claim.complete)
-        has_waited = session.gather("written", b"") is not None
+        has_waited = self._meetings.gather("written", b"") is not None
         end_s = time.monotonic() + (0 if has_waited else session.launch.hang_timeout_s)
         reminder = Reminder(session.launch.timeout_s)
         while not island.share(lambda: claim.is_complete or time.monotonic() > end_s):

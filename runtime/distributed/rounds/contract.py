@@ -85,28 +85,58 @@ class RoundMethod(ABC):
         return 1, None
 
 
+class ReplicaProcesses(Protocol):
+    """The processes that hold one model together. All must make each call.
+
+    Attributes:
+        weight: That of the replica's batches among those of the others.
+        shapes: Those of the tensors in what ``collect`` returns for the whole model.
+        dtype: The type of such a vector.
+    """
+
+    weight: int
+    shapes: list[tuple[int, ...]]
+    dtype: np.dtype
+
+    def find_maxima(self, *values: float) -> list[float]:
+        """Return the largest of each value among this replica's processes."""
+
+    def collect(self, vector: Array) -> Array:
+        """Return what this process's thread sends, given the process's part of a vector."""
+
+
+class RoundMeetings(Protocol):
+    """Brings the replicas to the same round, after the process group has met."""
+
+    def reach_common_round(self) -> None:
+        """Apply the rounds that have all updates from before the meeting."""
+
+    def wait_for_end(self) -> None:
+        """Take part without updates until all replicas have ended their loops."""
+
+
 class Rounds(Protocol):
     """One replica's rounds. All its processes must make each call.
 
     Attributes:
         replicas: Their number.
         index: This one's.
-        weight: That of its batches among those of the other replicas.
-        shapes: Those of the tensors in what ``collect`` returns for the whole model.
-        dtype: The type of such a vector.
-        carries_edits: Whether replaced weights reach the others. Otherwise they count as a fault.
         mailbox: What the script shares with the thread.
         free_s: When the script last stopped waiting for the rounds.
     """
 
     replicas: int
     index: int
-    weight: int
-    shapes: list[tuple[int, ...]]
-    dtype: np.dtype
-    carries_edits: bool
     mailbox: RoundMailbox
     free_s: float
+
+    @property
+    def processes(self) -> ReplicaProcesses:
+        """Those of this replica."""
+
+    @property
+    def meetings(self) -> RoundMeetings:
+        """Its meetings with the others."""
 
     def use_updates(self, updates: Updates) -> None:
         """Take the method's part on the thread, before any other call."""
@@ -119,35 +149,17 @@ class Rounds(Protocol):
     def next_round(self) -> int:
         """The number of the round that the next handover can be part of."""
 
-    def follow_clock(self, follows: bool) -> None:
-        """Specify whether rounds have deadlines. Otherwise they wait for every replica."""
-
-    def find_maxima(self, *values: float) -> list[float]:
-        """Return the largest of each value among this replica's processes."""
-
     def count_samples(self, own: int) -> int:
         """Return the replica's samples in a batch, given this process's; 0 if they do not count."""
 
     def expect_batch(self, has_batch: bool) -> None:
         """Note whether the script begins a batch now."""
 
-    def collect(self, vector: Array) -> Array:
-        """Return what this process's thread sends, given the process's part of a vector."""
-
-    def distribute(self, whole: Array | None) -> Tensor:
-        """Invert ``collect``."""
-
     def send_early(self, early: EarlyUpdate | None) -> None:
         """Offer the thread the buckets that are ready, or withdraw the offer. Any thread may."""
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         """Give the thread an update, and return the rounds that the next batch has to wait for."""
-
-    def report_edit(self) -> None:
-        """Note in place of an update that weights were replaced, if it does not carry edits."""
-
-    def hurry(self) -> None:
-        """Ask late replicas to join the rounds that this one has entered, or has an update for."""
 
     def catch_up(self) -> None:
         """Apply the means that have arrived, unless dealing the batches does that."""
@@ -158,46 +170,9 @@ class Rounds(Protocol):
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         """Apply the means that have arrived, and further ones until ``is_done`` returns True."""
 
-    def apply_alone(self, is_done: Callable[[], bool]) -> None:
-        """Apply means until ``is_done`` returns True, without the replica's other processes."""
-
-    def begin_meeting(self) -> None:
-        """Note that the script waits for the other replicas."""
-
-    def poll_meeting(self) -> None:
-        """Use the time of that wait."""
-
-    def finish_meeting(self) -> None:
-        """Apply the rounds that have all updates from before the meeting."""
-
-    def check_model(self, is_comparable: bool) -> None:
-        """After a meeting, raise ConfigError if the models differ and cannot be repaired."""
-
-    def copy_errors(self) -> list[Any] | None:
-        """Return the rounding errors of the all-reduce for each layout, if they can be saved."""
-
-    def restore_errors(self, errors: Sequence[Any] | None) -> None:
-        """Load what ``copy_errors`` returned, after a meeting."""
-
-    def finish(self) -> None:
-        """Take part without updates until all replicas have ended their loops."""
-
     def close(self) -> None:
         """End the thread."""
 
 
-class RoundsBackend(Protocol):
-    """What a stepper needs of its back end.
-
-    Attributes:
-        replica_names: How the log calls each replica.
-        index: This one's.
-        spans_replicas: Whether the process group reaches them all. Otherwise only rounds do.
-    """
-
-    replica_names: list[str]
-    index: int
-    spans_replicas: bool
-
-    def open_rounds(self, method: RoundMethod) -> Rounds:
-        """Return the rounds whose means ``method`` applies. Every rank must call it."""
+# Returns the rounds whose means a method applies. Every rank must call it.
+RoundsOpener = Callable[[RoundMethod], Rounds]

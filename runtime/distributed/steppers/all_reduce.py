@@ -44,6 +44,9 @@ class AllReduceStepper(Stepper):
         self._remote = remote
         method = setup.method  # a DiLoCo's warm-up is not compressed
         is_compressed = is_all_reduce_sgd(method) and not method.exact and remote is None
+        is_plain = is_all_reduce_sgd(method) and method.exact and setup.has_optimizer
+        # The state of a machine that may be lost must bring back the model.
+        self.has_own_state = not is_plain or remote is not None
         self._averager = GradientAverager(
             setup.parameters,
             connection.transport,
@@ -176,11 +179,11 @@ class AllReduceStepper(Stepper):
 
     def finish_meeting(self) -> None:
         if self._remote is not None:
-            self._remote.rounds.finish_meeting()
+            self._remote.rounds.meetings.reach_common_round()
 
     def discard_messages(self) -> None:
         if self._remote is not None:
-            self._remote.rounds.finish()
+            self._remote.rounds.meetings.wait_for_end()
 
     def check_model(self) -> None:
         self._consistency.check_now(list(self._optimizers.in_use.values()))

@@ -17,7 +17,7 @@ from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import sample_entries
-from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsBackend, UpdateSource
+from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.gradient_updates import (
     GradientDetail,
     GradientPayload,
@@ -53,7 +53,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         connection: GroupConnection,
         optimizers: OptimizerSet,
         position: RunPosition,
-        backend: RoundsBackend,
+        open_rounds: RoundsOpener,
         divider: MicroBatchDivider | None,
     ) -> None:
         super().__init__(setup, connection, optimizers)
@@ -66,9 +66,12 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self.steps = MeanSteps(setup.parameters, optimizers, method.max_grad_norm)
         # Ranks that claim only after a round get one batch of each step, exactly as under DDP.
         self.claims_ahead = bool(method.usual_delay)
-        self.rounds = rounds = backend.open_rounds(self)
-        layout = setup.describe_gradients(rounds.shapes, is_compressed=True)
-        self._updates = GradientUpdates(method, rounds.replicas, rounds.index, layout, rounds.dtype)
+        self.rounds = rounds = open_rounds(self)
+        self._processes = rounds.processes
+        layout = setup.describe_gradients(self._processes.shapes, is_compressed=True)
+        self._updates = GradientUpdates(
+            method, rounds.replicas, rounds.index, layout, self._processes.dtype
+        )
         rounds.use_updates(self._updates)
         self._copy = GradientCopy(setup.parameters)
         self._early = EarlySender(self._copy, rounds, connection, divider, self._expect_payload)
@@ -88,7 +91,6 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
     # -- Between batches -------------------------------------------------------------------------
 
     def follow_clock(self, follows: bool) -> None:
-        self.rounds.follow_clock(follows)
         self._loop_thread = None
 
     def divide_step(self, accumulate: int) -> list[int]:
@@ -188,7 +190,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self._warn_of_local_clipping(own)
         has_overflow = not unscale_gradients(wrapper, self._parameters)
         if is_scaled:
-            has_overflow = bool(self.rounds.find_maxima(has_overflow)[0])
+            has_overflow = bool(self._processes.find_maxima(has_overflow)[0])
         self._read_gradient(own, has_overflow)
         waiting = [optimizers.find_indices(one) for one in optimizers.list_waiting(number)]
         if waiting and self._layouts and all(one.isdisjoint(self._reached) for one in waiting):
@@ -239,7 +241,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         weight, scale = self._weigh_share(samples)
         lead_s = self._early.end_batch((weight, scale))
         local = local.cpu() if self._setup.offloads_gradients else local
-        values = rounds.collect(local)
+        values = self._processes.collect(local)
         gradient = Gradient(values, version, time.monotonic() - rounds.free_s + spare_s, weight)
         self._restore_exact()
         # A rank that has stalled catches up first, because afterwards the rounds expect it again.
@@ -260,7 +262,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
 
     def _weigh_share(self, samples: int) -> tuple[int, float]:
         """Return a gradient's weight, and the factor that makes it its micro-batches' mean."""
-        batches, divider = self.rounds.weight, self.divider
+        batches, divider = self._processes.weight, self.divider
         if divider is None or not divider.is_dividing:
             return samples or batches, 1.0
         weight = (samples or batches * divider.taken) * divider.scale
@@ -313,34 +315,21 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         self._restore_exact()
         self.rounds.send_early(None)
         self._is_meeting = True
-        self.rounds.begin_meeting()
 
     def join_exchange(self, kind: str) -> None:
         raise AssertionError("only the thread exchanges")
 
-    def poll_meeting(self) -> None:
-        self.rounds.poll_meeting()
-
     def finish_meeting(self) -> None:
-        self.rounds.finish_meeting()
+        self.rounds.meetings.reach_common_round()
         self._is_meeting, self._previous = False, None
         self._warn_of_rounds()
-
-    def hurry(self) -> None:
-        self.rounds.hurry()
-
-    def check_model(self) -> None:
-        """Leave out weights that are swapped in: each rank's moving average is its own."""
-        self.rounds.check_model(is_comparable=not self._is_edited())
 
     # -- States ----------------------------------------------------------------------------------
 
     def state(self) -> Entry:
-        errors = self.rounds.copy_errors()
-        return {"errors": None if errors is None else errors[0]}
+        return {"errors": None}
 
     def restore(self, state: Entry) -> None:
-        self.rounds.restore_errors([state.get("errors")])
         self._sample = self._sample_model()
 
     def restore_model(self) -> bool:
@@ -363,7 +352,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
 
     def discard_messages(self) -> None:
         self._is_meeting = True
-        self.rounds.finish()
+        self.rounds.meetings.wait_for_end()
 
     def close(self) -> None:
         self.rounds.close()

@@ -9,22 +9,17 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from copy import deepcopy
 from enum import Enum, auto
-from statistics import median
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
-from offbeat.core.errors import ConfigError
-from offbeat.core.state import Tree, dump_state, load_state
+from offbeat.core.state import Tree, load_state
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.comm.transfer import name_errors
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsBackend, UpdateSource
+from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.outer_updates import (
     FRAGMENT_STEPS,
@@ -35,20 +30,16 @@ from offbeat.runtime.distributed.rounds.outer_updates import (
 )
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
-from offbeat.runtime.distributed.state.state_dicts import AnchorState, Entry, convert_to_tensors
-from offbeat.runtime.distributed.steppers.anchors import Anchors
-from offbeat.runtime.distributed.steppers.base import Closure
-from offbeat.runtime.distributed.steppers.outer import FIELDS, OuterStepper
+from offbeat.runtime.distributed.state.state_dicts import Entry, convert_to_tensors
+from offbeat.runtime.distributed.steppers.outer import OuterStepper
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
 from offbeat.runtime.experiment.training import has_outer_rounds
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.runtime.gossip.node.outer_round import Result
+from offbeat.runtime.gossip.node.outer_round import Result, Update
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 
 REQUEST_SHARE = 0.25  # of the local steps, after which late ranks are to join without an update
 GRACE_STEPS = 2  # of the fastest rank, by which a script may miss its deadline
-SHARED_VECTORS = "anchor", "u"
 
 
 class Access(Enum):
@@ -60,44 +51,36 @@ class Access(Enum):
 
 
 class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
-    """The stepper of "async-diloco" with a thread. ``position`` is that of the script."""
+    """The stepper of "async-diloco" with a thread. Each back end completes it with a subclass."""
 
     def __init__(
         self,
         setup: Setup,
         connection: GroupConnection,
         optimizers: OptimizerSet,
-        position: RunPosition,
-        backend: RoundsBackend,
+        open_rounds: RoundsOpener,
+        remote: RoundAverager | None = None,
     ) -> None:
         from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
         method = setup.method
         assert has_outer_rounds(method)
-        self.rounds = rounds = backend.open_rounds(self)
-        self._remote = None
-        if method.warmup_steps and not backend.spans_replicas:
-            self._remote = RoundAverager(
-                setup.parameters, optimizers, connection, position, None, True
-            )
+        self.rounds = rounds = open_rounds(self)
+        self._processes = rounds.processes
         network = Network(setup.network_settings)
         network.release_start()
         options = method.warmup_steps, method.max_delay, method.carry, method.weights
         exact = OuterRounds(method.outer, "identity", *options)  # the thread compresses
         self._transfer = HandedTransfer()
-        super().__init__(
-            setup, connection, optimizers, network, exact, self._transfer, self._remote
-        )
-        self._spans_replicas = backend.spans_replicas
-        self._follows_clock = not backend.spans_replicas  # there, no other loop exists
+        super().__init__(setup, connection, optimizers, network, exact, self._transfer, remote)
         shapes = [one.list_shapes() for one in self._fragments]
         self._updates = OuterUpdates(
             method,
             setup.seed,
             rounds.index,
-            shapes if len(shapes) > 1 else [rounds.shapes],
-            rounds.dtype,
-            None if self._remote is None else self._remote.connect(rounds, setup),
+            shapes if len(shapes) > 1 else [self._processes.shapes],
+            self._processes.dtype,
+            None if remote is None else remote.connect(rounds, setup),
         )
         rounds.use_updates(self._updates)
         self._access = Access.READ
@@ -108,15 +91,11 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         super().start()
         self._unsent_fragments = set(range(len(self._fragments)))  # in its current pass
         self._has_judged = self._is_restored = False
-        self._has_met = True  # whether the script has taken no step since all ranks met
-        self._may_save = True  # whether it can also save without another meeting
-        self._met_state: tuple[Tree, AnchorState] | None = None  # if the round has moved on since
 
     # -- Local steps -----------------------------------------------------------------------------
 
     def follow_clock(self, follows: bool) -> None:
         super().follow_clock(follows)
-        self.rounds.follow_clock(follows)
         self._set_deadline()
 
     @property
@@ -132,29 +111,13 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         self._updates.grace_s = GRACE_STEPS * step_s
 
     def expect_step(self, has_batch: bool) -> None:
-        """Let the round wait for an edit after a meeting, so that all ranks send it together."""
-        self._may_save = False
-        (self._remote or self.rounds).expect_batch(has_batch)
-        if has_batch and self._has_met and self.rounds.carries_edits:
-            self._has_edit = self.rounds.find_maxima(self.anchors.has_changed())[0] > 0
-            self._set_deadline()
+        self.rounds.expect_batch(has_batch)
 
     def begin_step(self) -> None:
         self._check_not_failed()
         self.adopt_initial_weights()
-        self._has_met, self._met_state = False, None
         self._judge_edits()
         self._is_in_step = True
-        if self._has_edit:
-            self._has_edit = False
-            with self._accessing(Access.NONE):  # so that an island's ranks reset the same anchors
-                self.rounds.catch_up()
-            self._reset_changed()
-            edits, frozen = self.anchors.take_edits(self._fragments), sorted(self.anchors.frozen)
-            self.rounds.hand_over(Handover(None, edits, frozen))
-            self._set_deadline()
-        elif self._parameters.device.type == "cpu" and not self._connection.ranks.is_in_island:
-            self._reset_changed()  # a GPU is asked only once per round
 
     def _judge_edits(self) -> None:
         """Check once per step whether the script has changed the weights.
@@ -165,23 +128,8 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
             self.anchors.detector.begin_step()
         self._has_judged = True
 
-    def _reset_changed(self) -> None:
-        if self.rounds.carries_edits:
-            super()._reset_changed()
-
-    def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        optimizers = self._optimizers
-        if not self.rounds.carries_edits and optimizers.frozen & optimizers.with_gradient:
-            raise ConfigError(
-                "model: under offbeat launch, async-diloco cannot freeze a parameter that it has "
-                "trained, which the outer momentum would still move. Create a new "
-                'DistributedOptimizer after freezing, or use "async-allreduce".'
-            )
-        return super().step(wrapper, number, closure)
-
     def end_step(self) -> None:
-        rounds = self.rounds
-        seconds, is_held = rounds.find_maxima(self._timer.end_step(), self._is_held)
+        seconds, is_held = self._processes.find_maxima(self._timer.end_step(), self._is_held)
         self._count_step(seconds)
         ends_round = not (self._follows_clock or self._count_round_steps())
         self._apply_means(
@@ -190,7 +138,9 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         )
         if self.pacer.is_sending:
             self._hurry_if_due()
-        elif ends_round or (self._follows_clock and rounds.find_maxima(self.pacer.should_send)[0]):
+        elif ends_round or (
+            self._follows_clock and self._processes.find_maxima(self.pacer.should_send)[0]
+        ):
             self._send(self._unsent_fragments)
             self._hurry_if_due()
         self._set_deadline()
@@ -202,10 +152,6 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         patience = REQUEST_SHARE * self._setup.round_steps - GRACE_STEPS
         if self._method.weights == "steps" and self.pacer.steps >= patience:
             self.hurry()
-
-    def hurry(self) -> None:
-        if self._follows_clock:
-            self.rounds.hurry()
 
     # -- Sending ---------------------------------------------------------------------------------
 
@@ -222,14 +168,14 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         """Return the one of the ``candidates`` whose turn comes first."""
         if (count := len(self._fragments)) == 1:
             return 0
-        number = int(self.rounds.find_maxima(self.rounds.next_round)[0])
+        number = int(self._processes.find_maxima(self.rounds.next_round)[0])
         if not self._follows_clock:  # all ranks send in every round
             return number % count
         return min(candidates, key=lambda index: (index - number) % count)
 
     def _send(self, candidates: set[int]) -> None:
         """Hand over the update of one of these fragments."""
-        rounds, index = self.rounds, self._choose_fragment(candidates)
+        index = self._choose_fragment(candidates)
         self._unsent_fragments = self._unsent_fragments - {index} or {*range(len(self._fragments))}
         if not self._follows_clock:
             self._connection.exchanges.count_exchange()
@@ -237,12 +183,11 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         with self._lending_parameters():
             steps, weight = self.round.describe_update()
             self.round.send()
-        update = self._transfer.take_update()
-        if not rounds.carries_edits and self._find_edit():
-            rounds.report_edit()
-            return
-        report = [*update.reports[self._index].tolist(), steps, rounds.weight]
-        payload = OuterPayload(np.asarray(rounds.collect(update.values)), report, index)
+        self._hand_over(self._transfer.take_update(), index, steps, weight)
+
+    def _hand_over(self, update: Update, index: int, steps: int, weight: float) -> None:
+        report = [*update.reports[self._index].tolist(), steps, self._processes.weight]
+        payload = OuterPayload(np.asarray(self._processes.collect(update.values)), report, index)
         edits, frozen = self.anchors.take_edits(self._fragments), sorted(self.anchors.frozen)
         anchors = [
             piece
@@ -250,28 +195,16 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
             for piece in torch.from_numpy(one.vectors.anchor).split(self._list_sizes(one))
         ]
         source = UpdateSource(update.values, anchors, steps, weight, bool(self._list_unsent()))
-        rounds.hand_over(Handover(payload, edits, frozen), source)
+        self.rounds.hand_over(Handover(payload, edits, frozen), source)
 
     def _list_sizes(self, fragment: Any) -> list[int]:
         is_whole = len(self._fragments) == 1  # then also empty shards have a piece
         return self._parameters.sizes if is_whole else [one.size for one in fragment.segments]
 
-    def _find_edit(self) -> bool:
-        replaced = self.anchors.detector.take_replaced() - self._optimizers.find_foreign()
-        return self.rounds.find_maxima(bool(replaced))[0] > 0
-
     def _list_unsent(self) -> set[int]:
         """Return the fragments with steps that no update has."""
         pairs = enumerate(self._fragments)
         return {index for index, one in pairs if one.steps + one.unread_steps}
-
-    def flush(self) -> None:
-        while self._list_unsent():
-            self.rounds.wait_until(lambda: not self.pacer.is_sending)
-            if self.pacer.is_sending:  # this replica has left
-                return
-            if unsent := self._list_unsent():
-                self._send(unsent)
 
     def _join_round(self) -> None:
         self._apply_means(lambda: not self.pacer.is_sending, self._access)
@@ -297,12 +230,8 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
             self.rounds.wait_until(is_done)
             self.finish_means()
 
-    def apply_mean(self, mean: Tensor | None, detail: Any) -> None:
+    def apply_mean(self, mean: Tensor | None, detail: OuterDetail) -> None:
         """Take the outer step, after the edits that have come with the round."""
-        if not isinstance(detail, OuterDetail):
-            assert self._remote is not None
-            self._remote.apply_mean(mean, detail)
-            return
         self._check_not_failed()
         if detail.edits:
             self._hold_parameters()
@@ -342,68 +271,40 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
             with self._lending_parameters():
                 pass
 
-    def make_room(self) -> None:
-        if not (self._spans_replicas and self.rounds.mailbox.is_full):
-            return  # a machine that is so far behind copies a peer's model instead
-        if self._has_met and self._may_save and self._met_state is None:
-            self._met_state = deepcopy(self._dump_tree()), self.anchors.state()
-        with self._accessing(Access.NONE):
-            self.rounds.apply_alone(lambda: not self.rounds.mailbox.is_full)
-
     # -- Meetings --------------------------------------------------------------------------------
 
     def settle(self) -> None:
         own = self.anchors.detector.has_changed(), self._is_held
-        has_changed, is_held = self.rounds.find_maxima(*own)
+        has_changed, is_held = self._processes.find_maxima(*own)
         self._access = Access.NONE if has_changed else Access.WRITE if is_held else Access.READ
-        if self._follows_clock:
-            self.rounds.begin_meeting()
-        else:
+        if not self._follows_clock:
             self._apply_means(lambda: not self.pacer.is_sending, self._access)
-
-    def poll_meeting(self) -> None:
-        self.rounds.poll_meeting()
 
     def finish_meeting(self) -> None:
         if self._follows_clock:
-            self.rounds.finish_meeting()
+            self.rounds.meetings.reach_common_round()
         else:
             self.rounds.catch_up()
         self.finish_means()
         self._access, self._has_edit = Access.READ, False
-        self._has_met = self._may_save = True
-        self._met_state = None
 
     def discard_messages(self) -> None:
-        (has_changed,) = self.rounds.find_maxima(self.anchors.detector.has_changed())
+        (has_changed,) = self._processes.find_maxima(self.anchors.detector.has_changed())
         with self._accessing(Access.NONE if has_changed else Access.READ):
-            self.rounds.finish()
+            self.rounds.meetings.wait_for_end()
 
     def close(self) -> None:
         self.rounds.close()
-        self._met_state = None
         super().close()
 
     # -- States ----------------------------------------------------------------------------------
 
     def _dump_tree(self) -> Tree:
         """Return the state in the form of ``DiLoCoStepper``, so that either can load it."""
-        tree = self._dump_round() | {"means": None}
-        rounding = self.rounds.copy_errors()
-        by_fragment = tree["fragments"] if "fragments" in tree else [tree["vectors"]]
-        for index, vectors in enumerate(by_fragment):
-            if rounding is not None:
-                tree[name_errors(index)] = dump_state(rounding[index])
-                vectors["error"] = dump_state(self._updates.errors[index])
-        return tree
+        return self._dump_round() | {"means": None}
 
     def state(self) -> Entry:
-        """Wait for its last update, since other ranks may have applied that."""
-        if self._met_state is None:
-            with self._accessing(Access.NONE):
-                self.rounds.apply_alone(lambda: not self.pacer.is_sending)
-        tree, anchors = self._met_state or (self._dump_tree(), self.anchors.state())
-        return {"node": convert_to_tensors(tree), "anchors": anchors}
+        return {"node": convert_to_tensors(self._dump_tree()), "anchors": self.anchors.state()}
 
     def restore(self, state: Entry) -> None:
         tree = self._restore_round(state)
@@ -411,66 +312,6 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         self.anchors.flag_unequal()
         for index, fragment in enumerate(self._fragments):
             self._updates.errors[index], fragment.vectors.error = fragment.vectors.error, None
-        names = map(name_errors, range(len(self._fragments)))
-        self.rounds.restore_errors([load_state(None, tree.get(name)) for name in names])
         if (means := load_state(None, tree["means"])) is not None:  # it was saved in mid-round
             with self._accessing(Access.NONE):
                 self._apply_result(Result.from_means(means, REPORT_FIELDS), is_own=True)
-
-    # -- Machines that come and go -----------------------------------------------------------------
-
-    @property
-    def can_be_copied(self) -> bool:
-        return self._remote is None or self._remote.can_be_copied
-
-    @property
-    def applies_means_later(self) -> bool:
-        return not self.pacer.is_warming_up
-
-    def read_shared(self) -> dict[str, Any]:
-        """Return the rounds so far, and each fragment's anchor and outer momentum."""
-        vectors = [
-            {name: self.rounds.collect(one) for name, one in shared.items()}
-            for shared in self._list_shared()
-        ]
-        return {"rounds": self.pacer.rounds, "fragments": vectors}
-
-    def _list_shared(self) -> list[dict[str, Any]]:
-        named = [
-            {name: getattr(one.vectors, name) for name in SHARED_VECTORS} for one in self._fragments
-        ]
-        return [{name: one for name, one in own.items() if one is not None} for own in named]
-
-    def load_shared(self, state: dict[str, Any] | None) -> None:
-        """Begin from the anchors of a peer or a checkpoint, or else from the parameters."""
-        rounds_done, shared = 0, []
-        if state is not None:
-            rounds_done = state["rounds"]
-            shared = [
-                {name: self.rounds.distribute(whole).numpy() for name, whole in own.items()}
-                for own in state["fragments"]
-            ]
-        elif self._is_restored:
-            rounds_done, shared = self.pacer.rounds, self._list_shared()
-        self._parameters.reshard()
-        self.start()
-        self._has_started, self.pacer.rounds = True, rounds_done
-        if shared and not self.pacer.is_warming_up:  # in the warm-up, the parameters are the model
-            for fragment, vectors in zip(self._fragments, shared, strict=True):
-                vars(fragment.vectors).update(vectors, x=vectors["anchor"])
-                fragment.write_parameters()
-            self.anchors = Anchors(self._parameters, FIELDS, None)
-        if state is None:  # the thread has not started yet
-            self._updates.errors = [None] * len(self._fragments)
-            self._updates.warmup_left = max(self._updates.warmup_left - rounds_done, 0)
-        if self._remote is not None:
-            self._remote.load_shared(state)
-
-    def estimate_pace(self) -> tuple[int, float | None]:
-        pacer, round_steps = self.pacer, self._setup.round_steps
-        step_s = median(pacer.durations_s or [pacer.fastest_step_s])
-        share = min(pacer.fastest_step_s / step_s, 1.0) if pacer.fastest_step_s else 1.0
-        steps = max(math.ceil(share * round_steps), pacer.steps, pacer.sent_steps or 0)
-        if not (self._speeds and pacer.durations_s):
-            return steps, self.rounds.weight * self.rounds.replicas
-        return steps, self.rounds.weight + step_s * sum(self._speeds.values())

@@ -14,7 +14,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.rounds.contract import RoundsBackend
 from offbeat.runtime.distributed.rounds.notes import Speed
 from offbeat.runtime.distributed.steppers.step_timer import CudaSpanTimer, SpanTimer
 from offbeat.workers.fleet.balance import CHANGE_JOBS, Balance, Balancer
@@ -39,11 +38,11 @@ class MicroBatchDivider:
     """
 
     def __init__(
-        self, connection: GroupConnection, device: torch.device, backend: RoundsBackend
+        self, connection: GroupConnection, device: torch.device, names: Sequence[str], node: int
     ) -> None:
         self._connection = connection
-        self.node = backend.index
-        self._names = backend.replica_names
+        self.node = node
+        self._names = names
         self._speeds = np.zeros((len(self._names), 2))
         self._present = list(range(len(self._names)))  # the nodes that take part
         self._delayed = DelayedReader() if device.type == "cuda" else None

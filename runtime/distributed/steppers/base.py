@@ -45,13 +45,14 @@ class Stepper(ABC):
         anchors: Keeps edits out of the method's outer momentum, if it has one.
         overlaps: Whether transfers on the connection's group run during the next steps.
         claims_ahead: Whether a rank may claim batches before it is free to take them.
+        has_own_state: Whether a rank has to save more than it would under DDP.
         divider: Divides each step among the ranks, with ``balance``.
     """
 
     anchors: Anchors | None = None
     divider: MicroBatchDivider | None = None
     overlaps = False
-    claims_ahead = True
+    claims_ahead = has_own_state = True
 
     def __init__(self, setup: Setup, connection: GroupConnection, optimizers: OptimizerSet) -> None:
         self._setup = setup

@@ -73,7 +73,9 @@ class RoundAverager(RoundMethod):
         self._early = EarlySender(
             self._copy, rounds, self._connection, self._divider, _expect_payload
         )
-        layout = setup.describe_gradients(rounds.shapes, is_compressed=not self._is_warmup)
+        layout = setup.describe_gradients(
+            rounds.processes.shapes, is_compressed=not self._is_warmup
+        )
         return LockStepUpdates(layout, rounds.index)
 
     def expect_batch(self, has_batch: bool) -> None:
@@ -89,7 +91,7 @@ class RoundAverager(RoundMethod):
 
     def _weigh_gradient(self) -> Weight:
         divider = self._divider
-        weight = self.rounds.weight * (self._optimizers.get_weight() or 1.0)
+        weight = self.rounds.processes.weight * (self._optimizers.get_weight() or 1.0)
         if divider is None or not divider.is_dividing:
             return weight, weight
         factor = weight * divider.scale
@@ -130,10 +132,12 @@ class RoundAverager(RoundMethod):
         local, weight = self._copy.complete_vector(), self._weigh_gradient()
         self._early.end_batch(weight)
         layouts = describe_layouts(trainable)
-        has_overflow = self._has_scaler and rounds.find_maxima(not is_finite(local))[0] > 0
+        has_overflow = (
+            self._has_scaler and rounds.processes.find_maxima(not is_finite(local))[0] > 0
+        )
         if has_overflow:
             layouts = dict.fromkeys(range(len(trainable)), OVERFLOW)
-        values = None if has_overflow else rounds.collect(local)
+        values = None if has_overflow else rounds.processes.collect(local)
         info = BatchInfo(self._position.step, {}, layouts, counts_samples=False)
         speed = (0.0, 0.0) if divider is None else divider.own_speed
         payload = LockStepPayload(values, weight[1], weight[0], self._averagings, info, speed)

@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import Callable
+from functools import partial
 
 import torch.distributed as dist
 from torch.optim import Optimizer
@@ -10,20 +11,26 @@ from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Stepper
+from offbeat.runtime.distributed.steppers.diloco import DiLoCoStepper
+from offbeat.runtime.distributed.steppers.gossip import (
+    GradientGossipStepper,
+    LocalStepGossipStepper,
+)
 from offbeat.runtime.distributed.torchrun.dealer import TicketDealer
 from offbeat.runtime.distributed.torchrun.epochs import iterate_epoch
 from offbeat.runtime.distributed.torchrun.rounds import StoreRounds
+from offbeat.runtime.distributed.torchrun.steppers import StoreDiLoCoStepper, StoreGradientStepper
 from offbeat.runtime.distributed.torchrun.team import StoreTeam
 
 
 class StoreBackend:
     """A ``Backend`` on the process group and its store. Every rank must create it."""
 
-    spans_replicas = True
     iterate_epoch = staticmethod(iterate_epoch)
 
     def __init__(
@@ -36,9 +43,7 @@ class StoreBackend:
         self._setup = setup
         self._connection = connection
         self._position = position
-        self.index = connection.transport.index
-        own_name = f"rank {dist.get_rank()} on {socket.gethostname()}"
-        self.replica_names = connection.ranks.gather(own_name) if setup.is_balanced else []
+        self._optimizers = optimizers
 
     @staticmethod
     def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
@@ -52,8 +57,24 @@ class StoreBackend:
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
         """Leave it as it is, since trainers are made for a process group of the whole run."""
 
-    def open_rounds(self, method: RoundMethod) -> StoreRounds:
-        return StoreRounds(self._setup, self._connection, self._position, method)
+    def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
+        setup, connection, optimizers = self._setup, self._connection, self._optimizers
+        position, device, divider = self._position, setup.parameters.device, None
+        rounds = partial(StoreRounds, setup, connection, position)
+        if setup.is_balanced:
+            names = connection.ranks.gather(f"rank {dist.get_rank()} on {socket.gethostname()}")
+            divider = MicroBatchDivider(connection, device, names, connection.transport.index)
+        if setup.has_late_gradients:
+            return StoreGradientStepper(setup, connection, optimizers, position, rounds, divider)
+        if setup.averages_gradients:
+            return AllReduceStepper(setup, connection, optimizers, divider, None)
+        if setup.takes_gradients:
+            return GradientGossipStepper(setup, connection, optimizers, optimizer)
+        if setup.is_asynchronous:
+            return StoreDiLoCoStepper(setup, connection, optimizers, rounds)
+        if setup.has_outer_step:
+            return DiLoCoStepper(setup, connection, optimizers)
+        return LocalStepGossipStepper(setup, connection, optimizers)
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor

@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
@@ -21,7 +20,9 @@ from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
 from offbeat.runtime.distributed.comm.partitioned import drop_unequal_scales
+from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
+from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import (
     EarlyUpdate,
@@ -53,11 +54,27 @@ DIVERGENCE_ADVICE = (
 )
 
 
+class IslandRanks:
+    """The ``ReplicaProcesses`` of a rank, whose own thread sends its part of the model."""
+
+    weight = 1
+
+    def __init__(self, parameters: LoopParameters, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self.shapes = [tuple(shape) for shape in parameters.shapes]
+        self.dtype = dtype_of(torch.empty(0, dtype=parameters.dtype))
+
+    def find_maxima(self, *values: float) -> list[float]:
+        return self._ranks.find_island_maxima(*values)
+
+    def collect(self, vector: Array) -> Array:
+        if is_tensor(vector):
+            wait_for_stream(vector.device)
+        return vector
+
+
 class StoreRounds:
     """The ``Rounds`` of one rank, whose means ``method`` applies. Every rank must create it."""
-
-    carries_edits = True
-    weight = 1
 
     def __init__(
         self, setup: Setup, connection: GroupConnection, position: RunPosition, method: RoundMethod
@@ -68,15 +85,15 @@ class StoreRounds:
         self._ranks = connection.ranks
         self._method = method
         self.replicas, self.index = len(connection.ranks.members), connection.transport.index
-        self.shapes = [tuple(shape) for shape in parameters.shapes]
-        self.dtype = dtype_of(torch.empty(0, dtype=parameters.dtype))
+        self.processes = IslandRanks(parameters, connection.ranks)
+        self.meetings = StoreMeetings(self, connection)
         self.free_s = time.monotonic()
         self.version = 0
         mean_bytes = parameters.dim * parameters.dtype.itemsize // setup.fragments
         limit = choose_queue_limit(mean_bytes, int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
-        self._script = ScriptPlace(partial(getattr, position, "step"))
-        self._check = DigestCheck(parameters, connection, "async-allreduce", DIVERGENCE_ADVICE)
+        self.script = ScriptPlace(partial(getattr, position, "step"))
+        self.check = DigestCheck(parameters, connection, "async-allreduce", DIVERGENCE_ADVICE)
 
     def use_updates(self, updates: Updates) -> None:
         connection, parameters, ranks = self._connection, self._setup.parameters, self._ranks
@@ -91,25 +108,29 @@ class StoreRounds:
             own_gloo = groups.connect_ranks(connection.island, own_store, IDLE_TIMEOUT)
             island = IslandThreads(own_gloo, ranks.leads_island)
         transport = Transport(ranks.group, parameters.device, parameters.dtype, gloo)
-        self._updates = updates
+        self.updates = updates
         self._gloo = GlooRounds(
-            transport, updates.layouts, parameters.sizes, self.dtype, self._connect_island()
+            transport,
+            updates.layouts,
+            parameters.sizes,
+            self.processes.dtype,
+            self._connect_island(),
         )
         # Neither the thread nor its finaliser may keep this object alive.
-        self._exchange = StoreExchange(
+        self.exchange = StoreExchange(
             self.mailbox,
-            self._script,
+            self.script,
             updates,
             self._gloo,
             dist.PrefixStore(prefix, connection.thread_store),
             island,
-            partial(_record_round, connection, updates, self._check),
+            partial(_record_round, connection, updates, self.check),
             partial(_warn_of_full_mailbox, connection, self.mailbox.max_means),
         )
-        thread = RoundThread(self.mailbox, updates, self._exchange)
+        thread = RoundThread(self.mailbox, updates, self.exchange)
         retain_memory_of_threads()  # every round frees and allocates large buffers
         thread.start()
-        self._stop = weakref.finalize(self, _stop_thread, thread, self.mailbox, self._script, store)
+        self._stop = weakref.finalize(self, _stop_thread, thread, self.mailbox, self.script, store)
 
     def _connect_island(self) -> Transport | None:
         """Return the thread's own connections to the ranks that have the same updates, if any."""
@@ -128,25 +149,14 @@ class StoreRounds:
             return self.mailbox.next_round + len(self.mailbox.handovers) - self.mailbox.sent
 
     def follow_clock(self, follows: bool) -> None:
-        self._script.follows_clock = follows
+        self.script.follows_clock = follows
         self.free_s = time.monotonic()
 
-    def find_maxima(self, *values: float) -> list[float]:
-        return self._ranks.find_island_maxima(*values)
-
     def count_samples(self, own: int) -> int:
-        return int(self.find_maxima(own if self._script.follows_clock else 0)[0])
+        return int(self.processes.find_maxima(own if self.script.follows_clock else 0)[0])
 
     def expect_batch(self, has_batch: bool) -> None:
         self.mailbox.batch_began_s = time.monotonic() if has_batch else None
-
-    def collect(self, vector: Array) -> Array:
-        if is_tensor(vector):
-            wait_for_stream(vector.device)
-        return vector
-
-    def distribute(self, whole: Array | None) -> Tensor:
-        return torch.as_tensor(whole)
 
     def send_early(self, early: EarlyUpdate | None) -> None:
         with self.mailbox.changed:
@@ -154,33 +164,32 @@ class StoreRounds:
             self.mailbox.changed.notify_all()
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
-        mailbox, script = self.mailbox, self._script
+        mailbox, script = self.mailbox, self.script
         with mailbox.changed:
             self._raise_failure()
             mailbox.handovers.append(handover)
             script.has_met, script.met_errors = False, None
-            needed, own_rounds = self._updates.count_needed_rounds(mailbox), mailbox.next_round + 1
+            needed, own_rounds = self.updates.count_needed_rounds(mailbox), mailbox.next_round + 1
             mailbox.changed.notify_all()
         return needed if script.follows_clock else own_rounds
-
-    def report_edit(self) -> None:
-        raise AssertionError("edits travel with a handover")
 
     def hurry(self) -> None:
         mailbox = self.mailbox
         with mailbox.changed:
-            self._script.is_urgent = bool(mailbox.handovers)
+            self.script.is_urgent = bool(mailbox.handovers)
             rounds = mailbox.next_round + (len(mailbox.handovers) > mailbox.sent)
-        self._script.request_rounds(self._store, rounds)
+        self.script.request_rounds(self._store, rounds)
 
     # -- Applying --------------------------------------------------------------------------------
 
     def catch_up(self) -> None:
         """Apply all means that have arrived; in an island, at any of its ranks."""
         outcomes, before = self.mailbox.outcomes, self.version
-        while (arrived := int(self.find_maxima(self.version + len(outcomes))[0])) > self.version:
+        while (
+            arrived := int(self.processes.find_maxima(self.version + len(outcomes))[0])
+        ) > self.version:
             while self.version < arrived:
-                self._wait(lambda: bool(outcomes))
+                self.wait(lambda: bool(outcomes))
                 self._apply_next()
         if self.version > before:
             self._method.finish_means()
@@ -193,13 +202,13 @@ class StoreRounds:
             wait_for_stream(mean.device)  # before the thread's stream reuses its memory
         self.version += 1
         if self._setup.has_late_gradients and self.version % DIGEST_STEPS == 0:
-            self._script.digest = self._check.take_digest(self.version)
+            self.script.digest = self.check.take_digest(self.version)
 
     def wait_for_rounds(self, rounds: int) -> None:
         if rounds:
             self.hurry()
-        (leaders_rounds,) = self.find_maxima(rounds * self._ranks.leads_island)
-        self._wait(lambda: self.mailbox.rounds >= leaders_rounds)
+        (leaders_rounds,) = self.processes.find_maxima(rounds * self._ranks.leads_island)
+        self.wait(lambda: self.mailbox.rounds >= leaders_rounds)
         self.free_s = time.monotonic()
         self.catch_up()
 
@@ -207,17 +216,18 @@ class StoreRounds:
         self.catch_up()
         while not is_done():
             self.hurry()
-            self._wait(lambda: bool(self.mailbox.outcomes))
+            self.wait(lambda: bool(self.mailbox.outcomes))
             self.catch_up()
 
     def apply_alone(self, is_done: Callable[[], bool]) -> None:
+        """Apply means until ``is_done`` returns True, without the island's other ranks."""
         while not is_done():
             if not self.mailbox.outcomes:
                 self.hurry()
-                self._wait(lambda: bool(self.mailbox.outcomes))
+                self.wait(lambda: bool(self.mailbox.outcomes))
             self._apply_next()
 
-    def _wait(self, is_done: Callable[[], bool]) -> None:
+    def wait(self, is_done: Callable[[], bool]) -> None:
         connection, mailbox = self._connection, self.mailbox
         timeout_s = connection.exchanges.timeout_s
         end_s = time.monotonic() + timeout_s
@@ -243,48 +253,13 @@ class StoreRounds:
             name = str(self._setup.settings["algorithm"]).partition("(")[0]
             raise ComputeError(f"{name}: a round has failed: {failure}") from failure
 
-    # -- Meetings --------------------------------------------------------------------------------
-
-    def _set_due_rounds(self, rounds: int | None) -> None:
-        with self.mailbox.changed:
-            self._script.due_rounds = rounds
-            self.mailbox.changed.notify_all()
-
-    def begin_meeting(self) -> None:
-        """From now on, join every requested round at once, and no other."""
-        self._set_due_rounds(0)
-
-    def poll_meeting(self) -> None:
-        if self.mailbox.outcomes and not self._ranks.is_in_island:
-            self.catch_up()
-
-    def finish_meeting(self) -> None:
-        mailbox, script = self.mailbox, self._script
-        with mailbox.changed:
-            own, unsent = mailbox.next_round, mailbox.handovers[mailbox.sent :]
-            while unsent:
-                unsent = unsent[self._updates.count_sendable(unsent, own) :]
-                own += 1
-        (rounds,) = self.find_maxima(max(self._ranks.gather(own * self._ranks.leads_island)))
-        self._set_due_rounds(int(rounds))
-        with mailbox.changed:
-            self._wait(lambda: mailbox.rounds >= rounds)
-            self._exchange.store_step(self._updates.take_held())
-            mailbox.ended_s = time.monotonic()
-            script.due_rounds = script.met_errors = script.digest = None
-            script.has_met = True
-        self.catch_up()
-        self._connection.board.publish()
-
-    def check_model(self, is_comparable: bool) -> None:
-        own = self._check.take_digest(self.version) if is_comparable else None
-        self._check.compare([one for one in self._ranks.gather(own) if one is not None])
+    # -- States ----------------------------------------------------------------------------------
 
     def copy_errors(self) -> list[Any] | None:
         """Return None for a rank that saves alone during a transfer."""
         with self.mailbox.changed:
-            if self._script.met_errors is not None or self.mailbox.is_sending:
-                return self._script.met_errors
+            if self.script.met_errors is not None or self.mailbox.is_sending:
+                return self.script.met_errors
             return self._gloo.copy_errors()
 
     def restore_errors(self, errors: Sequence[Any] | None) -> None:
@@ -292,14 +267,58 @@ class StoreRounds:
         if means := self._gloo.list_scaled_means():
             drop_unequal_scales(means, self._ranks)
 
-    def finish(self) -> None:
-        """Do nothing, since all ranks have just met."""
-
     def close(self) -> None:
         self._stop()
         self.mailbox.outcomes.clear()
         self.mailbox.handovers.clear()
         self.mailbox.early = None
+
+
+class StoreMeetings:
+    """The ``RoundMeetings`` of one rank."""
+
+    def __init__(self, rounds: StoreRounds, connection: GroupConnection) -> None:
+        self._rounds = rounds
+        self._connection = connection
+        self._ranks = connection.ranks
+
+    def _set_due_rounds(self, rounds: int | None) -> None:
+        with self._rounds.mailbox.changed:
+            self._rounds.script.due_rounds = rounds
+            self._rounds.mailbox.changed.notify_all()
+
+    def begin(self) -> None:
+        """From now on, join every requested round at once, and no other."""
+        self._set_due_rounds(0)
+
+    def poll(self) -> None:
+        if self._rounds.mailbox.outcomes and not self._ranks.is_in_island:
+            self._rounds.catch_up()
+
+    def reach_common_round(self) -> None:
+        mailbox, script, ranks = self._rounds.mailbox, self._rounds.script, self._ranks
+        with mailbox.changed:
+            own, unsent = mailbox.next_round, mailbox.handovers[mailbox.sent :]
+            while unsent:
+                unsent = unsent[self._rounds.updates.count_sendable(unsent, own) :]
+                own += 1
+        (rounds,) = ranks.find_island_maxima(max(ranks.gather(own * ranks.leads_island)))
+        self._set_due_rounds(int(rounds))
+        with mailbox.changed:
+            self._rounds.wait(lambda: mailbox.rounds >= rounds)
+            self._rounds.exchange.store_step(self._rounds.updates.take_held())
+            mailbox.ended_s = time.monotonic()
+            script.due_rounds = script.met_errors = script.digest = None
+            script.has_met = True
+        self._rounds.catch_up()
+        self._connection.board.publish()
+
+    def check_model(self, is_comparable: bool) -> None:
+        own = self._rounds.check.take_digest(self._rounds.version) if is_comparable else None
+        self._rounds.check.compare([one for one in self._ranks.gather(own) if one is not None])
+
+    def wait_for_end(self) -> None:
+        """Return at once, since all ranks have just met."""
 
 
 def _stop_thread(

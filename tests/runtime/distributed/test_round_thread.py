@@ -32,6 +32,7 @@ from offbeat.runtime.distributed.steppers import async_diloco, step_timer
 from offbeat.runtime.distributed.torchrun import claims
 from offbeat.runtime.distributed.torchrun import exchange as store_exchange
 from offbeat.runtime.distributed.torchrun import rounds as store_rounds
+from offbeat.runtime.distributed.torchrun.steppers import StoreDiLoCoStepper
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.gradient_round import Gradient
@@ -178,8 +179,6 @@ def test_all_replicas_get_the_same_means_which_have_each_gradient_once(seeds, co
 class Rank:
     """The real stepper, script's side and thread, with simulated connections."""
 
-    spans_replicas = True
-
     def __init__(self, simulation, index, gloo, store, gather, method, local_steps):
         self.simulation = simulation
         self.model, inputs, targets = make_problem()
@@ -196,7 +195,7 @@ class Rank:
         connection = Mock(transport=transport, store=store, thread_store=store, ranks=ranks)
         connection.counts, connection.island_transport = Counter(), None
         connection.board.failure, connection.exchanges.timeout_s = None, 1e3
-        self.open_rounds = partial(store_rounds.StoreRounds, setup, connection, self.position)
+        open_rounds = partial(store_rounds.StoreRounds, setup, connection, self.position)
         with patch.multiple(
             store_rounds,
             GlooRounds=lambda *_: gloo,
@@ -205,8 +204,7 @@ class Rank:
             RoundMailbox=partial(RoundMailbox, changed=Condition(simulation)),
             REQUEST_KEYS=[],
         ):
-            parts = setup, connection, self.optimizers, self.position, self
-            self.stepper = async_diloco.AsyncDiLoCoStepper(*parts)
+            self.stepper = StoreDiLoCoStepper(setup, connection, self.optimizers, open_rounds)
         self.stepper.follow_clock(True)
         self.events = record_events(SimpleNamespace(_replica=self))
 

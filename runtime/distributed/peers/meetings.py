@@ -1,0 +1,65 @@
+"""The places of a script at which a machine waits for the live ones."""
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.peers.ledger import NEVER, Gathered, Posting
+from offbeat.runtime.distributed.peers.session import PeerSession
+from offbeat.runtime.distributed.state.run_position import RunPosition
+
+
+class PeerMeetings:
+    """The ``RoundMeetings`` of one machine, and what its ``Team`` gathers between steps."""
+
+    def __init__(self, session: PeerSession, position: RunPosition) -> None:
+        self._session = session
+        self._position = position
+        self._place = 0, 0
+
+    def reach_common_round(self) -> None:
+        """Wait until the model has the batches that the live machines took before this step."""
+        session = self._session
+        if not session.has_started or session.is_skipped:
+            return
+        if self._position.is_in_step:
+            raise ConfigError(
+                "batches(): averaged(), synchronize(), state_dict() and close() wait for all "
+                "batches of a step. Move them behind the loop over the batches."
+            )
+        if session.script.pending is not None:  # its peer had passed this place
+            return
+        step = self._position.step
+        session.flush()
+        with session.requesting() as requests:
+            requests.meeting = step
+        session.wait(
+            lambda: session.applied.met >= step or session.script.pending is not None or None
+        )
+
+    def pass_place(self, is_last: bool = False) -> tuple[int, int]:
+        """Return the script's next place before the current step, or its last, and move there."""
+        step = self._position.step
+        calls = self._place[1] if self._place[0] == step else 0
+        self._place = step, NEVER if is_last else calls + 1
+        return self._place
+
+    def gather(self, purpose: str, data: bytes | None) -> Gathered | None:
+        """Return what the live machines have at this place of the script, if it has ``data``.
+
+        Return None also if it cannot wait for them: inside a step, or outside the run.
+        """
+        session = self._session
+        if not session.has_started or session.is_over or self._position.is_in_step:
+            return None
+        place = self.pass_place()
+        is_posted = data is not None and not session.script.is_behind
+        posting = Posting(place, purpose, data or b"") if is_posted else None
+        with session.requesting() as requests:
+            requests.place, requests.posting = place, posting
+        if posting is None:
+            return None
+        gathered = session.wait(lambda: session.member.ledger.find_gathered(posting))
+        with session.requesting() as requests:
+            requests.posting = None
+        return gathered
+
+    def wait_for_end(self) -> None:
+        self._session.finish()

@@ -1,0 +1,104 @@
+"""A machine's updates: it examines them, hands them to its thread, and waits for their rounds."""
+
+import math
+import time
+from collections.abc import Callable
+
+import numpy as np
+
+from offbeat.core.tensors import is_finite
+from offbeat.runtime.distributed.peers.ledger import Distance
+from offbeat.runtime.distributed.peers.meetings import PeerMeetings
+from offbeat.runtime.distributed.peers.member import NOT_FINITE, Damage, HandoverLabel
+from offbeat.runtime.distributed.peers.session import PeerSession
+from offbeat.runtime.distributed.rounds.contract import UpdateSource
+from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate, Handover
+from offbeat.runtime.distributed.rounds.updates import Updates
+
+LONG_SHARE = 0.1  # of the model's norm, from which on an update may be corrupt
+MAX_BAD_UPDATES = 5  # that are not finite, in a row, before the model counts as their cause
+EDITED = "its weights were changed outside the optimiser's step"
+
+
+class PeerRounds:
+    """The ``Rounds`` of one machine in one stage."""
+
+    def __init__(self, session: PeerSession, meetings: PeerMeetings) -> None:
+        self._session = session
+        self.meetings = meetings
+        self.processes = session.island
+        self.mailbox = session.mailbox
+        self.replicas, self.index = len(session.launch.names), session.launch.index
+        self.free_s = time.monotonic()
+        self._bad_updates = 0  # in a row
+
+    @property
+    def version(self) -> int:
+        return self._session.applied.version
+
+    def use_updates(self, updates: Updates) -> None:
+        self._session.updates = updates
+
+    @property
+    def next_round(self) -> int:
+        return self.mailbox.next_round
+
+    def count_samples(self, own: int) -> int:
+        return own * self.processes.size
+
+    def expect_batch(self, has_batch: bool) -> None:
+        self._session.state.is_in_batch, self.free_s = has_batch, time.monotonic()
+        with self.mailbox.changed:
+            self.mailbox.batch_began_s = self.free_s if has_batch else None
+
+    def send_early(self, early: EarlyUpdate | None) -> None:
+        session = self._session
+        if session.has_started and not (session.is_over or self.processes.rank):
+            with self.mailbox.changed:
+                self.mailbox.early = early if session.script.pending is None else None
+            session.exchange.wake()
+
+    def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
+        label = HandoverLabel() if source is None else self._examine(source)
+        if source is not None and label.fault:
+            handover = Handover(source.replacement if label.damage is Damage.GRADIENT else None)
+        return self._session.add_handover(handover, label, source is not None and source.is_partial)
+
+    def report_edit(self) -> None:
+        """Note in place of an update that the script has replaced weights."""
+        self._session.add_handover(Handover(), HandoverLabel(fault=EDITED, damage=Damage.MODEL))
+
+    def _examine(self, source: UpdateSource) -> HandoverLabel:
+        """Return what lets the others judge an update. Only the first process's result counts."""
+        island, values, distance = self.processes, source.values, None
+        fingerprint = island.take_fingerprint(source.model, self.version)
+        if source.local_steps:
+            norm = island.measure_norm(island.split(np.asarray(values))) / source.weight
+            distance = Distance(norm, source.local_steps, norm > LONG_SHARE * island.norm)
+            has_finite_values = math.isfinite(norm)
+        else:
+            has_finite_values = values is None or bool(island.rank) or is_finite(values)
+        self._bad_updates = 0 if has_finite_values else self._bad_updates + 1
+        if self._bad_updates >= MAX_BAD_UPDATES or not math.isfinite(fingerprint.total):
+            return HandoverLabel(fault=NOT_FINITE, damage=Damage.MODEL)
+        if not has_finite_values:
+            damage = Damage.LOCAL_STEPS if source.local_steps else Damage.GRADIENT
+            return HandoverLabel(fault=NOT_FINITE, damage=damage)
+        return HandoverLabel(fingerprint, distance)
+
+    def catch_up(self) -> None:
+        """Do nothing, since the wait for each batch applies the means."""
+
+    def wait_for_rounds(self, rounds: int) -> None:
+        mailbox = self.mailbox
+        self._session.wait(lambda: not mailbox.handovers or mailbox.rounds >= rounds or None)
+        self.free_s = time.monotonic()
+
+    def wait_until(self, is_done: Callable[[], bool]) -> None:
+        self._session.wait(
+            lambda: is_done() or self._session.script.pending is not None or None, is_for_batch=True
+        )
+
+    def close(self) -> None:
+        why = "its script has left the optimiser with an exception"
+        self._session.leave_alone(why, has_crashed=True)
