@@ -10,8 +10,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from enum import Enum, auto
-from typing import Any, NamedTuple, TypeVar
+from functools import partial
+from typing import TypeVar
 
 from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES, ComputeError
@@ -20,6 +20,16 @@ from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import copy_to_tensor
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round
+from offbeat.runtime.distributed.peers.duties import (
+    Action,
+    ApplyRound,
+    Duty,
+    EndWait,
+    LoadSnapshot,
+    ServePeers,
+    SkipStage,
+    Unshared,
+)
 from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.joining import Start, connect_machine, join_lines
@@ -46,7 +56,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
-from offbeat.runtime.gossip.quorum.snapshots import SnapshotRequest
+from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest
 
 log = logging.getLogger("offbeat")
 
@@ -56,29 +66,6 @@ INTERRUPTED = 130
 PAUSE_S = 0.1  # after which a waiting process looks at signals, and tells the others
 LEAVE_S = 10.0  # from SIGTERM until it leaves also with an update that no round has
 MAX_REASON = 300  # characters
-
-
-class Duty(Enum):
-    """What the processes of a machine do next."""
-
-    APPLY = auto()
-    SERVE = auto()
-    LOAD = auto()
-    RESUME = auto()
-    SAVE = auto()
-    WAIT = auto()
-    RETURN = auto()
-    SKIP = auto()
-    LEAVE = auto()
-
-
-class Wait(NamedTuple):
-    """One call of ``PeerSession.wait``. The model stops at a meeting from step ``limit`` on."""
-
-    decide: Callable[[], Any]
-    limit: int
-    is_turn: bool
-    began_s: float
 
 
 class PeerSession:
@@ -204,75 +191,75 @@ class PeerSession:
         """
         position = self._position
         limit = NEVER if is_for_batch else position.step + position.is_in_step
-        wait = Wait(decide, limit, is_turn, time.monotonic())
+        choose_duty = partial(self._choose_duty, decide, limit, is_turn, time.monotonic())
         while self.has_started and not self.is_over:
-            duty, value = self.island.share(lambda: self._choose_duty(wait))
-            if duty is Duty.APPLY:
-                self._apply(*value)
+            duty = self.island.share(choose_duty)
+            if isinstance(duty, ApplyRound):
+                self._apply(duty)
                 continue
             self.method.finish_means()
-            if duty is Duty.RETURN:
-                return value
-            if duty is Duty.SERVE:
-                self._serve(value)
-            elif duty is Duty.LOAD:
-                self._load(value, is_turn)
-            elif duty is Duty.RESUME:
-                self.state.resume()
-            elif duty is Duty.SAVE:
-                self.state.save(in_background=True)
-            elif duty is Duty.SKIP:
-                self._skip_stage(value)
-            elif duty is Duty.LEAVE:
-                self.leave_for_sigterm()
+            match duty:
+                case EndWait():
+                    return duty.value
+                case ServePeers():
+                    self._serve(duty.known, duty.requests.take() or [])
+                case LoadSnapshot():
+                    self._load(duty, is_turn)
+                case SkipStage():
+                    self._skip_stage(duty.ends)
+                case Action.RESUME:
+                    self.state.resume()
+                case Action.SAVE:
+                    self.state.save(in_background=True)
+                case Action.LEAVE:
+                    self.leave_for_sigterm()
         return None
 
-    def _choose_duty(self, wait: Wait) -> tuple[Duty, Any]:
+    def _choose_duty(
+        self, decide: Callable[[], T | None], limit: int, is_turn: bool, began_s: float
+    ) -> Duty | EndWait[T]:
         member, mailbox, script = self.member, self.mailbox, self.script
         with mailbox.changed:
             member.requests.seen_s = now_s = time.monotonic()
             member.requests.waiting_s = math.inf
             self._connection.counts["bytes"] = self.exchange.links.bytes_sent
             if isinstance(mailbox.failure, StageIsOver):
-                return Duty.SKIP, mailbox.failure.later.ends
+                return SkipStage(mailbox.failure.later.ends)
             if mailbox.failure is not None:
                 raise mailbox.failure
             if not member.has_model:
-                if (path := self._fetch_snapshot()) is not None:
-                    return Duty.LOAD, path
-            elif (
-                script.pending and wait.is_turn and (self._is_outside_loop or not script.is_behind)
-            ):
-                return Duty.RESUME, None
-            elif mailbox.outcomes and not script.pending and self.applied.met < wait.limit:
+                if (snapshot := self._fetch_snapshot()) is not None:
+                    return LoadSnapshot(system.find_file_path(snapshot.data), Unshared(snapshot))
+            elif script.pending and is_turn and (self._is_outside_loop or not script.is_behind):
+                return Action.RESUME
+            elif mailbox.outcomes and not script.pending and self.applied.met < limit:
                 outcome = member.take_outcome()
-                self._mean, size = outcome.mean, 0 if outcome.mean is None else len(outcome.mean)
+                mean, size = outcome.mean, 0 if outcome.mean is None else len(outcome.mean)
                 if size and member.healer.has_backlog:  # the step may overwrite what it gets
-                    self._mean = copy_to_tensor(self._mean)
-                return Duty.APPLY, (outcome._replace(mean=None), size)
-            elif served := self._choose_requests(now_s, wait.began_s):
-                self._served, first = served, served[0]
+                    mean = copy_to_tensor(mean)
+                return ApplyRound(outcome._replace(mean=None), size, Unshared(mean))
+            elif served := self._choose_requests(now_s, began_s):
                 for request in served:
                     member.healer.snapshots.accept(request.node)
                 self.exchange.wake()
-                return Duty.SERVE, first.request.frozen if first.results is None else None
-            elif self._is_save_due(now_s, wait.is_turn):
-                return Duty.SAVE, None
-            elif (value := wait.decide()) is not None or member.ledger.has_ended:
-                return Duty.RETURN, value
+                known = served[0].request.frozen if served[0].results is None else None
+                return ServePeers(known, Unshared(served))
+            elif self._is_save_due(now_s, is_turn):
+                return Action.SAVE
+            elif (value := decide()) is not None or member.ledger.has_ended:
+                return EndWait(value)
             if now_s > self.terminated_s + LEAVE_S:
-                return Duty.LEAVE, None
-            member.requests.waiting_s = wait.began_s
+                return Action.LEAVE
+            member.requests.waiting_s = began_s
             mailbox.changed.wait(PAUSE_S)
             self._connection.transport.waited_s += time.monotonic() - now_s
-        return Duty.WAIT, None
+        return Action.WAIT
 
-    def _apply(self, outcome: AppliedRound, size: int) -> None:
-        before, mean = self.applied, None
-        if size and outcome.version != before.version:
+    def _apply(self, duty: ApplyRound) -> None:
+        outcome, before, mean = duty.outcome, self.applied, None
+        if duty.size and outcome.version != before.version:
             is_gradient = isinstance(outcome.detail, GradientDetail)
-            mean = self.island.scatter_vector(self._mean, size, to_device=is_gradient)
-        self._mean = None
+            mean = self.island.scatter_vector(duty.mean.take(), duty.size, to_device=is_gradient)
         if outcome.version != before.version and not outcome.is_restored:
             self.round_batches = outcome.batches - before.batches or self.round_batches
             if not (self.island.rank or self.method.applies_means_later):
@@ -282,13 +269,12 @@ class PeerSession:
 
     # -- Copies of the state -----------------------------------------------------------------------
 
-    def _fetch_snapshot(self) -> str | None:
-        """Ask for a peer's state, and return the path of its bytes once they have arrived."""
+    def _fetch_snapshot(self) -> Snapshot | None:
+        """Ask for a peer's state, and return it once it has arrived."""
         step = self._position.step if self.has_dealt else 0  # else the script can still go back
         request = SnapshotRequest(0, step=step, frozen=self.script.model.frozen_digests)
-        self._snapshot = self.member.take_snapshot(request)
-        if self._snapshot is not None:
-            return system.find_file_path(self._snapshot.data)
+        if (snapshot := self.member.take_snapshot(request)) is not None:
+            return snapshot
         if self.member.ledger.has_ended:
             raise ComputeError("the run has ended before this machine had its model.")
         if self.terminated_s < math.inf:
@@ -296,10 +282,10 @@ class PeerSession:
         self.exchange.wake()
         return None
 
-    def _load(self, path: str, is_turn: bool) -> None:
-        data = map_file(path)
+    def _load(self, duty: LoadSnapshot, is_turn: bool) -> None:
+        data = map_file(duty.path)
         self.island.gather(None)  # all processes have opened it
-        self._snapshot = None
+        duty.snapshot.take()
         self.state.load(decode_state(data))
         if not self.island.rank:
             with self.mailbox.changed:
@@ -325,9 +311,7 @@ class PeerSession:
         due = [one for one in requests if one.request.step <= step]
         return [one for one in due if one.request.frozen == due[0].request.frozen]
 
-    def _serve(self, known: dict[str, bytes] | None) -> None:
-        """Send the state without the ``known`` frozen parameters, or else a backlog of rounds."""
-        served, self._served = self._served, []
+    def _serve(self, known: dict[str, bytes] | None, served: list[OpenRequest]) -> None:
         if known is None and self.island.rank:
             return
         data, why = None, ""
