@@ -149,8 +149,6 @@ class Condition:
 class Gloo:
     """Stands for ``GlooRounds``. It matches the ranks' calls by their order, as gloo does."""
 
-    last_bytes = 0
-
     def __init__(self, simulation, rounds, index, size, transfer_s):
         self._simulation = simulation
         self._rounds = rounds
@@ -176,7 +174,7 @@ class Gloo:
             index: torch.stack([one[index] for one in edited if index in one]).mean(0)
             for index in set().union(*edited)
         }
-        return sum(sent) / self._size if sent else None, deepcopy(notes), means
+        return sum(sent) / self._size if sent else None, deepcopy(notes), means, 0
 
     def copy_errors(self):
         return [{}]

@@ -1,22 +1,14 @@
-"""One round by collectives of gloo: the mean of the ranks' values, and all their notes.
-
-A rank may send buckets before its update is complete. If it then has another update for the round,
-or none, its note says so, and all ranks send their values again.
-"""
+"""The mean of the ranks' values in a round, by collectives of gloo."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
 from typing import Any
 
-import msgspec
 import numpy as np
 import torch
 from torch import Tensor
 
 from offbeat.algorithms.compression.contract import is_identity
 from offbeat.core.array_types import Array
-from offbeat.runtime.distributed.checks.digests import Digest
-from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.partitioned import (
     BucketPipeline,
     PartitionedMean,
@@ -24,22 +16,11 @@ from offbeat.runtime.distributed.comm.partitioned import (
     count_owners,
     merge_errors,
 )
-from offbeat.runtime.distributed.comm.transport import PendingGather, Transport, find_share
-from offbeat.runtime.distributed.rounds.notes import RoundNote, Settings
+from offbeat.runtime.distributed.comm.transport import Transport, find_share
 from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory, WeightedSum
 
-LENGTH_BYTES = 4
-SPARE_BYTES = 16
 LARGE_BYTES = 2**22  # from here on, copying exact values costs more than a further collective
 BUCKETS = "buckets"  # the key of their errors, if a layout has several
-
-
-class RankNote(msgspec.Struct, array_like=True):
-    """One rank's part in a round, beside its values."""
-
-    update: RoundNote  # with only those settings that have changed
-    digest: Digest | None
-    withdraws: bool = False  # the buckets that it has sent early
 
 
 class ExactMean:
@@ -132,154 +113,46 @@ class GlooAttempt:
         return sum(one.last_bytes for one in self.means)
 
 
-class GlooRounds:
-    """The collectives of one rank's rounds. Each call may wait for all ranks.
-
-    Args:
-        transport: Connections that only the round thread uses.
-        layouts: The forms that the values can have.
-        sizes: The lengths of this rank's parameters.
-        dtype: The type of the values.
-        island: Likewise connects the ranks that have the same values as this one, if there are any.
+class GlooMean:
+    """How values of one ``layout`` travel. ``GlooRounds`` describes the other arguments.
 
     Attributes:
-        last_bytes: What this rank has sent in the last round.
+        means: The all-reduce of each bucket, with the errors that the last round has left.
     """
 
     def __init__(
-        self,
-        transport: Transport,
-        layouts: Sequence[Layout],
-        sizes: Sequence[int],
-        dtype: np.dtype,
-        island: Transport | None,
+        self, transport: Transport, layout: Layout, dtype: np.dtype, island: Transport | None
     ) -> None:
         self._transport = transport
-        self._layouts = layouts
-        self._sizes = sizes
-        self._dtype = dtype
-        self._island = island
-        self._means = [self._make_means(layout) for layout in layouts]
-        self._memories = [MeanMemory(layout, dtype) for layout in layouts]
-        self._early: GlooAttempt | None = None
-        self._settings: Settings = {}  # those that all ranks know
-        self._lengths = [0, 0]  # of the longest notes in the last two rounds
-        self.last_bytes = 0
+        self.layout = layout
+        self._memory = MeanMemory(layout, dtype)
+        owners = count_owners(transport, island)
+        self.means = [
+            PartitionedMean(transport, layout.make_partition(bucket.sizes, dtype, owners), island)
+            for bucket in (() if layout.compressor is None else layout.list_buckets(dtype.itemsize))
+        ]
 
-    def _make_means(self, layout: Layout) -> list[PartitionedMean]:
-        """Return the all-reduce of each bucket."""
-        if layout.compressor is None:
-            return []
-        owners = count_owners(self._transport, self._island)
-        partitions = (
-            layout.make_partition(bucket.sizes, self._dtype, owners)
-            for bucket in layout.list_buckets(self._dtype.itemsize)
-        )
-        return [PartitionedMean(self._transport, one, self._island) for one in partitions]
+    def begin_attempt(self, values: WeightedSum | None) -> GlooAttempt | None:
+        """Return a transfer of this rank's ``values``; None if the layout has none."""
+        return GlooAttempt(self.layout, self.means, self._memory, values) if self.means else None
 
-    def _begin_attempt(self, layout: int, values: WeightedSum | None) -> GlooAttempt:
-        return GlooAttempt(
-            self._layouts[layout], self._means[layout], self._memories[layout], values
-        )
+    def commit(self, attempt: GlooAttempt) -> Tensor:
+        """Continue from an attempt whose round has ended, and return its mean."""
+        self.means = attempt.means
+        return attempt.mean
 
-    def send_early(self, layout: int, values: WeightedSum, ready: int) -> None:
-        """Send the first ``ready`` buckets of the ``values`` that it expects for the next round."""
-        if self._early is None:
-            self._early = self._begin_attempt(layout, values)
-        if self._early.can_continue(values):
-            self._early.send(ready)
+    def copy_errors(self) -> dict[str, Any]:
+        """Return the rounding errors."""
+        states = [mean.state() for mean in self.means]
+        return {BUCKETS: states} if len(states) > 1 else next(iter(states), {})
 
-    def run_round(
-        self, layout: int, values: WeightedSum | None, own: RankNote, edits: Mapping[int, Tensor]
-    ) -> tuple[Tensor | None, list[RankNote], dict[int, Tensor]]:
-        """Return the mean of the values, the ranks' notes, and the means of their ``edits``."""
-        attempt, self._early = self._early, None
-        if attempt is not None and not attempt.can_continue(values):
-            own.withdraws, attempt.values = True, None
-        elif attempt is None and self._means[layout]:
-            attempt = self._begin_attempt(layout, values)
-        for info in own.update.infos:
-            pairs = info.settings.items()
-            info.settings = {key: one for key, one in pairs if self._settings.get(key) != one}
-        frames = self._transfer(attempt, msgspec.msgpack.encode(own))
-        notes = [msgspec.msgpack.decode(one, type=RankNote) for one in frames]
-        if any(note.withdraws for note in notes):
-            del attempt  # so that its memory can serve the next
-            attempt = self._begin_attempt(layout, values)
-            attempt.finish()
-            self.last_bytes += attempt.sent_bytes
-        if attempt is not None:
-            self._means[layout] = attempt.means
-        known = self._settings
-        for info in (info for note in notes for info in note.update.infos):
-            self._settings = info.settings = known | info.settings
-        means = self._average_edits([note.update.edited for note in notes], edits)
-        return None if attempt is None else attempt.mean, notes, means
-
-    def _transfer(self, attempt: GlooAttempt | None, frame: bytes) -> list[bytes]:
-        """Finish the ``attempt``, if there are values, and return every rank's ``frame``."""
-        if attempt is None:
-            self.last_bytes = (len(self._transport.ranks) - 1) * len(frame)
-            return PendingGather(self._transport, frame)()
-        if attempt.has_one_message:
-            frames = self._send_with_values(attempt, frame)
-        else:
-            attempt.send()
-            pending = PendingGather(self._transport, frame)
-            attempt.finish()
-            frames = pending()
-        self.last_bytes = attempt.sent_bytes
-        return frames
-
-    def _send_with_values(self, attempt: GlooAttempt, frame: bytes) -> list[bytes]:
-        """Like ``_transfer``, without a further collective unless a frame has grown."""
-        capacity = max(self._lengths) + SPARE_BYTES
-        attempt.send(header=len(frame).to_bytes(LENGTH_BYTES) + frame[:capacity].ljust(capacity))
-        attempt.finish()
-        lengths = [int.from_bytes(one[:LENGTH_BYTES]) for one in attempt.headers]
-        self._lengths = [self._lengths[-1], max(lengths)]
-        if max(lengths) > capacity:
-            self._transport.gather_capacity = max(lengths)
-            return PendingGather(self._transport, frame)()
-        pairs = zip(attempt.headers, lengths, strict=True)
-        return [one[LENGTH_BYTES:][:length] for one, length in pairs]
-
-    def _average_edits(
-        self, edited: Sequence[Sequence[int]], own: Mapping[int, Tensor]
-    ) -> dict[int, Tensor]:
-        """Return the exact mean of each edited parameter, over the ranks that have edited it."""
-        indices = sorted({index for theirs in edited for index in theirs})
-        if not indices:
-            return {}
-        lengths = [self._sizes[index] for index in indices]
-        joined = torch.from_numpy(np.zeros(sum(lengths), self._dtype))
-        pieces = dict(zip(indices, joined.split(lengths), strict=True))
-        for index, values in own.items():
-            torch.div(values, sum(index in theirs for theirs in edited), out=pieces[index])
-        self._transport.add_over_nodes(joined)
-        return pieces
-
-    def copy_errors(self) -> list[Any]:
-        """Return the rounding errors of each layout, as the last round has left them."""
-        states = [[mean.state() for mean in means] for means in self._means]
-        return [{BUCKETS: one} if len(one) > 1 else next(iter(one), {}) for one in states]
-
-    def restore_errors(self, errors: Sequence[Any] | None) -> None:
+    def restore_errors(self, saved: Mapping[str, Any]) -> None:
         """Load what ``copy_errors`` returned."""
-        if (early := self._early) is not None:
-            early.is_outdated = True
-        for index, means in enumerate(self._means):
-            saved = (errors and errors[index]) or {}
-            states = saved.get(BUCKETS, [saved])
-            for number, mean in enumerate(means):
-                mean.restore(states[number] if len(states) == len(means) else None)
-            if BUCKETS not in saved and len(means) > 1:
-                self._divide_errors(saved, means)
-
-    def list_scaled_means(self) -> list[PartitionedMean]:
-        """Return the all-reduces of the layouts that scale their entries."""
-        pairs = zip(self._layouts, self._means, strict=True)
-        return [mean for layout, means in pairs if layout.is_scaled for mean in means]
+        states = saved.get(BUCKETS, [saved])
+        for number, mean in enumerate(self.means):
+            mean.restore(states[number] if len(states) == len(self.means) else None)
+        if BUCKETS not in saved and len(self.means) > 1:
+            self._divide_errors(saved, self.means)
 
     def _divide_errors(self, state: Mapping[str, Any], means: Sequence[PartitionedMean]) -> None:
         """Load the errors of a state before format 4, whose rounds had no buckets."""
@@ -289,15 +162,3 @@ class GlooRounds:
             ends = np.cumsum([one.nbytes // one.format.nbytes for one in partitions])
             for mean, piece in zip(reversed(means), np.split(blocks, ends[:-1]), strict=True):
                 mean.restore_sender_error(piece)
-
-    def disconnect(self) -> None:
-        """Close the connections, so that the other ranks' transfers fail and do not hang."""
-        self._early = None
-        for transport in filter(None, (self._transport, self._island)):
-            transport.abandon_collectives()
-            groups.disconnect(transport.group)
-            del transport.group
-
-    def explaining_errors(self) -> AbstractContextManager[None]:
-        """Return a context that turns an error of gloo into a ComputeError."""
-        return self._transport.waiting_for(None)

@@ -7,21 +7,20 @@ evaluate. Each rank of an island exchanges its own shard, and its first rank dec
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
 from offbeat.runtime.distributed.checks.digests import Digest
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.distributed.torchrun.all_reduce import GlooRounds, RankNote
+from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooResult, GlooRounds, RankNote
 from offbeat.runtime.gossip.node.buckets import WeightedSum
 
 MIN_POLL_S, MAX_POLL_S = 0.002, 0.1
@@ -123,7 +122,7 @@ class StoreExchange:
         self._requester_step: int | None = None  # of the run, on a rank that waits for that round
         self._idle_s = -math.inf  # when it last saw that no rank did
         self._seen: object = None  # the script's state when the thread last looked
-        self._result: tuple[Tensor | None, list[RankNote], Mapping[int, Tensor]] | None = None
+        self._result: GlooResult | None = None
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -269,10 +268,10 @@ class StoreExchange:
 
     def take_round(self, now_s: float) -> FinishedRound:
         assert self._result is not None
-        (mean, notes, edits), self._result = self._result, None
+        (mean, notes, edits, sent_bytes), self._result = self._result, None
         self._leaders_count = self._requester_step = None
         self._idle_s = -math.inf
-        self._on_round(notes, self._gloo.last_bytes)
+        self._on_round(notes, sent_bytes)
         updates = dict(enumerate(note.update for note in notes))
         return FinishedRound(self._mailbox.rounds, mean, updates, frozenset(updates), edits)
 

@@ -34,7 +34,6 @@ from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
-from offbeat.runtime.distributed.torchrun.all_reduce import GlooRounds, RankNote
 from offbeat.runtime.distributed.torchrun.exchange import (
     MAX_POLL_S,
     REQUEST_KEYS,
@@ -42,6 +41,7 @@ from offbeat.runtime.distributed.torchrun.exchange import (
     ScriptPlace,
     StoreExchange,
 )
+from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooRounds, RankNote
 
 # A straggler's thread may wait in a round during a long evaluation. Scripts keep their own timeout.
 IDLE_TIMEOUT = timedelta(days=7)

@@ -1,7 +1,7 @@
-"""An all-reduce that continues with whichever nodes are there.
+"""Rounds that continue with whichever nodes are there.
 
-In a round, each member of the view sends a note and one part of its update to each other member,
-which averages that part and sends it to all (``attempt``). No further message confirms the result.
+In a round, each member of the view sends a note to each other member (``attempt``), and a
+``ValueTransfer`` carries the values of its update. No further message confirms the result.
 Instead, when the next view begins, its furthest member is the *source* for the others:
 
     at the source's position                       sends its pending update again
@@ -28,8 +28,7 @@ Links must be reliable and ordered while they are up, and both ends must learn i
 
 import hashlib
 from collections.abc import Callable, Sequence
-from itertools import accumulate
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 import numpy as np
@@ -45,17 +44,17 @@ from offbeat.runtime.gossip.quorum.attempt import (
     MEAN,
     PART,
     BucketHead,
+    Delivery,
     Label,
     NoteJudge,
     RoundAttempt,
+    RoundNotes,
+    ValueTransfer,
     blaming,
-    view_bytes,
 )
-from offbeat.runtime.gossip.quorum.codec import LayoutCodec, RoundCodec
+from offbeat.runtime.gossip.quorum.codec import LayoutCodec
+from offbeat.runtime.gossip.quorum.mean import MeanTransfer
 from offbeat.runtime.gossip.quorum.views import Position, Presence, Standing, Views, choose_source
-
-if TYPE_CHECKING:
-    from offbeat.algorithms.compression.partition import PartReducer
 
 T = TypeVar("T")
 
@@ -83,7 +82,7 @@ class SharedHead(msgspec.Struct, frozen=True, array_like=True):
     """The first item of a STATE."""
 
     position: Position
-    scales: list[bytes]  # of each bucket of each layout
+    transfers: list[list[bytes]]  # the shared state of each
 
 
 class Participant(NoteJudge, Protocol):
@@ -167,9 +166,11 @@ class QuorumRounds:
         self._participant = participant
         self._me = me
         self._choose_layout = choose_layout
-        self._codecs = [LayoutCodec(layout, dtype) for layout in layouts]
-        self._owners: tuple[int, ...] = ()  # among which the codecs have divided their parts
-        self._max_unread = MAX_UNREAD * max(len(codec.buckets) for codec in self._codecs)
+        self._transfers: list[ValueTransfer] = [
+            MeanTransfer(LayoutCodec(layout, dtype)) for layout in layouts
+        ]
+        self._owners: tuple[int, ...] = ()  # the members for which the transfers are prepared
+        self._max_unread = MAX_UNREAD * max(one.bucket_count for one in self._transfers)
         self._identifier = nonce
         self.views = Views(me, n, min_members)
         self.position = position
@@ -185,9 +186,9 @@ class QuorumRounds:
         self._outbox: list[Send] = []
 
     @property
-    def _codec(self) -> LayoutCodec:
+    def _transfer(self) -> ValueTransfer:
         """That of the current round's layout."""
-        return self._codecs[self._choose_layout(self.position.rounds)]
+        return self._transfers[self._choose_layout(self.position.rounds)]
 
     # -- Inputs ----------------------------------------------------------------------------------
 
@@ -244,7 +245,7 @@ class QuorumRounds:
         """Whether another member has begun the current round."""
         others = (node for node in self.members if node != self._me)
         if self._attempt is not None:  # it has sent early, and may have read their first buckets
-            return any(node in self._attempt.begun for node in others)
+            return any(node in self._attempt.notes.begun for node in others)
         return any((PART, self.position.rounds, 0) in self._inbox[node] for node in others)
 
     def list_awaited(self) -> list[int]:
@@ -367,7 +368,7 @@ class QuorumRounds:
                 data = np.concatenate(pieces) if pieces else None
                 self._send(node, RESULT, 0, replace(summary, position=self.position), data)
             else:
-                head = SharedHead(self.position, [one.dump_scales() for one in self._reducers])
+                head = SharedHead(self.position, [one.dump_shared() for one in self._transfers])
                 self._send(node, STATE, 0, head, self._participant.dump_shared_state())
 
     def _continue_from_spare(self) -> None:
@@ -384,16 +385,12 @@ class QuorumRounds:
         self._source = None
         if self._owners != self.members:  # else the errors of the owners stay
             self._owners = self.members
-            for codec in self._codecs:
-                codec.divide_parts(len(self.members), self.members.index(self._me))
-
-    @property
-    def _reducers(self) -> list["PartReducer"]:
-        return [reducer for codec in self._codecs for reducer in codec.reducers]
+            for transfer in self._transfers:
+                transfer.set_members(self.members, self._me)
 
     def _clear_errors(self) -> None:
-        for codec in self._codecs:
-            codec.clear_errors()
+        for transfer in self._transfers:
+            transfer.clear_errors()
 
     def _is_in_view(self, node: int) -> bool:
         """Return whether the messages of a member are still those of this node's view."""
@@ -416,44 +413,34 @@ class QuorumRounds:
         self._enter_view()
 
     def _adopt_result(self, summary: Summary, item: Item) -> None:
-        codec = RoundCodec(self._codec)
-        lengths = [partition.nbytes for partition in codec.partitions]
-        data = None if item is None else view_bytes(item, sum(lengths))
         if self._me not in summary.labels:
             raise PeerError("a result lacks the update of its receiver")
         for label in summary.labels.values():
             self._participant.check_note(label.note)
         values = None if self._pending is None else self._pending[1]
-        for bucket, end in enumerate(accumulate(lengths)):
-            if values is not None:  # for the rounding errors that they have left
-                codec.encode(bucket, values)
-            if data is not None:
-                codec.decode(bucket, [data[end - lengths[bucket] : end]])
-        self._finish_round(summary, codec)
+        self._finish_round(summary, self._transfer.adopt_result(values, item))
 
     def _adopt_state(self, head: SharedHead, state: Item) -> None:
-        codecs = [codec.copy_empty() for codec in self._codecs]
-        reducers = [reducer for codec in codecs for reducer in codec.reducers]
-        if len(head.scales) != len(reducers):
+        if len(head.transfers) != len(self._transfers):
             raise PeerError(
-                f"a state has scales of {len(head.scales)} buckets, not {len(reducers)}"
+                f"a state has {len(head.transfers)} layouts, not {len(self._transfers)}"
             )
-        for reducer, scales in zip(reducers, head.scales, strict=True):
-            reducer.load_scales(scales)
+        pairs = zip(self._transfers, head.transfers, strict=True)
+        transfers = [transfer.copy_with_shared(shared) for transfer, shared in pairs]
         before, self.position = self.position, head.position
         try:
             self._participant.load_shared_state(b"" if state is None else state)
         except PeerError:
             self.position = before
             raise
-        self._codecs = codecs
+        self._transfers = transfers
         self._pending = self._last = None
 
     # -- A round ---------------------------------------------------------------------------------
 
     def _begin_attempt(self, values: WeightedSum | None) -> RoundAttempt:
-        place = self.members, self._me, self._participant
-        return RoundAttempt(RoundCodec(self._codec), values, *place, self._take, self._send_bucket)
+        notes = RoundNotes(self.members, self._me, self._participant, self._take, self._send_bucket)
+        return self._transfer.begin_attempt(notes, values)
 
     def _take(self, node: int, kind: str, bucket: int) -> tuple[Label | None, Item] | None:
         if not self._is_in_view(node):
@@ -480,8 +467,8 @@ class QuorumRounds:
         if attempt.has_rejected_values:  # their label came late; in the next view all come first
             self.end_view()
             return True
-        labels = {node: attempt.labels[node] for node in self.members}
-        self._finish_round(self._summarize_round(labels), attempt.codec)
+        labels = {node: attempt.notes.labels[node] for node in self.members}
+        self._finish_round(self._summarize_round(labels), attempt.commit())
         return False
 
     def _summarize_round(self, labels: dict[int, Label]) -> Summary:
@@ -491,12 +478,11 @@ class QuorumRounds:
         position = Position(old.run, digest, self._participant.count_work(), old.rounds + 1)
         return Summary(position, labels)
 
-    def _finish_round(self, summary: Summary, codec: RoundCodec) -> None:
+    def _finish_round(self, summary: Summary, delivery: Delivery) -> None:
         notes = {node: label.note for node, label in summary.labels.items()}
-        codec.commit()
         if self._me in self._participant.find_rejected(notes):
             self._clear_errors()  # its rounding errors are as wrong as its values
         self.position = summary.position
-        self._last = summary, codec.pieces
+        self._last = summary, delivery.pieces
         self._pending = self._attempt = None
-        self._participant.apply_result(RoundResult(summary.position, notes, codec.mean))
+        self._participant.apply_result(RoundResult(summary.position, notes, delivery.values))

@@ -274,7 +274,7 @@ def list_errors(optimizer):
     """Return what this rank has yet to send of each entry, in the units of a sender."""
     rounds = optimizer._replica.stepper.rounds
     owed = []
-    for mean in reversed(rounds._gloo._means[0]):
+    for mean in reversed(rounds._gloo._transfers[0].means):
         state, partition = mean.state(), mean.reducer.partition
         blocks, part = state["sender"].clone(), partition.parts[dist.get_rank()]
         rows = slice(part.start // partition.format.nbytes, part.stop // partition.format.nbytes)
@@ -290,7 +290,7 @@ def load_into_buckets(rank):
     saved, before = loop.save(), list_errors(loop.optimizer)
     with patch.object(buckets, "BUCKET_BYTES", 40):
         loop = Loop(rank, "async-allreduce(compressor=int4)")
-        assert len(loop.optimizer._replica.stepper.rounds._gloo._means[0]) > 1
+        assert len(loop.optimizer._replica.stepper.rounds._gloo._transfers[0].means) > 1
         loop.load(saved)
         assert np.abs(before).max() > 1e-4
         np.testing.assert_allclose(list_errors(loop.optimizer), before, rtol=0, atol=1e-15)
