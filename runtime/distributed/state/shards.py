@@ -4,23 +4,12 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from offbeat.runtime.distributed.torch_internals import map_leaves
-
 T = TypeVar("T")
 
 
 def is_sharded(tensor: object) -> bool:
     """Return whether it is a ``DTensor``."""
     return hasattr(tensor, "device_mesh")
-
-
-def gather_tensors(tree: T) -> T:
-    """Return a tree with whole tensors on the host in place of sharded ones."""
-
-    def gather(tensor: Any) -> Tensor:
-        return tensor.detach().full_tensor().cpu() if is_sharded(tensor) else tensor
-
-    return map_leaves(Tensor, gather, tree)
 
 
 def shard_like(whole: Any, example: Any) -> Any:

@@ -51,7 +51,8 @@ def test_the_ranks_are_those_of_all_machines_before_there_is_a_process_group(mon
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "3")
     assert (offbeat.get_rank(), offbeat.get_world_size()) == (1, 3)
-    monkeypatch.setenv(*LAUNCH.to_environment().popitem())
+    for variable in LAUNCH.to_environment().items():
+        monkeypatch.setenv(*variable)
     assert (offbeat.get_rank(), offbeat.get_world_size()) == (3, 5)
     assert "b has ranks 2 to 4 of 5. RANK, WORLD_SIZE=3" in describe_ranks(LAUNCH)
 
