@@ -1,6 +1,7 @@
 """The ways in which scripts save and resume, also on other ranks and from earlier formats."""
 
 import copy
+from contextlib import nullcontext
 from pathlib import Path
 
 import gossip_ranks
@@ -146,12 +147,12 @@ def test_async_diloco_continues_on_more_ranks(pool, tmp_path):
     np.testing.assert_array_equal(last, [last[0]] * N)
 
 
-@without_entry_scales()  # 0.5.0 had none
-def continue_stored_run(rank, name, graph, saved):
-    trainer = Trainer(rank, name, graph)
-    trainer.load(saved[rank])
-    assert trainer.optimizer.run_step == 4
-    trainer.run(5)
+def continue_stored_run(rank, version, name, graph, saved):
+    with without_entry_scales() if version < 4 else nullcontext():  # 0.5.0 had none
+        trainer = Trainer(rank, name, graph)
+        trainer.load(saved[rank])
+        assert trainer.optimizer.run_step == 4
+        trainer.run(5)
     return flatten(trainer.model)
 
 
@@ -166,6 +167,7 @@ STORED_CASES += [(3, name) for name in gossip_ranks.QUANTISED]
 STORED_CASES += [
     (version, name) for version in (2, 3) for name in FIXED_NAMES if "unequal" not in name
 ]
+STORED_CASES += [(4, name) for version, name in STORED_CASES if version == 3]
 
 
 def read_stored(version, name):
@@ -178,7 +180,7 @@ def read_stored(version, name):
 @pytest.mark.parametrize(("version", "name"), STORED_CASES)
 def test_a_stored_state_continues_as_in_its_release(version, name, pool):
     graph, saved, expected = read_stored(version, name)
-    found = pool.run(continue_stored_run, name, graph, saved)
+    found = pool.run(continue_stored_run, version, name, graph, saved)
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
 
@@ -216,7 +218,7 @@ def continue_in_batches(rank, name, saved):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", [2, 3, 4])
 def test_a_stored_state_of_timed_rounds_continues_at_its_step(version, pool):
     name = "async-diloco, timed"
     found = pool.run(continue_in_batches, name, read_stored(version, name)[1])

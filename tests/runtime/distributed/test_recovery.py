@@ -14,6 +14,7 @@ import psutil
 import pytest
 import recovering_script as script
 import torch
+from compat.tools.write_launch_states import make_options
 from faulty_path import FaultyPath
 from machines import Machines, find_free_ports
 
@@ -246,6 +247,22 @@ def test_a_stored_state_continues(machines):
     assert [one["step"] for one in state["optimizer"]["state"].values()] == [30, 30, 20, 20]
     assert state["average"]["n_averaged"] == 30
     assert state["model"]["order"].equal(script.make_model("frozen", 0, 4).order)
+
+
+@pytest.mark.parametrize(
+    ("release", "method"), [path.parts[-3:-1] for path in sorted(STORED.glob("*/*/expected.pt"))]
+)
+def test_the_state_of_a_release_loads_whole_and_continues(machines, release, method):
+    shutil.copytree(STORED / release / method / "state", machines.folder / "a/state")
+    machines.configure("a", seed=5, **make_options(method))
+    start(machines, "a")
+    machines.wait_for_exit("a")
+    loaded = list_numbers(torch.load(machines.folder / "a-end.pt"))
+    expected = list_numbers(torch.load(STORED / release / method / "expected.pt"))
+    torch.testing.assert_close(loaded, expected, rtol=0, atol=0)
+    start(machines, "a", steps=30)
+    assert finish(machines, "a")["steps"] == 30
+    assert [row["number"] for row in machines.read("a", "batch")] == list(range(20, 30))
 
 
 # -- Copies --------------------------------------------------------------------------------------

@@ -29,6 +29,18 @@ def test_the_state_of_format_1_opens_whole():
     assert [one["step"] for one in state["optimizers"][0]["state"].values()] == [20, 20, 10, 10]
 
 
+@pytest.mark.parametrize(
+    ("release", "method"), [path.parts[-3:-1] for path in sorted(STORED.glob("*/*/expected.pt"))]
+)
+def test_the_state_of_a_release_has_the_moments_and_objects_of_its_script(release, method):
+    state = StateFolder(STORED / release / method / "state").read(checks_sum=True)
+    expected = torch.load(STORED / release / method / "expected.pt")
+    assert state["of step"]["step"] == expected["steps"]
+    assert state["of step"]["objects"]["scheduler"] == expected["scheduler"]
+    moments = state["optimizers"][0]["state"]
+    torch.testing.assert_close(moments, expected["optimizer"]["state"], rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("keep", [0, 30, 100, -1, "flip"])
 def test_a_damaged_file_is_recognised(tmp_path, keep):
     path = tmp_path / "state.bin"
