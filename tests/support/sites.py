@@ -70,7 +70,9 @@ class Site:
         if listed:
             keys.authorize(self.keys, name, keys.show(self.keys, name))
 
-    def start(self, *words, secure="as the site"):
+    def start(self, *words, secure="as the site", code=None):
+        """Run a command. With ``code``, that replaces offbeat's entry point."""
+        program = ("-c", code) if code else ("-m", "offbeat.runtime.cli.commands")
         folder = self.keys if secure == "as the site" else secure
         option = ("--keys", str(folder)) if folder else ()
         # Use a pipe only if ``Told`` reads it, because a full pipe blocks the process.
@@ -78,7 +80,7 @@ class Site:
         with said.open("w") as file:
             to = subprocess.PIPE if "--log" in words else file
             process = subprocess.Popen(
-                [sys.executable, "-m", "offbeat.runtime.cli.commands", *words, *option],
+                [sys.executable, *program, *words, *option],
                 stdout=to,
                 stderr=to,
                 text=True,
@@ -93,8 +95,8 @@ class Site:
             "serve", str(self.file), "--out", str(self.out), "--bind", self.address, *words
         )
 
-    def join(self, name, address=None):
-        return self.start("join", address or self.address, "--name", name)
+    def join(self, name, address=None, code=None):
+        return self.start("join", address or self.address, "--name", name, code=code)
 
     def ask(self):
         """Return the server's status, or None if it does not answer."""

@@ -362,6 +362,21 @@ def test_a_worker_is_asked_to_leave_while_it_builds_its_task(tmp_path, stack):
     assert site.until(lambda s: not s["workers"], server)["counts"]["gone"] == 1
 
 
+# The job ends 12 to 20 s after a run of 8 s, well within the minute for which the server waits.
+SLEEPS = """
+import time
+from offbeat.runtime.cli.commands import main
+from offbeat.runtime.compute.runner import Runner
+compute = Runner.compute
+def sleep_and_compute(self, jobs):
+    time.sleep(20)
+    print("has slept", flush=True)
+    return compute(self, jobs)
+Runner.compute = sleep_and_compute
+main()
+"""
+
+
 @pytest.mark.soak
 def test_a_busy_worker_learns_later_that_the_run_is_over(tmp_path, stack):
     """The run ends during the worker's first job, which outlasts the server's usual goodbye.
@@ -370,14 +385,12 @@ def test_a_busy_worker_learns_later_that_the_run_is_over(tmp_path, stack):
     slot and was never a member, must learn of the end as well.
     """
     site = Site(tmp_path, stack)
-    site.file.write_text(site.file.read_text().replace("steps=10)", "steps=250000)"))
-    workers = [site.join("one"), site.join("other")]
+    workers = [site.join(name, code=SLEEPS) for name in ("one", "other")]
     while not all(worker.said.read_text() for worker in workers):  # both wait for a server
         assert all(worker.poll() is None for worker in workers)
         time.sleep(0.05)
     done(site.serve("--set", "stop.seconds=8", "--set", "fleet=1 real"))
-    for worker in workers:  # the job must end in the minute for which the server waits
-        done(worker)
+    assert sorted(done(worker).count("has slept") for worker in workers) == [0, 1]
     rows = [json.loads(line) for line in (site.out / "trace.jsonl").read_text().splitlines()]
     # Only headers: no job was completed.
     assert len([row for row in rows if isinstance(row, list)]) == 1
