@@ -74,8 +74,8 @@ $(VENV)/.soaked: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[soak]'
 	touch $@
 
-smoke: $(VENV)/.soaked  ## one quick case of each file of soak tests, so that none goes stale
-	$(SUITE) -m smoke $$(grep -rlE 'mark\.(soak|quick)' tests --include='test_*.py')
+smoke: $(VENV)/.soaked  ## one brief case of each file of soak tests, so that none goes stale
+	$(SUITE) -m smoke $$(grep -rlE 'mark\.(soak|brief)' tests --include='test_*.py')
 
 soak: $(VENV)/.soaked  ## long fault tests, trackers, trainers and S3; then `make oldest` and `make hard`
 	$(BIN)/python -m pytest -q -n 2 -m soak

@@ -114,13 +114,13 @@ def find_repeated_cases(items):
 
 
 def mark_smoke_cases(items):
-    """Choose each soak file's case for `make smoke`: the ``quick`` one, else its first soak case.
+    """Choose each soak file's case for `make smoke`: the ``brief`` one, else its first soak case.
 
-    Where all soak cases are slow, the ``quick`` one is a smaller instance of one of them.
+    Where all soak cases are slow, the ``brief`` one is a smaller instance of one of them.
     """
-    soak = [item for item in items if any(map(item.get_closest_marker, ("soak", "quick")))]
+    soak = [item for item in items if any(map(item.get_closest_marker, ("soak", "brief")))]
     for _, cases in groupby(soak, lambda item: item.path):
-        min(cases, key=lambda case: not case.get_closest_marker("quick")).add_marker("smoke")
+        min(cases, key=lambda case: not case.get_closest_marker("brief")).add_marker("smoke")
 
 
 def order_files(items):

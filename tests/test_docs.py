@@ -341,7 +341,7 @@ def test_a_page_runs_in_an_empty_folder_and_agrees_with_its_output(page, tmp_pat
         check_claims(page.read_text(), output, tmp_path)
 
 
-@pytest.mark.quick
+@pytest.mark.brief
 def test_a_failing_block_fails_its_page(tmp_path):
     page = tmp_path / "page.md"
     page.write_text("```sh\necho first\nfalse\necho second\n```\n")

@@ -100,7 +100,7 @@ def test_with_many_workers_compression_saves_in_total():
 @pytest.mark.each(3)
 @pytest.mark.parametrize(
     "condition",
-    [pytest.param(20, marks=pytest.mark.quick), 100, pytest.param(1000, marks=pytest.mark.soak)],
+    [pytest.param(20, marks=pytest.mark.brief), 100, pytest.param(1000, marks=pytest.mark.soak)],
 )
 def test_5gcs_needs_the_reference_number_of_rounds(condition):
     """The reference is 1564 at kappa = 1,000, and scales with sqrt(kappa)."""

@@ -37,7 +37,7 @@ CASES = {
     "asynchronous": {"algorithm": "dsgt", "topology": "path", "mode": "asynchronous"},
 }
 ENGINES = [
-    pytest.param("zmq", marks=pytest.mark.quick),
+    pytest.param("zmq", marks=pytest.mark.brief),
     pytest.param("ray", marks=pytest.mark.soak),
 ]
 

@@ -124,7 +124,7 @@ def assert_nothing_is_left(cluster, job):
     assert cluster.find_processes() == []
 
 
-@pytest.mark.quick
+@pytest.mark.brief
 def test_a_job_asks_for_its_signal_after_it_has_started(tmp_path):
     for time, seconds in (("1", 15), ("4:00", 60), ("00:05:00", 180), ("0", 180)):
         out = deploying.deploy(tmp_path, "slurm", "server", "--time", time, "--overwrite")

@@ -46,7 +46,7 @@ def example(tmp_path, monkeypatch):
     return shutil.copytree(EXAMPLE, tmp_path / "lora")
 
 
-@pytest.mark.quick
+@pytest.mark.brief
 def test_the_examples_settings_are_valid(tmp_path):
     (experiment,) = read(EXAMPLE / "lora.toml", code=[task_files.write(tmp_path)])
     assert experiment.work.steps == 4

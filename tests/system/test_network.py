@@ -549,7 +549,7 @@ def test_a_handshake_succeeds_over_a_long_link(tmp_path, stack):
 
 
 @pytest.mark.soak
-@pytest.mark.quick
+@pytest.mark.brief
 def test_replaying_recorded_traffic_has_no_effect(tmp_path, stack):
     site = Site(tmp_path, stack, secure=True)
     site.key("good")

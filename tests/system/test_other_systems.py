@@ -76,7 +76,7 @@ def test_every_cluster_command_is_refused_on_windows():
         pytest.param("macos", "zmq", GOSSIP, marks=pytest.mark.wide),
         pytest.param("macos", "ray", SERVER, marks=pytest.mark.soak),
         pytest.param("macos", "ray", GOSSIP, marks=pytest.mark.soak),
-        pytest.param("macos", "virtual", SERVER, marks=[pytest.mark.soak, pytest.mark.quick]),
+        pytest.param("macos", "virtual", SERVER, marks=[pytest.mark.soak, pytest.mark.brief]),
     ],
 )
 def test_a_run_gives_the_same_model_as_on_linux(tmp_path, system, engine, settings):

@@ -86,7 +86,7 @@ def test_a_revoked_peer_is_bypassed_until_it_is_listed_again(tmp_path):
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
-    "keyed", [False, pytest.param(True, marks=[pytest.mark.soak, pytest.mark.quick])]
+    "keyed", [False, pytest.param(True, marks=[pytest.mark.soak, pytest.mark.brief])]
 )
 def test_a_second_process_with_the_same_name_is_refused_harmlessly(tmp_path, keyed):
     with Ring({**table(150, seconds=0.02), "fleet": "3 0.02"}, tmp_path, n=3) as ring:

@@ -55,7 +55,7 @@ LOCAL = "local-steps(sgd(lr=0.1), steps=5)"
         ("diloco(lr=0.7, momentum=0.5)", None, 1),
         pytest.param("diloco(lr=0.7, momentum=0.5)", None, 2, marks=pytest.mark.soak),
         pytest.param("dsgt(lr=0.5)", "ring", 1, marks=pytest.mark.soak),
-        pytest.param("dsgt(lr=0.5)", "ring", 2, marks=[pytest.mark.soak, pytest.mark.quick]),
+        pytest.param("dsgt(lr=0.5)", "ring", 2, marks=[pytest.mark.soak, pytest.mark.brief]),
     ],
 )
 def test_loops_on_actors_match_the_builtin_workers(method, topology, workers_per_actor):

@@ -67,7 +67,7 @@ def finish(*processes):
         assert process.returncode == 0, output
 
 
-@pytest.mark.quick
+@pytest.mark.brief
 def test_the_simulator_explains_how_to_simulate_a_training_loop():
     with pytest.raises(offbeat.ConfigError, match=r'To simulate the model, .* "torch:model\.py"'):
         offbeat.run("external(5)", "diloco", 2, work="own-loop")

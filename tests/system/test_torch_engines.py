@@ -34,7 +34,7 @@ ASYNCHRONOUS = {
     "push": GOSSIP | {"algorithm": "gradient-push", "mode": "asynchronous", "buffers": "average"},
 }
 ENGINES = [
-    pytest.param("zmq", marks=pytest.mark.quick),
+    pytest.param("zmq", marks=pytest.mark.brief),
     pytest.param("ray", marks=pytest.mark.soak),
 ]
 

@@ -79,7 +79,7 @@ def uninterrupted(options, tmp_path_factory):
     return load_results(out)
 
 
-@pytest.mark.quick
+@pytest.mark.brief
 def test_ranks_keep_their_own_models_and_export_the_mean(uninterrupted):
     mean, *own = uninterrupted
     assert len(own) == 4

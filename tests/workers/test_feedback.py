@@ -351,7 +351,7 @@ def test_diana_converges_where_plain_compression_does_not():
         ("rand-diana", 7000, 4559),
         ("gdci(gamma=1.0)", 7000, None),
         ("vr-gdci(gamma=1.0)", 7000, 4440),
-        pytest.param("diana", 200, None, marks=pytest.mark.quick),
+        pytest.param("diana", 200, None, marks=pytest.mark.brief),
     ],
 )
 def test_round_counts_at_the_safe_learning_rate_match_the_reference(feedback, rounds, expected):

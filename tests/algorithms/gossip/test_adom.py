@@ -110,7 +110,7 @@ def measure_growth(method, first, last, graph=CHANGING):
 
 
 @pytest.mark.wide
-@pytest.mark.quick
+@pytest.mark.brief
 def test_rounds_grow_with_the_square_root_of_the_condition_number():
     """On a ring that is permuted every round. Gradient tracking needs linearly many rounds."""
     assert 3.0 < measure_growth(lambda mu: adom(1.0, mu, boost=5.0), 1, 2)[0] < 4.7

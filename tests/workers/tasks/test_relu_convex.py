@@ -51,7 +51,7 @@ def test_no_model_nearby_is_better():
 @pytest.mark.parametrize(
     ("rounds", "near"),
     [
-        pytest.param(40, 2e-3, marks=pytest.mark.quick),
+        pytest.param(40, 2e-3, marks=pytest.mark.brief),
         pytest.param(400, 1e-6, marks=pytest.mark.soak),
     ],
 )

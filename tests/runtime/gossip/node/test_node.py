@@ -142,7 +142,7 @@ def test_a_late_greeting_does_not_open_the_link():
     ("first", "count"),
     [
         *((first, 100) for first in range(SEEDS, 5000, 100)),
-        pytest.param(6000, 5, marks=pytest.mark.quick),
+        pytest.param(6000, 5, marks=pytest.mark.brief),
     ],
 )
 def test_invariants_hold_under_faults_for_many_seeds(first, count):

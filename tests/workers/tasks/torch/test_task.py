@@ -494,7 +494,7 @@ def test_a_task_file_depends_only_on_its_seed(tmp_path):
     ("backend", "tasks"),
     [
         ("inductor", 10),  # more tasks than torch's recompilation limit
-        pytest.param("eager", 1, marks=pytest.mark.quick),
+        pytest.param("eager", 1, marks=pytest.mark.brief),
     ],
 )
 def test_compiled_gradients_equal_eager_ones_across_many_tasks(backend, tasks, monkeypatch):

@@ -95,7 +95,7 @@ def test_with_faults_all_rounds_finish_and_sums_are_preserved(first):
     ("first", "count"),
     [
         *((first, 20) for first in range(SEEDS, 2000, 20)),
-        pytest.param(3000, 1, marks=pytest.mark.quick),
+        pytest.param(3000, 1, marks=pytest.mark.brief),
     ],
 )
 def test_with_faults_all_rounds_finish_for_many_seeds(first, count):

@@ -28,7 +28,7 @@ def test_regression_seeds_for_a_worker_that_reconnected_forever(seed):
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("block", "count"),
-    [*((block, 500) for block in range(20)), pytest.param(20, 20, marks=pytest.mark.quick)],
+    [*((block, 500) for block in range(20)), pytest.param(20, 20, marks=pytest.mark.brief)],
 )
 def test_ten_thousand_seeds(block, count):
     happened = seeds(1000 + 500 * block, 1000 + 500 * block + count)

@@ -320,7 +320,7 @@ def test_mutated_frames():
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("block", "frames"),
-    [*((block, 100_000) for block in range(10)), pytest.param(10, 1000, marks=pytest.mark.quick)],
+    [*((block, 100_000) for block in range(10)), pytest.param(10, 1000, marks=pytest.mark.brief)],
 )
 def test_a_million_mutated_frames(block, frames):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

@@ -76,7 +76,7 @@ def test_a_lease_is_written_less_than_once_a_second(s3, monkeypatch):
     assert min(np.diff(writes_s)) > 1.0
 
 
-@pytest.mark.quick
+@pytest.mark.brief
 def test_an_idle_poll_and_a_lease_cost_one_request_each(s3, monkeypatch):
     letters, lease = Letters("s3://bucket/idle"), Lease("0" * 16, "a", 1, 5.0)
     letters.take(lease)
