@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test all rounding smoke gpu oldest soak hard storm lint types generate pictures docs clean
+.PHONY: demo test rest launchers all rounding smoke gpu oldest soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
@@ -23,13 +23,23 @@ demo: $(VENV)/.installed  ## the three core methods; tables, and pictures in run
 # worker, so that fixtures such as a Ray cluster start once. (--dist loadgroup would be finer, but
 # pytest 9.2 with pytest-xdist 3.8 silently ignores the xdist_group mark.)
 SUITE := $(BIN)/python -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
-FAST := $(SUITE) -m "not soak and not wide"
 
-test: $(VENV)/.installed  ## the fast suite: a sample of every kind of test
-	$(FAST)
+test: $(VENV)/.installed  ## the quick suite: tests/suites/quick.txt
+	$(SUITE) --suite=quick $(TESTS)
 
-all: $(VENV)/.installed  ## the fast and the wide suite: every method, engine, kind of fault and claim
-	$(SUITE) -m "not soak"
+$(VENV)/.trainers: $(VENV)/.installed
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[transformers,lightning]'
+	touch $@
+
+rest: $(VENV)/.trainers  ## the other tests that are neither wide nor soak
+	$(SUITE) --suite=rest $(TESTS)
+
+# Two workers, because each of these tests keeps several processes busy.
+launchers: $(VENV)/.trainers  ## lost machines, and the trainers under both launchers: tests/suites/launchers.txt
+	$(SUITE) -n 2 --suite=launchers $(TESTS)
+
+all: $(VENV)/.trainers  ## those three suites and the wide tests: every method, engine, kind of fault and claim
+	$(SUITE) -m "ci or not soak"
 	$(MAKE) rounding
 
 # Each setting makes torch or MKL round as on another processor.
@@ -68,7 +78,7 @@ $(OLD_VENV)/.installed: pyproject.toml tests/oldest-constraints.txt
 	touch $@
 
 oldest: $(OLD_VENV)/.installed  ## a sample of the tests, on the lowest versions that pyproject.toml allows
-	$(OLD_VENV)/bin/python -m pytest -q -W ignore -m "not wide" @$(OLD_TESTS) $(TESTS)
+	$(OLD_VENV)/bin/python -m pytest -q -W ignore -m "trainers or not wide" @$(OLD_TESTS) $(TESTS)
 
 $(VENV)/.soaked: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[soak]'
@@ -77,14 +87,14 @@ $(VENV)/.soaked: $(VENV)/.installed
 smoke: $(VENV)/.soaked  ## one brief case of each file of soak tests, so that none goes stale
 	$(SUITE) -m smoke $$(grep -rlE 'mark\.(soak|brief)' tests --include='test_*.py')
 
-soak: $(VENV)/.soaked  ## long fault tests, trackers, trainers and S3; then `make oldest` and `make hard`
+soak: $(VENV)/.soaked  ## long fault tests, trackers and S3; then `make oldest` and `make hard`
 	$(BIN)/python -m pytest -q -n 2 -m soak
 	$(MAKE) oldest
 	$(MAKE) hard
 
-hard: $(VENV)/.installed  ## the fast suite in random order, with SIGINT ignored and two busy processes
+hard: $(VENV)/.installed  ## the tests that are neither wide nor soak, in random order, with SIGINT ignored and two busy processes
 	trap '' INT; yes > /dev/null & first=$$!; yes > /dev/null & trap "kill $$first $$!" EXIT; \
-	$(FAST) -p randomly
+	$(SUITE) -m "not soak and not wide" -p randomly
 
 storm: $(VENV)/.installed  ## an hour of kills, pauses and network partitions; options: STORM="--minutes 10 --engine ray"
 	$(BIN)/python benchmarks/storm.py $(STORM)

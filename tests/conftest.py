@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 from covering import choose_cover
 from hypothesis import HealthCheck, settings
+from suite_lists import COLLECTED, LISTS, REST, find_suite
 
 # One BLAS thread per process. This must happen before NumPy is imported.
 for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
@@ -69,22 +70,49 @@ def pytest_addoption(parser):
     parser.addoption(
         "--all-combinations", action="store_true", help="also run the cases that `cover` leaves out"
     )
+    parser.addoption("--suite", choices=[*LISTS, REST], help="run only this part of CI")
+
+
+def pytest_ignore_collect(collection_path, config):
+    listed = LISTS.get(config.getoption("--suite"))
+    if listed and collection_path.match("test_*.py") and not listed.needs_file(collection_path):
+        return True
+    return None
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # before ``-m`` selects, and in the files' order
 def pytest_collection_modifyitems(config, items):
     mark_wide_cases(items)
     mark_smoke_cases(items)
-    if not config.getoption("--all-combinations"):
-        repeated = set(find_repeated_cases(items))
-        config.hook.pytest_deselected(items=list(repeated))
-        items[:] = [item for item in items if item not in repeated]
+    suites = mark_ci_cases(config, items)
+    if suite := config.getoption("--suite"):
+        deselect(config, items, {item for item in items if suites[item] != suite})
+    elif not config.getoption("--all-combinations"):
+        deselect(config, items, {item for item in find_repeated_cases(items) if not suites[item]})
     order_files(items)
     return (yield)
 
 
+def deselect(config, items, unwanted):
+    config.hook.pytest_deselected(items=list(unwanted))
+    items[:] = [item for item in items if item not in unwanted]
+
+
+def mark_ci_cases(config, items):
+    """Mark the cases that CI runs. Return each item's suite, which is None for the others."""
+    suites = {}
+    marks = config.stash[COLLECTED] = {}
+    for item in items:
+        case = item.nodeid.removeprefix("tests/")
+        marks[case] = {mark.name for mark in item.iter_markers()}
+        suites[item] = find_suite(case, marks[case])
+        if suites[item]:
+            item.add_marker("ci")
+    return suites
+
+
 def mark_wide_cases(items):
-    """Of a test marked ``each(n)``, keep every n-th case for `make test`; the others are wide."""
+    """Of a test marked ``each(n)``, keep every n-th case for CI; the others are wide."""
     for _, cases in groupby(items, lambda item: item.nodeid.partition("[")[0]):
         for index, case in enumerate(cases):
             mark = case.get_closest_marker("each")

@@ -18,7 +18,11 @@ from torch.utils.data import DataLoader
 import offbeat
 from offbeat.runtime.distributed.steppers.step_timer import SpanTimer
 
-pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the libraries' own
+pytestmark = [
+    pytest.mark.wide,
+    pytest.mark.trainers,
+    pytest.mark.filterwarnings("default"),  # the libraries' own
+]
 N = 3
 SAMPLES = 127  # both trainers fill the last of 22 batches per rank, and the last step is short
 TOKENS = 6

@@ -14,7 +14,11 @@ from torch import nn
 
 import offbeat
 
-pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the libraries' own
+pytestmark = [
+    pytest.mark.wide,
+    pytest.mark.trainers,
+    pytest.mark.filterwarnings("default"),  # the libraries' own
+]
 N = 2
 STEPS = 8  # of two batches each
 LOCAL_STEPS = 3

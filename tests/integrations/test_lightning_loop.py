@@ -17,7 +17,11 @@ from torch.utils.data import DataLoader
 
 import offbeat
 
-pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the trainer's own
+pytestmark = [
+    pytest.mark.wide,
+    pytest.mark.trainers,
+    pytest.mark.filterwarnings("default"),  # the trainer's own
+]
 N = 3
 SAMPLES = 136  # 23 batches per rank, of which the last are shorter
 STEPS = 12  # per epoch, of two batches each

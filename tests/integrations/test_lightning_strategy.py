@@ -12,7 +12,11 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat
 
-pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the trainer's own
+pytestmark = [
+    pytest.mark.wide,
+    pytest.mark.trainers,
+    pytest.mark.filterwarnings("default"),  # the trainer's own
+]
 N = 4
 EPOCHS = 3
 BATCH = 4

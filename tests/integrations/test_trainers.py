@@ -11,7 +11,11 @@ from torch.utils.data import DataLoader
 import offbeat
 from offbeat.runtime.join.run import Run
 
-pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the trainers' own
+pytestmark = [
+    pytest.mark.wide,
+    pytest.mark.trainers,
+    pytest.mark.filterwarnings("default"),  # the trainers' own
+]
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 EVERY_ROUND = {"evaluate": {"steps": 1}}

@@ -18,7 +18,11 @@ from torch.utils.data import IterableDataset
 import offbeat
 from offbeat.runtime.distributed.comm.status import StatusBoard
 
-pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("default")]  # the libraries' own
+pytestmark = [
+    pytest.mark.wide,
+    pytest.mark.trainers,
+    pytest.mark.filterwarnings("default"),  # the libraries' own
+]
 N = 3
 SAMPLES = 136  # 23 batches per rank, of which the last are shorter
 STEPS = 12  # per epoch, of two batches each

@@ -1,4 +1,4 @@
-"""The commands of the README that start processes, which the fast suite leaves out."""
+"""The commands of the README that start processes, which CI leaves out."""
 
 import json
 import re

@@ -70,6 +70,14 @@ def test_machines_with_different_seeds_take_the_steps_of_one_large_batch(machine
     assert (summary["step"], summary["gradients"], summary["alive"]) == (12, 24, 2)
 
 
+def test_the_same_script_takes_those_steps_under_torchrun(machines):
+    machines.configure("a", steps=12, code=PATIENT)
+    machines.start_torchrun("a", 2)
+    machines.wait_for_exit("a")
+    weights = [end["weights"] for end in machines.read("a", "end")]
+    assert weights == [train_plainly(12, ranks=2)] * 2
+
+
 @pytest.mark.wide
 @pytest.mark.parametrize("wrap", ["ddp", "shard"])
 @pytest.mark.parametrize("method", ["async-allreduce", "allreduce"])

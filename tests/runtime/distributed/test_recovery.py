@@ -20,7 +20,7 @@ from machines import Machines, find_free_ports
 
 from offbeat.core.toml_files import load_toml
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.wide
 
 STORED = Path(__file__).parents[2] / "compat" / "launch_states"
 
