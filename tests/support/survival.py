@@ -111,10 +111,9 @@ def assert_others_go_on(method, fault, engine, folder, victims=(0,)):
         assert len(set(pids)) == 1 + (i in victims and fault in ("killed", "frozen", "hung"))
         if i not in victims:  # its last job may be unfinished
             assert 0 <= len(pids) - (result.trace[:, 1] == i).sum() <= 1
-    if len(victims) == 1:
-        assert result.facts["joined"] == 1
-    else:  # a node may miss the round during which another returns, and then copies the model again
-        assert result.facts["joined"] >= len(victims)
+    # Each victim copies the model. Each return but the first changes a view that has an earlier
+    # victim, which may miss a round then, and copy the model again.
+    assert len(victims) <= result.facts["joined"] <= 2 * len(victims) - 1
     assert any("node 0 is left out" in note for note in result.notes) == (fault == "nan")
     assert not any("checkpoint" in note for note in result.notes)
     states = read_checkpoint(folder / "run")["nodes"]
