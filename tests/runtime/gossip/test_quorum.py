@@ -26,6 +26,8 @@ SIZES = [3, 4, 4]
 EVENTS = ["kill", "freeze", "split", "cut", "repair", "reset", "save"]
 EVENTS += ["stall", "corrupt", "fail", "erase"]
 STALL_TICKS = 30  # after which the transport takes a link down whose data is not acknowledged
+# A node's own ticks, for MODELLESS_S. That is at most a link's timeout, for which both ends tick.
+MODELLESS_TICKS = STALL_TICKS // 2
 
 
 def make_values(update):
@@ -58,6 +60,7 @@ class Node:
         self.is_frozen = False
         self.sent = []
         self.resets = 0
+        self.modelless_ticks = 0  # for which no member of its view has had the model
         self.sessions = {}  # of the links that it takes for up
 
     @property
@@ -199,6 +202,7 @@ class Node:
         except InvalidMessage as error:
             self.reject(error.node)
             return
+        self.modelless_ticks = self.modelless_ticks + 1 if self.rounds.modelless else 0
         for send in sends + self.copies.outbox:
             if send.to in self.sessions:
                 self.sessions[send.to][send.to].append(send)
@@ -285,14 +289,17 @@ class Cluster:
                 if other != node.me:
                     self.serve_link(node, other)
             node.act()
-            # A node that has members is in a later view, of which this one has not heard yet.
-            is_outdated = any(one.rounds.members for one in self.nodes.values())
-            if set(node.rounds.modelless) == set(self.nodes) and not is_outdated:
-                # So the user starts it once more.
-                assert not any(one.model_position.progress for one in self.nodes.values())
-                self.counts["all lost"] += 1
-                self.kill(node.me)
-                self.nodes[node.me] = Node(self, node.me)
+            if node.modelless_ticks >= MODELLESS_TICKS:
+                self.report_lost_model(node)
+
+    def report_lost_model(self, node):
+        """Act as the user of a node that says which machines lack the model, as under launch."""
+        if self.nodes.keys() - set(node.rounds.modelless):
+            return  # it names a running machine that it does not reach, and waits for that
+        assert not any(one.model_position.progress for one in self.nodes.values())
+        self.counts["all lost"] += 1
+        self.kill(node.me)
+        self.nodes[node.me] = Node(self, node.me)
 
     def run_until(self, is_done):
         for _ in range(1000):
