@@ -72,7 +72,7 @@ def faulty(seed):
     live = Net(NOISY, METHODS[name], graph, seed=seed, limit=40, drop=0.02, double=0.02)
     live.faults(4, 50.0)
     live.run()
-    assert live.settled, f"tests/runtime/engines/zmq/protocol/test_peer.py: faulty({seed})"
+    assert live.settled, f"tests/runtime/network/protocol/test_peer.py: faulty({seed})"
     nodes = [party.node for party in live.parties.values()]
     assert {node.round for node in nodes} == {40}
     if "v" in METHODS[name].channels:
