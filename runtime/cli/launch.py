@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 import typer
 
-from offbeat.core import system
 from offbeat.core.errors import ConfigError
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.cli.options import Keys
@@ -18,11 +17,11 @@ from offbeat.runtime.distributed.peers.launch_settings import (
     TIMEOUT_S,
     LaunchSettings,
 )
-from offbeat.runtime.engines.zmq.hosts import Hosts, read_hosts
+from offbeat.runtime.engines.zmq.hosts import read_hosts
+from offbeat.runtime.join.machine_settings import make_launch_settings
 from offbeat.runtime.join.placement import Placement
 from offbeat.runtime.join.supervisor import MAX_RESTARTS, Supervisor
 from offbeat.runtime.network.routes.direct import is_direct
-from offbeat.runtime.network.transport import keys
 
 ADDRESS = "{address}"  # among a script's arguments, stands for the address
 RUNNER = "offbeat.runtime.join.script"
@@ -181,53 +180,6 @@ def resolve_join_path(address: str, has_hosts: bool) -> str:
         )
     # offbeat.join reads a plain path as a gossip experiment, so a mailbox becomes a URL.
     return str(path) if has_hosts or path.is_file() else f"file://{path}"
-
-
-def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) -> LaunchSettings:
-    """Return the settings of the node ``name``. Hosts that specify none have so many ``processes``.
-
-    Raises:
-        ConfigError: They cannot work.
-    """
-    system.require_posix("offbeat launch")
-    nodes = hosts.nodes()
-    names = [node.name for node in nodes]
-    if not name:
-        raise ConfigError(f"--name: say which machine this is, as in --name {names[0]}")
-    node = hosts.node(name)
-    is_open = given.get("keys") and not hosts.through
-    defaults: dict[str, Any] = {
-        "bind": keys.choose_bind(node.endpoint) if is_open else node.endpoint,
-        "min_replicas": len(nodes) // 2 + 1,
-    }
-    counts = [host.nproc_per_node or processes for host in hosts.hosts for _ in range(host.slots)]
-    endpoints = [one.endpoint for one in nodes]
-    settings = LaunchSettings(names, endpoints, counts, names.index(name), **defaults | given)
-    check_machines(len(nodes), settings.min_replicas, hosts.mailbox)
-    if settings.keys:  # before the script has spent minutes on its model
-        keys.identity(Path(settings.keys), name)
-        for other in set(names) - {name}:
-            keys.public(Path(settings.keys), other)
-    elif not all(map(keys.loopback, [settings.bind, *endpoints])):
-        raise ConfigError(
-            f"--keys: machines on a network need keys. Run offbeat keys new {name}, admit each "
-            "other machine with offbeat keys authorize NAME KEY, and pass --keys FOLDER."
-        )
-    return settings
-
-
-def check_machines(count: int, min_replicas: int, has_mailbox: bool) -> None:
-    """Raise ConfigError if so many machines could never train a script."""
-    if has_mailbox:
-        raise ConfigError(
-            "through: a folder or a bucket cannot carry the rounds of DistributedOptimizer. Use "
-            'through = "relay://host:5556", or open a port on each machine.'
-        )
-    if min_replicas > count:
-        raise ConfigError(
-            f"min_replicas is {min_replicas}, but the number of machines is {count}. Lower it, or "
-            "list more."
-        )
 
 
 def _show_gpus(device: str, processes: int) -> None:

@@ -9,10 +9,16 @@ import msgspec
 
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
+from offbeat.runtime.experiment.metrics import COSTS
 
 MACHINES = "machines.json"
 EVENTS = "events.jsonl"
 TRAINING = "training"
+ROW_SPACING = 0.001  # between two rows of metrics, as a share of the run's time so far
+MAX_ROW_SPACING_S = 60.0
+# A recorded number with one of these names gets the prefix "recorded_".
+RESERVED = {*COSTS, "alive", "seconds_waited", "reason", "histogram", "error"}
+FILES_OF_OTHER_RUNS = ("experiment.toml", "study.toml", "runs.txt", "metrics.jsonl", "summary.json")
 
 
 class Machine(msgspec.Struct):

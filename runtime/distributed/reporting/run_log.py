@@ -20,22 +20,24 @@ from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
 from offbeat.runtime.experiment.files import describe_differences, flatten
 from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
-from offbeat.runtime.experiment.metrics import COSTS
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import loop_folder
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
-from offbeat.runtime.run.loop_folder import TRAINING, Event, Machine
+from offbeat.runtime.run.loop_folder import (
+    FILES_OF_OTHER_RUNS,
+    MAX_ROW_SPACING_S,
+    RESERVED,
+    ROW_SPACING,
+    TRAINING,
+    Event,
+    Machine,
+)
 from offbeat.runtime.run.records import AppendOnlyFile, read_lines
 from offbeat.runtime.run.trackers import TRACKERS
 
 STATE_AFTER = {"left": "left", "joined": TRAINING, "paused": "paused", "resumed": TRAINING}
-ROW_SPACING = 0.001  # between two rows of metrics, as a share of the run's time so far
-MAX_ROW_SPACING_S = 60.0
-# A recorded number with one of these names gets the prefix "recorded_".
-RESERVED = {*COSTS, "alive", "seconds_waited", "reason", "histogram", "error"}
-FILES_OF_OTHER_RUNS = ("experiment.toml", "study.toml", "runs.txt", "metrics.jsonl", "summary.json")
 FIXED_SETTINGS = ("task", "algorithm", "optimizer", "seed", TRAINING_LOOP)
 
 
