@@ -22,8 +22,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
@@ -45,6 +45,7 @@ else:
 BUSY_FILE_S = 5.0  # how long Windows may refuse to replace or remove a file that is being read
 BUSY_FILE_PAUSE_S = 0.02
 PARENT_POLL_S = 0.2  # between two checks of the parent process, where the kernel does not watch it
+KILLED_CODE = -9  # of a child process, after SIGKILL
 SHORT_TEMP_FOLDER = "/tmp"
 MAX_TEMP_FOLDER_BYTES = 56  # the whole path of a Unix socket has at most 103 bytes on macOS
 MACOS_MAX_OPEN_FILES = 10240  # OPEN_MAX; the hard limit there is "unlimited", but cannot be set
@@ -271,6 +272,12 @@ def detach_from_parent_files(keep: int) -> None:
 def leave_process_group() -> None:
     """Stop receiving the terminal's Ctrl-C together with the parent. Not on Windows."""
     os.setpgid(0, 0)
+
+
+def kill_process_group(leader: int) -> None:
+    """Kill what is left of the group that the process ``leader`` has made. Not on Windows."""
+    with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
+        os.killpg(leader, signal.SIGKILL)
 
 
 def call_after_fork(function: Callable[[], None]) -> None:
@@ -574,6 +581,18 @@ def wait_until_readable(descriptors: Sequence[int], seconds: float) -> list[int]
     for descriptor in descriptors:
         poller.register(descriptor, select.POLLIN)
     return [descriptor for descriptor, _ in poller.poll(1000 * seconds)]
+
+
+@contextmanager
+def reserve_port(address: str) -> Iterator[int]:
+    """Yield a free TCP port. Linux keeps it for a listener that names it, also while none runs."""
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as holder:
+        holder.bind((address, 0))
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        port = holder.getsockname()[1]
+        if sys.platform != "linux":  # where the listener could not share it
+            holder.close()
+        yield port
 
 
 def open_unix_socket() -> socket.socket:

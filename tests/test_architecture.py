@@ -59,6 +59,7 @@ LAYERS = (
     "runtime/distributed/balanced_sampler.py",
     "runtime/engines/",
     "runtime/join/",
+    "runtime/cluster/",
     "runtime/api/",
     "runtime/calibration/",
     "runtime/studies/",

@@ -10,6 +10,7 @@ import typer
 from offbeat.core.errors import ConfigError
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.cli.options import Keys
+from offbeat.runtime.cli.runs import choose_run_folder
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.distributed.peers.launch_settings import (
     HANG_TIMEOUT_S,
@@ -33,17 +34,24 @@ def _for_host_file(text: str, least: float | None = None) -> Any:
 
 
 def launch(
+    script: Annotated[Path, typer.Option(help="The training script.")],
     address: Annotated[
-        str,
+        str | None,
         typer.Argument(
             help="For DistributedOptimizer, the host file. For offbeat.join, the server "
-            "(tcp://host:5555) or a gossip experiment's file."
+            "(tcp://host:5555) or a gossip experiment's file. With --fleet, leave it out."
         ),
-    ],
-    script: Annotated[Path, typer.Option(help="The training script.")],
+    ] = None,
     arguments: Annotated[
         list[str] | None,
         typer.Argument(help="The script's arguments, after --. {address} becomes the address."),
+    ] = None,
+    fleet: Annotated[
+        str | None, _for_host_file("Start all machines, in place of a host file: their number.")
+    ] = None,
+    engine: Annotated[
+        str | None,
+        _for_host_file("With --fleet, ray or \"ray(address='auto')\" (default: plain processes)."),
     ] = None,
     name: Annotated[
         str, typer.Option("--name", "--node", help="The name of this node and of its key.")
@@ -51,7 +59,7 @@ def launch(
     folder: Keys = None,
     hosts: Annotated[Path | None, typer.Option(help="For gossip, the host file.")] = None,
     out: Annotated[
-        Path | None, typer.Option(help="This machine's or gossip node's run folder.")
+        Path | None, typer.Option(help="The run folder of this machine, gossip node or fleet.")
     ] = None,
     nproc_per_node: Annotated[
         int, typer.Option(min=1, help="Start this many processes, one per GPU, as one node.")
@@ -92,7 +100,7 @@ def launch(
         str | None, _for_host_file("Serve Prometheus metrics at this port, or host:port.")
     ] = None,
 ) -> None:
-    """Run a training script as one machine of a run, with a process for each of its GPUs."""
+    """Run a training script as one machine of a run, or on a whole fleet of machines."""
     script = script.expanduser()
     if not script.is_file():
         raise ConfigError(f"--script: there is no file {script}")
@@ -108,6 +116,35 @@ def launch(
     }
     given = {key: value for key, value in options.items() if value is not None}
     release_torch_threads()
+    if fleet is not None:
+        from offbeat.runtime.cluster.driver import run_fleet
+        from offbeat.runtime.cluster.plan import FleetPlan, parse_engine, parse_fleet
+
+        # Without an address, the parser takes the script's first argument for one.
+        words = [] if address is None else [address, *(arguments or ())]
+        has_keys = folder is not None and folder != Path(os.environ.get("OFFBEAT_KEYS", ""))
+        _check_fleet_options(words, device, name=name, keys=has_keys, hosts=hosts, bind=bind)
+        plan = FleetPlan(
+            fleet=parse_fleet(fleet),
+            fleet_text=fleet,
+            engine=parse_engine(engine),
+            script=script,
+            arguments=list(map(_expand_home, words)),
+            out=out.expanduser() if out else choose_run_folder(script.stem),
+            processes=nproc_per_node,
+            max_restarts=max_restarts,
+            options=given,
+        )
+        raise typer.Exit(run_fleet(plan))
+    if engine is not None:
+        raise ConfigError(
+            "--engine starts the machines of a fleet. Add --fleet 4, or leave it out."
+        )
+    if address is None:
+        raise ConfigError(
+            "say where the script runs: pass --fleet 4 to start four machines here, or give a host "
+            "file or a server's address."
+        )
     if is_host_file(address):
         listed = read_hosts(Path(address).expanduser())
         given |= {"keys": paths[0], "folder": paths[2]}
@@ -134,6 +171,26 @@ def launch(
         flags = ["--local-addr=127.0.0.1", f"--nproc-per-node={nproc_per_node}"]
         command = [*torchrun, *flags, "--", *command]
     os.execv(sys.executable, command)
+
+
+def _check_fleet_options(words: list[str], device: str, **unused: object) -> None:
+    """Raise ConfigError for what only a single machine takes. The ``words`` are positional."""
+    after_dashes = sys.argv[sys.argv.index("--") + 1 :] if "--" in sys.argv else []
+    if len(words) > len(after_dashes):
+        raise ConfigError(
+            f'--fleet takes the place of a host file or an address, so "{words[0]}" has no use. '
+            "Remove it, or put it after -- if it is an argument of the script."
+        )
+    if given := [option for option, value in unused.items() if value]:
+        raise ConfigError(
+            f"--{given[0]} cannot be combined with --fleet, which chooses the machines' names, "
+            "addresses and keys. Leave it out."
+        )
+    if device != "cpu":
+        raise ConfigError(
+            "--device cannot be combined with --fleet. To give each machine a GPU of its own, pass "
+            '--engine "ray(num_gpus=1)".'
+        )
 
 
 def describe_ranks(settings: LaunchSettings) -> str:

@@ -40,8 +40,7 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
     "Clusters": {
         "serve": "Start or resume a parameter server that workers join.",
         "join": "Work for a server until its run ends, reconnecting if needed.",
-        "launch": "Run a training script as one machine of a run, with a process for each of its "
-        "GPUs.",
+        "launch": "Run a training script as one machine of a run, or on a whole fleet of machines.",
         "peer": "Run one node of a gossip run. After a restart it rejoins the run.",
         "relay": "Forward encrypted traffic between machines that cannot accept connections.",
         "status": "Show the progress of a server and its workers, or of a peer and its neighbours.",

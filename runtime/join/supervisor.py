@@ -32,6 +32,11 @@ POLL_S = 0.05
 MAX_RESTARTS = 10  # in a row, without a batch of a later step than before
 
 
+def describe_exit(code: int) -> str:
+    """Return how a child process has ended, given its return code."""
+    return f"signal {-code}" if code < 0 else f"exit code {code}"
+
+
 class Supervisor:
     """Runs the processes of a machine. Their script is the first of the ``arguments``."""
 
@@ -47,6 +52,8 @@ class Supervisor:
         """Return the exit code, once the script has finished, was stopped, or cannot succeed."""
         for number in signal.SIGTERM, signal.SIGINT:
             signal.signal(number, self._on_signal)
+        if self._launch.scratch:
+            return self._run_until_done(Path(self._launch.scratch))
         with tempfile.TemporaryDirectory(prefix="offbeat-") as scratch:
             self._launch = replace(self._launch, scratch=scratch)
             return self._run_until_done(Path(scratch))
@@ -59,10 +66,10 @@ class Supervisor:
             if self._is_stopping:
                 return INTERRUPTED
             code = read_line(scratch / FINAL_CODE, int) or code
-            if code in (0, INTERRUPTED, *FINAL_CODES):
+            if self._is_final(code):
                 return code
             attempt = read_line(scratch / ATTEMPT, Attempt)
-            why = f"signal {-code}" if code < 0 else f"exit code {code}"
+            why = describe_exit(code)
             if attempt.has_ended:
                 text = "the script has ended with %s after its training, so it is not restarted"
                 log.error(text, why)
@@ -74,6 +81,9 @@ class Supervisor:
                 return max(code, 1)
             log.warning("the script has ended with %s, and is started again", why)
             restarts += 1
+
+    def _is_final(self, code: int) -> bool:
+        return code in (0, INTERRUPTED, *FINAL_CODES)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         is_impatient = self._is_stopping and number == signal.SIGINT

@@ -75,6 +75,7 @@ class PeerLinks:
         max_item_bytes: The longest item of a message.
         on_input: Called when ``receive`` has something new.
         describe: Returns the reply to ``offbeat status``.
+        read_endpoints: Returns where all nodes are now, if they can move.
 
     Attributes:
         is_established: Set it once a peer's other settings or keys are that peer's problem.
@@ -91,7 +92,9 @@ class PeerLinks:
         max_item_bytes: int,
         on_input: Callable[[], None],
         describe: Callable[[], dict[str, Any]],
+        read_endpoints: Callable[[], Sequence[str]] | None = None,
     ) -> None:
+        self._read_endpoints = read_endpoints
         self._on_input = on_input
         self._describe = describe
         liveness = Liveness(timeout_s / Liveness(1.0).down_after_s)
@@ -242,6 +245,8 @@ class PeerLinks:
         self._sockets.tell(f"{protocol.name}: ")
         self._sockets.check()
         self._route.check()
+        if self._read_endpoints and not all(one.up for one in protocol.neighbours.values()):
+            self._sockets.follow_peers(self._read_endpoints())
         if self._sockets.authenticator is not None:
             for name in self._sockets.authenticator.revoked():
                 text = f"the key of {name} is no longer authorised"

@@ -59,7 +59,7 @@ class PeerSockets(Listener):
         folder: Path | None,
     ) -> None:
         super().__init__(liveness, most_bytes, neighbours, folder, peers[me].name, connects=True)
-        self._peers = peers
+        self._peers = list(peers)
         self._dealers: dict[tuple[int, bool], zmq.Socket] = {}  # by neighbour and "for heartbeats"
         self._retry_at_s: dict[int, float] = {}  # for neighbours that rejected the key
         self._routes: dict[int, TransportRoute] = {}
@@ -148,6 +148,17 @@ class PeerSockets(Listener):
         """Replace the connection to neighbour ``j``, dropping its queued messages."""
         self._disconnect(j, for_heartbeats)
         self._connect(j, for_heartbeats)
+
+    def follow_peers(self, endpoints: Sequence[str]) -> None:
+        """Reconnect to each neighbour that has moved from one IP address and port to another."""
+        for j in [j for j in self._routes if endpoints[j] != self._peers[j].endpoint]:
+            for for_heartbeats in (False, True):
+                self._disconnect(j, for_heartbeats)
+            self._peers[j] = self._peers[j]._replace(endpoint=endpoints[j])
+            self._routes[j] = TransportRoute(endpoints[j])
+            for for_heartbeats in (False, True):
+                self.limiter.set_endpoint(self._dealers[j, for_heartbeats], endpoints[j])
+                self._connect(j, for_heartbeats)
 
     def _move_to(self, j: int, address: str) -> None:
         for for_heartbeats in (False, True):

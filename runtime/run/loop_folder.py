@@ -4,6 +4,7 @@ Its experiment.toml has the table ``[training_loop]``. Two files describe its ma
 """
 
 from pathlib import Path
+from typing import Literal, get_args
 
 import msgspec
 
@@ -13,12 +14,16 @@ from offbeat.runtime.experiment.metrics import COSTS
 
 MACHINES = "machines.json"
 EVENTS = "events.jsonl"
+TIMELINE = "timeline.jsonl"  # only of offbeat launch --fleet
 TRAINING = "training"
 ROW_SPACING = 0.001  # between two rows of metrics, as a share of the run's time so far
 MAX_ROW_SPACING_S = 60.0
 # A recorded number with one of these names gets the prefix "recorded_".
 RESERVED = {*COSTS, "alive", "seconds_waited", "reason", "histogram", "error"}
 FILES_OF_OTHER_RUNS = ("experiment.toml", "study.toml", "runs.txt", "metrics.jsonl", "summary.json")
+
+Activity = Literal["computing", "communicating", "waiting", "away"]
+ACTIVITIES: tuple[Activity, ...] = get_args(Activity)
 
 
 class Machine(msgspec.Struct):
@@ -30,6 +35,7 @@ class Machine(msgspec.Struct):
     bytes: int = 0
     batches: int = 0  # that ``optimizer.batches`` has given it
     reported: dict[str, float] = {}  # the counters of its current process
+    times_s: dict[Activity, float] | msgspec.UnsetType = msgspec.UNSET  # the sums of its timeline
 
     @property
     def is_training(self) -> bool:

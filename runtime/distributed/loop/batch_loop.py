@@ -17,6 +17,7 @@ from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce, describe_first_step
+from offbeat.runtime.distributed.reporting.journal import journal
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 from offbeat.runtime.distributed.reporting.records import Recorder, RunStats, summarize_statuses
 from offbeat.runtime.distributed.settings import Setup
@@ -154,6 +155,7 @@ class BatchLoop:
         try:
             with closing(deal.shares):
                 for slots in deal.shares:
+                    journal.note_batch()
                     with self._fetching_share(deal.feed, slots, size, is_divided) as group:
                         yield group if accumulate else group[0]
             is_complete = True
@@ -302,6 +304,7 @@ class BatchLoop:
         self._status.run_step = self.position.step
         self._status.seconds_waited = self._connection.transport.waited_s
         self._status.bytes_sent = int(self._connection.counts["bytes"])
+        journal.note_status(self._status)
         self.team.publish(may_wait)
         self._published_s = time.monotonic()
 

@@ -13,6 +13,7 @@ from offbeat.core.errors import StorageError
 T = TypeVar("T")
 
 ATTEMPT = "attempt.json"
+CURRENT_BATCH = "batch.json"
 FINAL_CODE = "final-code.json"  # the exit code of an error that no restart can help
 FATAL_CRASHES = 2  # in one batch, after which it is skipped
 
@@ -69,7 +70,7 @@ class CrashLog:
     """
 
     def __init__(self, folder: Path, is_new_launch: bool) -> None:
-        self._marker, path = folder / "batch.json", folder / "crashes.json"
+        self._marker, path = folder / CURRENT_BATCH, folder / "crashes.json"
         counts, last = read_line(path, dict[str, int]), read_line(self._marker, list[str])
         if is_new_launch:
             counts = {batch: count for batch, count in counts.items() if batch in last}

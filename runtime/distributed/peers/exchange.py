@@ -21,6 +21,7 @@ from offbeat.runtime.distributed.peers.fetching import StateFetcher
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.member import RunMember
 from offbeat.runtime.distributed.peers.stages import StageIsOver, StageLinks
+from offbeat.runtime.distributed.reporting.journal import MeanArrived, RoundEntered, journal
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
@@ -217,6 +218,7 @@ class PeerExchange:
     def _change_link(self, event: LinkEvent, now_s: float) -> None:
         node, reasons = event.node, self._member.reasons
         self._rounds.set_link(node, event.is_up)
+        journal.note(RoundEntered, self._member.position.digest.hex())  # the round begins again
         with self._mailbox.changed:
             self._fetcher.set_link(node, event.is_up, now_s)
         if event.is_up:
@@ -278,10 +280,14 @@ class PeerExchange:
             whole_note = self._member.make_note(now_s, handovers, note)
             self._last_wait = self._describe_wait()
         self._sent_s = now_s
+        journal.note(RoundEntered, self._member.position.digest.hex())
         self._rounds.contribute(values, msgspec.msgpack.encode(whole_note))
 
     def take_round(self, now_s: float) -> FinishedRound:
+        key = self._member.position.digest.hex()
         finished = self._member.take_round(now_s)
+        if finished.mean is not None:
+            journal.note(MeanArrived, key)
         if self._member.has_lost_all_models and not self._member.ledger.has_ended:
             self._rounds.end_view()
         return finished

@@ -75,6 +75,7 @@ def connect_machine(
             max_bytes,
             wake,
             describe,
+            launch.read_endpoints,
         )
         return StageLinks(links, stage, launch.names, launch.timeout_s)
 

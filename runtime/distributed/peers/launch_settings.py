@@ -1,12 +1,14 @@
 """How ``offbeat launch`` tells a script's processes about their machine and the others."""
 
 import os
+from pathlib import Path
 
 import msgspec
 
 from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_SIZE
 
 VARIABLE = "OFFBEAT_LAUNCH"
+ENDPOINTS = "endpoints.txt"  # in the scratch folder, where a driver keeps them up to date
 TIMEOUT_S = 10.0
 HANG_TIMEOUT_S = 300.0
 SAVE_EVERY_S = 300.0
@@ -29,6 +31,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     hang_timeout_s: float = HANG_TIMEOUT_S
     save_every_s: float = SAVE_EVERY_S
     scratch: str = ""  # a folder that lasts as long as the supervisor
+    has_driver: bool = False  # under --fleet
 
     @property
     def name(self) -> str:
@@ -44,6 +47,12 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     def first_rank(self) -> int:
         """The place of this machine's first process among those."""
         return sum(self.processes[: self.index])
+
+    def read_endpoints(self) -> list[str]:
+        """Return where the machines are now. A driver may have moved one to another host."""
+        if not self.has_driver:
+            return self.endpoints
+        return Path(self.scratch, ENDPOINTS).read_text(encoding="utf-8").splitlines()
 
     def to_environment(self) -> dict[str, str]:
         """Return the variables that ``read_launch_settings`` and ``find_place`` read."""

@@ -43,6 +43,7 @@ from offbeat.runtime.distributed.peers.member import (
     ScriptRequests,
 )
 from offbeat.runtime.distributed.peers.stages import StageInfo, StageIsOver, history
+from offbeat.runtime.distributed.reporting.journal import Blocked, journal
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.mailbox import (
@@ -253,6 +254,7 @@ class PeerSession:
             member.requests.waiting_s = began_s
             mailbox.changed.wait(PAUSE_S)
             self._connection.transport.waited_s += time.monotonic() - now_s
+            journal.note(Blocked, now_s)
         return Action.WAIT
 
     def _apply(self, duty: ApplyRound) -> None:

@@ -31,6 +31,7 @@ from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.session import INTERRUPTED, PAUSE_S, PeerSession
 from offbeat.runtime.distributed.peers.shared_folder import WriteClaim
 from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.reporting.journal import Joined, journal
 from offbeat.runtime.distributed.reporting.progress import Progress
 from offbeat.runtime.distributed.reporting.records import merge_statuses
 from offbeat.runtime.distributed.settings import Setup
@@ -83,7 +84,9 @@ class PeerTeam:
         if not has_joined:
             if session.island.find_maxima(position.wants_stop)[0]:  # by the script's handler
                 raise SystemExit(INTERRUPTED)
+            journal.wait_for_start()
             session.start()
+            journal.note(Joined)
         if not may_jump or position.is_in_step:
             return not has_joined
         end = history.ends.get(history.count - 1, 0) if session.is_skipped else 0

@@ -204,13 +204,17 @@ class ConnectionLimiter:
         One that may connect only after ``start`` needs its ``endpoint``.
         """
         if endpoint:
-            self._places[socket] = _parse_place(endpoint)
+            self.set_endpoint(socket, endpoint)
         where = f"inproc://limiter-{id(socket)}"
         socket.monitor(where, events | _OPENED)
         monitor = self._context.socket(zmq.PAIR)
         monitor.linger = monitor.rcvhwm = 0  # libzmq would block on a full monitor queue
         monitor.connect(where)
         self._watched[monitor] = socket, key, events
+
+    def set_endpoint(self, socket: zmq.Socket, endpoint: str) -> None:
+        """Note where a watched socket connects from now on."""
+        self._places[socket] = _parse_place(endpoint)
 
     def start(self) -> None:
         """Start the polling thread. Sockets without an endpoint must be bound or connected."""

@@ -1,0 +1,300 @@
+"""The loop that starts the machines of a fleet together, follows them, and ends them."""
+
+import logging
+import math
+import os
+import shlex
+import time
+from contextlib import closing
+from enum import IntEnum, auto
+from pathlib import Path
+
+from offbeat.core import system
+from offbeat.core.errors import ConfigError, OffbeatError
+from offbeat.runtime.cluster.agent import Assignment, MachineAgent, News, Site
+from offbeat.runtime.cluster.display import Display, describe_step, describe_summary
+from offbeat.runtime.cluster.folder import LOGS, FleetFolder
+from offbeat.runtime.cluster.machines import Lost, Machines, ProcessMachines
+from offbeat.runtime.cluster.memory import check_fleet_fits, check_memory_left
+from offbeat.runtime.cluster.plan import FILES, FleetPlan
+from offbeat.runtime.cluster.records import FINISHED, FleetRecords
+from offbeat.runtime.distributed.reporting import journal
+from offbeat.runtime.join.supervisor import INTERRUPTED, describe_exit
+from offbeat.runtime.run.signals import defer_interrupts
+
+log = logging.getLogger("offbeat")
+
+TICK_S = 0.025
+STOP_S = 15.0  # from SIGTERM to SIGKILL, in which a script may save
+STOP_AFTER_ERROR_S = 5.0
+SLOW_START_S = 120.0  # after which it asks whether the script has a DistributedOptimizer
+GROWING_STEPS = 3  # after which a script has allocated its memory
+MEMORY_S = 0.1  # between two looks at the free memory until then
+THREADS = "OMP_NUM_THREADS"
+WRAP = 'Wrap its optimiser: optimizer = offbeat.DistributedOptimizer(model, optimizer, "allreduce")'
+
+
+class Phase(IntEnum):
+    """How far a machine's current script has come."""
+
+    UNPLACED = auto()
+    PLACED = auto()
+    STARTED = auto()
+    OPENED = auto()
+    READY = auto()
+    JOINED = auto()
+    EXITED = auto()
+
+
+PHASE_AFTER = {
+    journal.Opened: Phase.OPENED,
+    journal.Ready: Phase.READY,
+    journal.Joined: Phase.JOINED,
+}
+
+
+def run_fleet(plan: FleetPlan) -> int:
+    """Run a script on all machines, and return the exit code of the command."""
+    if plan.is_local:
+        check_fleet_fits(plan, len(plan.names), system.find_free_memory())
+    system.raise_open_file_limit()
+    with closing(FleetFolder(plan)) as folder:
+        return FleetDriver(plan, folder).run()
+
+
+def open_machines(plan: FleetPlan) -> Machines:
+    """Return the machines of the plan's engine."""
+    if plan.engine is None:
+        return ProcessMachines(len(plan.names))
+    from offbeat.runtime.cluster.ray_machines import RayMachines
+
+    return RayMachines(plan)
+
+
+class FleetDriver:
+    """Runs a ``plan`` once, and records it in a ``folder``."""
+
+    machines: Machines
+
+    def __init__(self, plan: FleetPlan, folder: FleetFolder) -> None:
+        self._plan = plan
+        self.records = FleetRecords(folder, plan.names)
+        self.phases = [Phase.UNPLACED] * len(plan.names)
+        self._display = Display(folder, plan.names)
+        self._sites: dict[int, Site] = {}
+        self._has_started = self._is_interrupted = False
+        self._code = 0
+        self._failure = ""
+        self._kill_s = math.inf  # when the scripts that are stopping have had their time
+        self._memory_due_s = 0.0
+        self._hint_due_s = time.monotonic() + SLOW_START_S
+
+    def read_time_s(self) -> float:
+        """Return the time on the clock of the journals. The driver records no other."""
+        return time.monotonic()
+
+    def run(self) -> int:
+        """Return the exit code, once no process of the run is left."""
+        self._announce()
+        try:
+            with defer_interrupts(self._interrupt):
+                self.machines = open_machines(self._plan)
+                with closing(self.machines):
+                    while not self._is_over():
+                        self._tick()
+                        time.sleep(TICK_S)
+        except KeyboardInterrupt:  # the second Ctrl-C
+            self._code = self._code or INTERRUPTED
+        except Exception:
+            self._code = OffbeatError.exit_code
+            raise
+        finally:
+            self._conclude()
+        return self._code
+
+    def _tick(self) -> None:
+        if self._is_interrupted:
+            self._stop(INTERRUPTED, STOP_S)
+        for index, event in self.machines.poll():
+            if isinstance(event, Site):
+                self._sites[index], self.phases[index] = event, Phase.PLACED
+            elif isinstance(event, Lost):
+                self._note_loss(index, event.why)
+            else:
+                self._read_news(index, event)
+        if not self._code:
+            self._start_machines()
+            self._watch_start()
+        self.records.write_due()
+        if self._display.is_progress_due:
+            self._display.show_progress(f"offbeat: {self._describe_progress()}")
+
+    # -- The start -------------------------------------------------------------------------------
+
+    def _start_machines(self) -> None:
+        """Start the scripts once all addresses are known, and their training once all are ready."""
+        names, phases = self._plan.names, self.phases
+        if Phase.PLACED in phases and len(self._sites) == len(names):
+            sites = {name: self._sites[index] for index, name in enumerate(names)}
+            for index, phase in enumerate(phases):
+                if phase is Phase.PLACED:
+                    self.machines.start(index, self._make_assignment(index, sites))
+                    phases[index] = Phase.STARTED
+                    if self._has_started:
+                        self.machines.call(index, MachineAgent.allow_start)
+                else:
+                    self.machines.call(index, MachineAgent.set_sites, sites)
+        if not self._has_started and min(phases) is Phase.READY:
+            self._has_started = True
+            for index in range(len(names)):
+                self.machines.call(index, MachineAgent.allow_start)
+
+    def _list_sites_beside(self, index: int) -> list[Site]:
+        """Return those of all machines on this one's host."""
+        return [one for one in self._sites.values() if one.address == self._sites[index].address]
+
+    def _make_assignment(self, index: int, sites: dict[str, Site]) -> Assignment:
+        plan = self._plan
+        cores = self._sites[index].cores / len(self._list_sites_beside(index))
+        if plan.engine is not None and plan.engine.num_cpus:
+            cores = plan.engine.num_cpus
+        threads = os.environ.get(THREADS) or str(max(int(cores / plan.processes), 1))
+        return Assignment(
+            name=plan.names[index],
+            sites=sites,
+            command=[str(plan.script), *plan.arguments],
+            directory=os.getcwd(),
+            processes=plan.processes,
+            max_restarts=plan.max_restarts,
+            options={**plan.options, **({"metrics": ""} if index else {})},  # one port
+            variables={THREADS: threads},
+            has_lost_model=self.records.step > 0,
+        )
+
+    def _watch_start(self) -> None:
+        now_s = time.monotonic()
+        if self._plan.is_local and self.records.step < GROWING_STEPS and now_s > self._memory_due_s:
+            self._memory_due_s = now_s + MEMORY_S
+            check_memory_left(self._plan)
+        if now_s > self._hint_due_s and not self._has_started and max(self.phases) is Phase.STARTED:
+            self._hint_due_s = math.inf
+            self._display.show_line(
+                f"offbeat: {self._plan.script} has not created a DistributedOptimizer yet. If it "
+                f"has none, each machine trains alone. {WRAP}"
+            )
+
+    # -- News ------------------------------------------------------------------------------------
+
+    def _read_news(self, index: int, news: News) -> None:
+        self._display.add_output(index, news)
+        for line in news.journal:
+            try:
+                entry = journal.decode_entry(line)
+            except ValueError as error:
+                log.warning("a record of %s was cut off: %s", self._plan.names[index], error)
+            else:
+                self._read_entry(index, entry, entry.time_s + news.offset_s)
+        if news.exit_code is not None:
+            self._note_exit(index, news.exit_code)
+
+    def _read_entry(self, index: int, entry: journal.AnyEntry, time_s: float) -> None:
+        self.phases[index] = max(self.phases[index], PHASE_AFTER.get(type(entry), Phase.STARTED))
+        if isinstance(entry, journal.Died):
+            self.phases[index], time_s = Phase.STARTED, self.read_time_s()
+            if entry.is_error:
+                self._display.show_last_output(index)
+        elif isinstance(entry, journal.Opened) and not self._has_started:
+            free = [site.free_bytes for site in self._list_sites_beside(index)]
+            check_fleet_fits(self._plan, len(free), max(free), entry.host_bytes)
+        self.records.add(index, entry, time_s)
+
+    def _note_loss(self, index: int, why: str) -> None:
+        self.phases[index], now_s = Phase.UNPLACED, self.read_time_s()
+        self.records.add(index, journal.Died(now_s, why), now_s)
+        name = self._plan.names[index]
+        self._display.show_line(
+            f"offbeat: {name} is lost ({why}), and restarts where Ray has room."
+        )
+
+    def _note_exit(self, index: int, code: int) -> None:
+        phase, self.phases[index] = self.phases[index], Phase.EXITED
+        if self._code or (not code and self._has_started):
+            return
+        script, name = self._plan.script, self._plan.names[index]
+        if code:
+            path = self._plan.out / LOGS / f"{name}.log"
+            self._failure = f"{name} has ended with {describe_exit(code)}. Its output is in {path}."
+        elif phase is Phase.STARTED:
+            self._failure = (
+                f"--script: {script} has ended on {name} without creating a DistributedOptimizer, "
+                f"so the machines have not trained together. {WRAP}"
+            )
+        else:
+            self._failure = (
+                f"--script: {script} has ended on {name} without a step of its "
+                'DistributedOptimizer. Train in "for batch in optimizer.batches(loader)".'
+            )
+        self._display.show_last_output(index)
+        self._stop(max(code, 1) if code else ConfigError.exit_code, STOP_AFTER_ERROR_S)
+
+    # -- The end ---------------------------------------------------------------------------------
+
+    def _interrupt(self) -> None:
+        self._is_interrupted = True
+
+    def _stop(self, code: int, grace_s: float) -> None:
+        if not self._code:
+            self._code, self._kill_s = code, time.monotonic() + grace_s
+            for index in range(len(self.phases)):
+                self.machines.call(index, MachineAgent.terminate)
+
+    def _is_over(self) -> bool:
+        """A machine that is still on its way back when the others end has nobody to join."""
+        if Phase.JOINED in self.phases:
+            return time.monotonic() > self._kill_s
+        return bool(self._code) or Phase.EXITED in self.phases
+
+    def _conclude(self) -> None:
+        out, show = self._plan.out, self._display.show_line
+        self._display.clear_progress()
+        reason = {0: FINISHED, INTERRUPTED: "interrupted"}.get(self._code, "failed")
+        if (summary := self.records.finish(reason)) is not None:
+            print(describe_summary(summary, self.records.compute_means()), flush=True)
+            show(f"offbeat: to see the run, use: offbeat report {shlex.quote(str(out))}")
+        elif not self._code:
+            show("offbeat: the script has taken no step, so there are no records.")
+        if not self._plan.is_local and (out / FILES).exists():
+            show(f"offbeat: the files that the scripts have written are in {out / FILES}.")
+        if not self._code and (absent := self._name_machines_before(Phase.EXITED)):
+            show(f"offbeat: the run has ended without {absent}, where the script has not finished.")
+        if self._failure:
+            show(f"offbeat: {self._failure}")
+
+    # -- For people ------------------------------------------------------------------------------
+
+    def _announce(self) -> None:
+        plan, folder = self._plan, self._plan.script.resolve().parent
+        kind = "plain processes" if plan.engine is None else "Ray actors"
+        self._display.show_line(
+            f"offbeat: starting a fleet of {len(plan.names)} as {kind}. The output of "
+            f"{plan.names[0]} follows, and {plan.out / LOGS} has that of all."
+        )
+        if not plan.is_local and folder != Path.cwd():
+            text = (
+                f"offbeat: each machine runs in a copy of {folder}, so relative paths start there."
+            )
+            self._display.show_line(text)
+
+    def _name_machines_before(self, phase: Phase) -> str:
+        pairs = zip(self._plan.names, self.phases, strict=True)
+        return ", ".join(name for name, own in pairs if own < phase)
+
+    def _describe_progress(self) -> str:
+        if self._code:
+            return "stopping the scripts; Ctrl-C kills them"
+        if not self._has_started:
+            phase = Phase.PLACED if Phase.UNPLACED in self.phases else Phase.READY
+            return f"waiting for {self._name_machines_before(phase)} to start"
+        records, absent = self.records, self._name_machines_before(Phase.JOINED)
+        text = describe_step(records.step, records.time_s, records.compute_means())
+        return f"{text}; without {absent}" if absent and records.step else text

@@ -1,0 +1,34 @@
+"""Refuses a fleet that does not fit into memory, before the system kills some process for it."""
+
+from offbeat.core import system
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.cluster.plan import FleetPlan
+
+# Lower bounds of the memory that processes do not share, so that nothing that fits is refused.
+SCRIPT_BYTES = 150 * 10**6  # with torch imported
+SUPERVISOR_BYTES = 20 * 10**6
+ACTOR_BYTES = 50 * 10**6
+RESERVE_BYTES = 200 * 10**6
+
+
+def check_fleet_fits(plan: FleetPlan, machines: int, free_bytes: int, model_bytes: int = 0) -> None:
+    """Raise ConfigError unless so many machines fit on a host. Each trains in ``model_bytes``."""
+    each = plan.processes * SCRIPT_BYTES + SUPERVISOR_BYTES + model_bytes
+    if plan.engine is not None and not model_bytes:  # later, the actors have their memory
+        each += ACTOR_BYTES
+    if machines * each > free_bytes:
+        raise ConfigError(
+            f"--fleet: {machines} machines on one host need at least {machines * each / 1e9:,.1f} "
+            f"GB of memory, but {free_bytes / 1e9:,.1f} GB are free, which holds at most "
+            f"{free_bytes // each}. Use fewer machines, or a larger host."
+        )
+
+
+def check_memory_left(plan: FleetPlan) -> None:
+    """Raise ConfigError if this host is nearly full, since no estimate knows a script's data."""
+    if (free_bytes := system.find_free_memory()) < RESERVE_BYTES:
+        raise ConfigError(
+            f"--fleet: {len(plan.names)} machines do not fit into memory: only "
+            f"{free_bytes / 1e6:.0f} MB were left while they started. Use fewer machines, or a "
+            "smaller model, batch or data set."
+        )

@@ -1,0 +1,93 @@
+"""What ``offbeat launch --fleet`` was asked to run."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from offbeat.core.errors import ConfigError
+from offbeat.core.limits import check_limit
+from offbeat.core.registry import Unset
+from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS
+from offbeat.runtime.experiment.engines import ENGINES, Ray
+from offbeat.runtime.join.machine_settings import check_machines
+from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
+from offbeat.workers.fleet.fleet_file import expand_file
+
+FILES = "files"  # in the run folder: what scripts on other hosts have written
+UNUSED_RAY_OPTIONS = {
+    "workers_per_actor": "Each machine is one actor; --nproc-per-node gives it more processes.",
+    "device": "The script chooses its device; reserve GPUs with num_gpus.",
+    "transport": "The machines always communicate over ZeroMQ.",
+    "job_timeout_s": "Use --hang-timeout-s.",
+}
+
+
+@dataclass
+class FleetPlan:
+    """The options of the command.
+
+    Attributes:
+        fleet: Its workers are the machines.
+        fleet_text: That fleet as the user wrote it.
+        engine: The options of Ray; None for plain processes.
+        script: The training script.
+        arguments: The script's.
+        out: The run folder.
+        processes: Those of each machine.
+        max_restarts: None if an error of the script ends the run.
+        options: Fields of every machine's ``LaunchSettings``.
+    """
+
+    fleet: Fleet
+    fleet_text: str
+    engine: Ray | None
+    script: Path
+    arguments: Sequence[str]
+    out: Path
+    processes: int = 1
+    max_restarts: int | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
+        check_machines(self.fleet.workers, self.options.get("min_replicas", 1), has_mailbox=False)
+        self.names = [f"w{index}" for index in range(self.fleet.workers)]
+
+    @property
+    def is_local(self) -> bool:
+        """Whether all machines are on the driver's host, and see its files."""
+        return self.engine is None or self.engine.address == "local"
+
+
+def parse_fleet(text: str) -> Fleet:
+    """Return the fleet in a text or a file, or raise ConfigError if it cannot be emulated."""
+    fleet = Fleet.parse(text)
+    given = ["speeds"] if text.startswith(TRACE_PREFIX) else expand_file(Fleet.parse_options(text))
+    if refused := [key for key in given if key != "workers"]:
+        raise ConfigError(
+            f"--fleet: {', '.join(refused)} cannot be emulated for a script. Give only the number "
+            f"of machines, as in --fleet {fleet.workers}."
+        )
+    return fleet
+
+
+def parse_engine(text: str | None) -> Ray | None:
+    """Return the options of ``--engine``, or raise ConfigError for one that would be ignored."""
+    if text is None:
+        return None
+    engine = ENGINES.parse(text)
+    if not isinstance(engine, Ray):
+        raise ConfigError(
+            f'--engine: "{text}" cannot start the machines of a script. Use ray, or leave --engine '
+            "out for plain processes."
+        )
+    for key, advice in UNUSED_RAY_OPTIONS.items():
+        value = getattr(engine, key)
+        if not isinstance(value, Unset) if key == "device" else value != getattr(Ray, key):
+            raise ConfigError(f"--engine: {key} does not apply to a script. {advice}")
+    if engine.num_gpus > 1 and engine.num_gpus % 1:
+        raise ConfigError(
+            f"--engine: num_gpus={engine.num_gpus:g} must be a whole number, or less than 1."
+        )
+    return engine

@@ -1,0 +1,195 @@
+"""Merges the machines' journals into the records of one run."""
+
+import heapq
+import itertools
+import json
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from offbeat.runtime.cluster.folder import FleetFolder
+from offbeat.runtime.cluster.lanes import Lane
+from offbeat.runtime.distributed.reporting import journal
+from offbeat.runtime.run import loop_folder
+from offbeat.runtime.run.loop_folder import TRAINING, Activity, Event, Machine
+
+SORTING_S = 0.5  # for which an entry waits for earlier ones of other machines
+PUBLISH_S = 2.0  # between two versions of machines.json
+MAX_OPEN_ROUNDS = 4096
+FINISHED = "finished"
+LEFT = "left"
+
+
+@dataclass
+class MachineRecord:
+    """One machine, over all its restarts."""
+
+    name: str
+    totals: Machine = field(default_factory=Machine)
+    lane: Lane = field(default_factory=Lane)
+    statuses: dict[int, journal.Counted] = field(default_factory=dict)  # by process
+    has_begun: bool = False
+    step: int = 0
+
+    @property
+    def activity(self) -> Activity:
+        """What it does while its journal is silent."""
+        return "away" if self.totals.state == LEFT else "computing"
+
+
+class FleetRecords:
+    """Writes the metrics, events and timeline of the machines with these ``names``.
+
+    Attributes:
+        began_s: When the first machine fetched its first batch, on the driver's clock; else inf.
+        step: The latest of the run.
+        time_s: From ``began_s`` to the end of that step.
+    """
+
+    def __init__(self, folder: FleetFolder, names: Sequence[str]) -> None:
+        self._folder = folder
+        self._machines = [MachineRecord(name) for name in names]
+        self.began_s = math.inf
+        self.step, self.time_s = 0, 0.0
+        self._unsorted: list[tuple[float, int, float, int, journal.AnyEntry]] = []  # a heap
+        self._numbers = itertools.count()
+        self._entered_s: dict[str, float] = {}  # when each round got its last member
+        self._settings = ""
+        self._row_s = self._published_s = -math.inf
+        folder.append(loop_folder.EVENTS, "")
+
+    def add(self, index: int, entry: journal.AnyEntry, time_s: float) -> None:
+        """Take an entry of a machine, whose time is ``time_s`` on the driver's clock."""
+        if isinstance(entry, journal.Began) and not self.step:
+            self.began_s = min(self.began_s, time_s)
+        due_s = time.monotonic() + SORTING_S
+        heapq.heappush(self._unsorted, (time_s, next(self._numbers), due_s, index, entry))
+
+    def write_due(self, is_last: bool = False) -> None:
+        """Record the entries that no other can precede any more."""
+        now_s = time.monotonic()
+        while self._unsorted and (is_last or self._unsorted[0][2] <= now_s):
+            time_s, _, _, index, entry = heapq.heappop(self._unsorted)
+            self._read_entry(index, entry, max(time_s - self.began_s, 0.0))
+        if self.step and now_s > self._published_s + PUBLISH_S:
+            self._published_s = now_s
+            self._write_machines()
+        self._folder.flush()
+
+    def _read_entry(self, index: int, entry: journal.AnyEntry, time_s: float) -> None:
+        machine = self._machines[index]
+        match entry:
+            case journal.Opened():
+                self._settings = entry.settings
+                machine.statuses, machine.has_begun = {}, False
+            case journal.Began():
+                machine.has_begun = True
+            case journal.Joined() if not machine.totals.is_training:
+                self._change_state(machine, TRAINING, "", time_s)
+            case journal.Died() if machine.totals.is_training:
+                self._change_state(machine, LEFT, entry.why, time_s)
+            case journal.Blocked() if machine.totals.state != LEFT:
+                machine.lane.add_wait(time_s - (entry.time_s - entry.since_s), time_s)
+            case journal.RoundEntered():
+                self._entered_s[entry.key] = max(time_s, self._entered_s.get(entry.key, 0.0))
+                if len(self._entered_s) > MAX_OPEN_ROUNDS:
+                    del self._entered_s[next(iter(self._entered_s))]
+            case journal.MeanArrived():
+                machine.lane.add_transfer(self._entered_s.get(entry.key, time_s), time_s)
+            case journal.Counted():
+                if not entry.rank:
+                    self._count_progress(index, entry, time_s)
+                machine.statuses[entry.rank] = entry
+
+    def _change_state(self, machine: MachineRecord, state: str, why: str, time_s: float) -> None:
+        self._write_row_if_due()  # with the machines that have taken that step
+        machine.lane.extend(machine.activity, time_s)
+        machine.totals.state = state
+        event = Event(time_s, self.step, machine.name, LEFT if state == LEFT else "joined", why)
+        self._folder.append_row(loop_folder.EVENTS, msgspec.structs.asdict(event))
+
+    def _count_progress(self, index: int, status: journal.Counted, time_s: float) -> None:
+        machine = self._machines[index]
+        has_stepped = machine.has_begun and status.step > machine.step
+        machine.step = status.step
+        if has_stepped:
+            present = (one.step for one in self._machines if one.totals.is_training)
+            step = max(present, default=status.step)
+            if not self.step:
+                self._folder.write_settings(self._settings)
+            elif step != self.step:
+                self._write_row_if_due()  # only now have all machines reported that step
+            self.step, self.time_s = step, max(self.time_s, time_s)
+            self._write_intervals(index, machine.activity, time_s)
+        before = machine.statuses[0].counters if 0 in machine.statuses else {}
+        for key, count in status.counters.items() if machine.has_begun else ():
+            growth = max(count - before.get(key, 0), 0)
+            setattr(machine.totals, key, getattr(machine.totals, key) + growth)
+
+    def _write_intervals(self, index: int, last: Activity, until_s: float) -> None:
+        lane, totals = self._machines[index].lane, self._machines[index].totals
+        lane.extend(last, until_s)
+        for activity, from_s, to_s in lane.take_intervals(self.time_s):
+            row = index, activity, round(from_s, 6), round(to_s, 6)
+            self._folder.append_row(loop_folder.TIMELINE, row)
+        totals.times_s = lane.totals_s
+        totals.seconds_waited = lane.totals_s["communicating"] + lane.totals_s["waiting"]
+
+    def compute_means(self) -> dict[str, float]:
+        """Return the recent mean of each recorded name, as ``optimizer.stats`` does."""
+        sums: dict[str, tuple[float, int]] = {}
+        present = [one for one in self._machines if one.totals.state != LEFT] or self._machines
+        for status in (status for one in present for status in one.statuses.values()):
+            for name, (total, count) in status.recent.items():
+                key = f"recorded_{name}" if name in {*loop_folder.RESERVED, "workers"} else name
+                old_total, old_count = sums.get(key, (0.0, 0))
+                sums[key] = old_total + total, old_count + count
+        return {name: total / count for name, (total, count) in sorted(sums.items()) if count}
+
+    def _write_row_if_due(self) -> None:
+        spacing_s = min(loop_folder.ROW_SPACING * self.time_s, loop_folder.MAX_ROW_SPACING_S)
+        if self.step and self.time_s > self._row_s + spacing_s:
+            self._write_row()
+
+    def _write_row(self) -> dict[str, float]:
+        totals = [machine.totals for machine in self._machines]
+        row = {
+            "time_s": self.time_s,
+            "step": self.step,
+            **self.compute_means(),
+            "gradients": sum(one.steps for one in totals),
+            "bytes": sum(one.bytes for one in totals),
+            "seconds_waited": sum(one.seconds_waited for one in totals),
+            "alive": sum(one.is_training for one in totals),
+        }
+        self._row_s = self.time_s
+        self._folder.append_row("metrics.jsonl", row)
+        return row
+
+    def _write_machines(self) -> None:
+        machines = {machine.name: machine.totals for machine in self._machines}
+        self._folder.replace(loop_folder.MACHINES, msgspec.json.encode(machines))
+
+    def finish(self, reason: str, extra: Mapping[str, object] = {}) -> dict[str, Any] | None:
+        """Write summary.json, with ``extra`` keys, and return it; None if no step has ended."""
+        self.write_due(is_last=True)
+        if not self.step:
+            return None
+        for index, machine in enumerate(self._machines):
+            is_done = reason == FINISHED and machine.totals.is_training
+            self._write_intervals(index, "waiting" if is_done else machine.activity, self.time_s)
+        row, workers = self._write_row(), []
+        for machine in self._machines:
+            if machine.totals.is_training:
+                machine.totals.state = FINISHED if reason == FINISHED else "stopped"
+            times_s = {f"{key}_s": seconds for key, seconds in machine.lane.totals_s.items()}
+            workers.append({"name": machine.name, "batches": machine.totals.batches, **times_s})
+        self._write_machines()
+        self._folder.flush()
+        summary = {"reason": reason, **row, **extra, "workers": workers}
+        self._folder.replace("summary.json", (json.dumps(summary, indent=1) + "\n").encode())
+        return summary

@@ -1,0 +1,79 @@
+"""The files that a machine on another host needs: the script's folder, and its keys."""
+
+import os
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.network.transport import keys
+
+MAX_SHIPPED_BYTES = 500 * 10**6
+SECRET = ".key_secret"
+CACHE = "__pycache__"
+# A folder with one of these is a virtual environment or a run folder.
+MARKERS = ("pyvenv.cfg", "conda-meta", "driver.lock", "script.lock", "server.lock")
+
+Files = Mapping[str, tuple[bytes, int]]  # the contents and the mode, by relative path
+
+
+def pack_script_folder(script: Path) -> Files:
+    """Return the files beside and below a script, or raise ConfigError if they are too large."""
+    folder, sizes, total = script.parent, {script: 0}, 0
+    try:
+        for path in _walk_folder(folder):
+            sizes[path] = path.stat().st_size
+            if (total := total + sizes[path]) > MAX_SHIPPED_BYTES:
+                raise ConfigError(
+                    f"--script: its folder {folder} is copied to each machine, but has more than "
+                    f"{MAX_SHIPPED_BYTES / 1e6:g} MB, such as {max(sizes, key=sizes.__getitem__)}. "
+                    "Give the code a folder of its own, and read the data from a path that every "
+                    "node has."
+                )
+        return _read_files(folder, list(sizes))
+    except OSError as error:
+        raise ConfigError(
+            f"--script: its folder is copied to each machine, but {error.filename} cannot be read "
+            f"({error.strerror}). Give the code a folder of its own."
+        ) from None
+
+
+def _walk_folder(folder: Path) -> Iterator[Path]:
+    for path in sorted(folder.iterdir()):
+        if path.name.startswith(".") or path.name == CACHE or path.suffix == SECRET:
+            continue
+        if path.is_file():
+            yield path
+        elif path.is_dir() and not any((path / name).exists() for name in MARKERS):
+            is_cycle = any(path.samefile(parent) for parent in path.parents)
+            yield from () if is_cycle else _walk_folder(path)
+
+
+def make_keys(names: Sequence[str]) -> list[Files]:
+    """Return a folder of new keys for each machine, with its own secret and all public keys."""
+    with tempfile.TemporaryDirectory(prefix="offbeat-") as temporary:
+        folder, public = Path(temporary), []
+        for name in names:
+            keys.new(folder, name)
+            public.append(keys.authorize(folder, name, keys.show(folder, name)))
+        return [_read_files(folder, [folder / f"{name}{SECRET}", *public]) for name in names]
+
+
+def _read_files(folder: Path, paths: Sequence[Path]) -> Files:
+    return {str(one.relative_to(folder)): (one.read_bytes(), one.stat().st_mode) for one in paths}
+
+
+def unpack_files(files: Files, folder: Path) -> None:
+    """Write files into a folder."""
+    for name, (data, mode) in files.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+        path.chmod(mode)
+
+
+def read_dates(folder: Path) -> dict[str, int]:
+    """Return when each file below a folder was last written, by relative path."""
+    paths = (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
+    files = (path for path in paths if path.parent.name != CACHE and path.is_file())
+    return {str(path.relative_to(folder)): path.stat().st_mtime_ns for path in files}

@@ -1,0 +1,67 @@
+"""The process that supervises the script of one machine of a fleet.
+
+    python -m offbeat.runtime.cluster.supervised MAX_RESTARTS SCRIPT ARGUMENT...
+
+It leads a process group, which is killed when its standard input is closed.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from offbeat.core import system
+from offbeat.core.errors import ComputeError
+from offbeat.runtime.distributed.peers.attempts import CURRENT_BATCH
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
+from offbeat.runtime.distributed.reporting.journal import Died, journal
+from offbeat.runtime.join.supervisor import MAX_RESTARTS, Supervisor, describe_exit
+
+KILLED = "killed"  # the file exists if the driver has killed the script
+# It is nobody's child, so it also works if Ray kills an actor together with its children.
+GUARD = 'exec 3<&0; (read -r _ <&3; kill -s KILL -- "-$1"; rm -rf "$2") >/dev/null 2>&1 &'
+
+
+class FleetSupervisor(Supervisor):
+    """Without ``max_restarts``, it restarts only a script that was killed or has hung."""
+
+    def __init__(
+        self, arguments: Sequence[str], launch: LaunchSettings, max_restarts: int | None
+    ) -> None:
+        super().__init__(arguments, launch, MAX_RESTARTS if max_restarts is None else max_restarts)
+        self._restarts_errors = max_restarts is not None
+        self._kills = self._last_code = 0
+
+    def _is_final(self, code: int) -> bool:
+        is_own_error = code not in (system.KILLED_CODE, ComputeError.exit_code)
+        return super()._is_final(code) or (is_own_error and not self._restarts_errors)
+
+    def _run_once(self, restarts: int) -> int:
+        scratch = Path(self._launch.scratch)
+        if restarts:
+            journal.note(Died, f"its script has ended with {describe_exit(self._last_code)}", True)
+        while True:
+            self._last_code = super()._run_once(restarts + self._kills)
+            if self._is_stopping or not self._last_code or not (scratch / KILLED).exists():
+                return self._last_code
+            for path in [scratch / KILLED, *scratch.rglob(CURRENT_BATCH)]:  # no batch is to blame
+                path.unlink()
+            self._kills += 1
+            journal.note(Died, "the driver has killed its script")
+
+
+def main() -> None:
+    """Supervise the script in ``sys.argv``. MAX_RESTARTS may be empty."""
+    launch = read_launch_settings()
+    assert launch is not None
+    guard = ["/bin/sh", "-c", GUARD, "offbeat-guard", str(os.getpid()), launch.scratch]
+    subprocess.run(guard, check=True, process_group=0)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    journal.open(Path(launch.scratch))
+    code = FleetSupervisor(sys.argv[2:], launch, int(sys.argv[1]) if sys.argv[1] else None).run()
+    sys.exit(f"the script has ended with {describe_exit(code)}" if code < 0 else code)
+
+
+if __name__ == "__main__":
+    main()

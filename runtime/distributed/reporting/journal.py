@@ -1,0 +1,143 @@
+"""What a script tells the driver of ``offbeat launch --fleet``, by a file on its own machine.
+
+Each entry is written at once, so that it outlasts a kill. The driver imports this without torch.
+"""
+
+import json
+import logging
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+if TYPE_CHECKING:
+    from offbeat.runtime.distributed.comm.status import RankStatus
+
+log = logging.getLogger("offbeat")
+
+JOURNAL = "journal.jsonl"
+START = "start"  # the file exists once all machines are ready
+START_POLL_S = 0.02
+
+
+class JournalEntry(msgspec.Struct, tag=True, array_like=True):
+    """Something that has happened at ``time_s`` on the machine's clock."""
+
+    time_s: float
+
+
+class Opened(JournalEntry):
+    """The script has created a ``DistributedOptimizer``, whose counters begin at 0."""
+
+    settings: str  # as in experiment.toml
+    host_bytes: int  # a lower bound of the host memory that training its model takes
+
+
+class Ready(JournalEntry):
+    """It waits for the start."""
+
+
+class Joined(JournalEntry):
+    """It has the run's model."""
+
+
+class Began(JournalEntry):
+    """It fetches its first batch."""
+
+
+class Blocked(JournalEntry):
+    """It has been waiting for the rounds."""
+
+    since_s: float
+
+
+class RoundEntered(JournalEntry):
+    """The machine no longer holds up the round with this key."""
+
+    key: str
+
+
+class MeanArrived(JournalEntry):
+    """The round with this key has brought it values."""
+
+    key: str
+
+
+class Counted(JournalEntry):
+    """The status of one of the machine's processes."""
+
+    rank: int
+    step: int
+    counters: Mapping[str, int]
+    recent: Mapping[str, tuple[float, int]]  # the sum and the count of each recorded name
+
+
+class Died(JournalEntry):
+    """The script has ended before its run. The driver sets the time."""
+
+    why: str
+    is_error: bool = False
+
+
+AnyEntry = Opened | Ready | Joined | Began | Blocked | RoundEntered | MeanArrived | Counted | Died
+
+
+def decode_entry(line: bytes) -> AnyEntry:
+    """Return the entry in a line, or raise ValueError. Unlike msgspec, ``json`` keeps a NaN."""
+    entry: AnyEntry = msgspec.convert(json.loads(line), AnyEntry)
+    return entry
+
+
+class Journal:
+    """Does nothing until it is opened. Any thread may call it."""
+
+    def __init__(self) -> None:
+        self._folder: Path | None = None
+        self._rank = 0
+        self._has_begun = self._has_warned = False
+
+    def open(self, folder: Path, rank: int = 0) -> None:
+        """Write to ``folder`` from now on, as the process with this ``rank`` in its machine."""
+        self._folder, self._rank, self._has_begun = folder, rank, False
+
+    def note(self, kind: type[JournalEntry], *fields: object) -> None:
+        """Add an entry with the current time. The first process speaks for its machine."""
+        if self._folder is None or (self._rank and kind is not Counted):
+            return
+        line = json.dumps(msgspec.to_builtins(kind(time.monotonic(), *fields)))
+        try:
+            with (self._folder / JOURNAL).open("ab", buffering=0) as file:
+                file.write(f"\n{line}\n".encode())  # a kill may have cut the line before it
+        except OSError as error:
+            if not self._has_warned:
+                text = "%s: cannot be written (%s). Training continues, but its records have gaps."
+                log.warning(text, self._folder / JOURNAL, error.strerror)
+            self._has_warned = True
+
+    def note_batch(self) -> None:
+        """Note that the script is about to fetch a batch."""
+        if not self._has_begun:
+            self._has_begun = True
+            self.note(Began)
+
+    def note_status(self, status: "RankStatus") -> None:
+        """Note how far this process is."""
+        if self._folder is not None:
+            counters = {
+                "steps": status.steps,
+                "batches": status.batches,
+                "bytes": status.bytes_sent,
+            }
+            recent = {name: row[:2] for name, row in status.records.items()}
+            self.note(Counted, self._rank, status.run_step, counters, recent)
+
+    def wait_for_start(self) -> None:
+        """Wait until the scripts of all machines have come here. The driver says who is missing."""
+        self.note(Ready)
+        while self._folder is not None and not (self._folder / START).exists():
+            time.sleep(START_POLL_S)
+
+
+journal = Journal()
