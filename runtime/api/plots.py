@@ -21,6 +21,7 @@ from offbeat.runtime.api.figure_style import (
     use_log_scale,
 )
 from offbeat.runtime.api.trace_summary import (
+    AWAY,
     COMMUNICATE,
     COMPUTE,
     QUEUE,
@@ -52,6 +53,7 @@ TIMELINE_BARS = (
     ("computing", COMPUTE, 0, -0.4, 0.8),
     ("communicating", COMMUNICATE, 4, -0.175, 0.35),
     ("job queued", QUEUE, 3, 0.15, 0.25),
+    ("away", AWAY, 1, -0.1, 0.2),
 )
 LOG_AXIS_RATIO = 5.0  # the x axis is logarithmic if run lengths differ by more than this
 
@@ -172,6 +174,8 @@ def draw_timeline(axes: "Axes", timeline: Timeline, until_s: float) -> None:
     for kind, worker, start_s, end_s, is_odd in timeline["spans"]:
         bars[kind, worker, is_odd].append((start_s, end_s - start_s))
     for label, drawn_kind, colour, offset, height in TIMELINE_BARS:
+        if drawn_kind == (QUEUE if timeline.get("is_script") else AWAY):
+            continue
         axes.plot([], [], color=COLOURS[colour], lw=5, label=label)
         for (kind, worker, is_odd), spans in bars.items():
             if kind == drawn_kind:

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.run.records import TRACE_COLUMNS, get_column
 
-COMPUTE, COMMUNICATE, QUEUE = range(3)
+COMPUTE, COMMUNICATE, QUEUE, AWAY = range(4)
 MAX_JOBS = 1000  # drawn one by one; a longer run shows its first jobs, and a summary of all
 MAX_WORKERS = 64  # drawn
 JOBS_PER_LANE = 30  # the first jobs of a longer run: this many per worker,
@@ -31,6 +31,7 @@ class Timeline(TypedDict):
     # Shares of all workers' time: compute, communicate and wait; and the mean length of the queue.
     shares: dict[str, float]
     name: NotRequired[str]
+    is_script: NotRequired[bool]  # then it has no jobs, and the share "away" in place of a queue
 
 
 def summarize_timeline(

@@ -209,7 +209,7 @@ def collect_runs(folders: Sequence[Path]) -> RunCollection:
         collection.warnings.append(
             f"Marked as {DIVERGING}, with a loss far above its start: {names}."
         )
-    endings = (recorded.UNFINISHED, "interrupted")
+    endings = (recorded.UNFINISHED, "interrupted", "failed")
     unfinished = [run for run in single_runs if run.row["reason"] in endings]
     if unfinished:
         names = _list_names(unfinished)

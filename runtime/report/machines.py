@@ -8,7 +8,7 @@ import numpy as np
 
 from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.report.recorded import read_evaluations
-from offbeat.runtime.run.loop_folder import Event, read_events, read_machines
+from offbeat.runtime.run.loop_folder import ACTIVITIES, Event, read_events, read_machines
 from offbeat.runtime.studies.table import Row
 
 MAX_MARKS = 20  # in one picture; the table of events has the others
@@ -78,6 +78,10 @@ def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
         machines["columns"].append(("share of batches %", 1))
         for row, one in zip(machines["rows"], by_name.values(), strict=True):
             row.append(round(100 * one.batches / batches, 1))
+    if any(one.times_s for one in by_name.values()):
+        machines["columns"][3:4] = [(f"{activity} s", 1) for activity in ACTIVITIES]
+        for row, one in zip(machines["rows"], by_name.values(), strict=True):
+            row[3:4] = [round((one.times_s or {}).get(activity, 0.0), 2) for activity in ACTIVITIES]
     events = read_events(folder)
     part = f" (the last {max_events:,} of {len(events):,})" if len(events) > max_events else ""
     changes = MachineTable(

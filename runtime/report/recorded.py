@@ -18,7 +18,7 @@ from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER
-from offbeat.runtime.run.loop_folder import MACHINES, is_loop_folder, refuse_loop_folder
+from offbeat.runtime.run.loop_folder import MACHINES, TIMELINE, is_loop_folder, refuse_loop_folder
 from offbeat.runtime.run.model_files import TASK_SUMMARY
 from offbeat.runtime.studies.cell import describe_topology
 from offbeat.runtime.studies.lines import Line, Table
@@ -81,6 +81,12 @@ class RecordedRun:
     def trace_path(self) -> Path | None:
         """The path of its trace, or None if it has none."""
         path = None if self.folder is None else self.folder / "trace.jsonl"
+        return path if path is not None and path.exists() else None
+
+    @property
+    def timeline_path(self) -> Path | None:
+        """The path of the timeline that ``offbeat launch --fleet`` writes, if it has one."""
+        path = None if self.folder is None else self.folder / TIMELINE
         return path if path is not None and path.exists() else None
 
 
@@ -263,7 +269,13 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
             run.axes[key] = text
     for run in runs:
         run.axes["clock"] = "real" if run.has_real_clock else "simulated"
-    for key in ("topology", "mode", "clock", *FACTORIES):
+        if run.is_training_loop:
+            settings = run.line["settings"]
+            if "balance" in settings:
+                run.axes["algorithm"] = f"{run.axes['algorithm']} with balance"
+            if "spec" in settings["fleet"]:
+                run.axes["fleet"] = settings["fleet"]["spec"]
+    for key in ("topology", "mode", "clock", "fleet", *FACTORIES):
         if len({run.axes.get(key, "") for run in runs}) == 1:
             for run in runs:
                 run.axes.pop(key, None)

@@ -13,6 +13,7 @@ const SPAN_STYLES = [
   { name: "computing", colour: 0, offset: 0, width: 0.8 },
   { name: "communicating", colour: 4, offset: 0, width: 0.4 },
   { name: "job queued", colour: 3, offset: 0.27, width: 0.25 },
+  { name: "away", colour: 1, offset: 0, width: 0.2 },
 ];
 
 const main = document.querySelector("main");
@@ -27,6 +28,7 @@ const state = {
   logStaleness: true,
   timeline: 0,
   timelineView: "whole",
+  scriptView: "whole",
   frame: 0,
 };
 const plotElements = {}; // by figure name; reusing them keeps the zoom of a live page
@@ -530,11 +532,13 @@ function addStaleness() {
   }));
 }
 
+const isCut = (timeline) => timeline.until_s < timeline.end_s;
+const formatPercent = (share) => `${(100 * share).toFixed(0)}%`;
+
 function addTimelines() {
-  const { timelines } = DATA;
+  const timelines = DATA.timelines.filter((timeline) => !timeline.is_script);
   if (!timelines.length) return;
   state.timeline = Math.min(state.timeline, timelines.length - 1);
-  const isCut = (timeline) => timeline.until_s < timeline.end_s;
   const runs = timelines.map(({ name }, index) => [String(index), name]);
   const controls = [makeSelect("run", runs, String(state.timeline), (index) => { state.timeline = +index; })];
   if (timelines.some(isCut)) {
@@ -549,29 +553,58 @@ function addTimelines() {
     note.textContent = showsLoad ? "The stronger the colour, the more of that interval the worker spent computing."
       : "Each bar is a job.";
     note.textContent += " Jobs that were cancelled or unfinished at the end are not drawn, but the table counts them.";
-    if (DATA.timelines_of > timelines.length) {
+    if (DATA.timelines_of > DATA.timelines.length) {
       note.textContent += ` These are the first ${timelines.length} of ${DATA.timelines_of} runs.`;
     }
-    const laneHeight = Math.max(7, Math.min(22, 320 / timeline.workers));
-    return {
-      height: 60 + laneHeight * Math.max(3, timeline.workers),
-      view: `${state.timeline} ${showsLoad}`,
-      barmode: "overlay",
-      plot_bgcolor: cssValue("--lane"),
-      xaxis: { ...makeAxis("seconds"), range: [0, showsLoad ? timeline.end_s : timeline.until_s] },
-      yaxis: {
-        ...makeAxis("worker"),
-        range: [timeline.workers - 0.5, -0.5],
-        dtick: Math.ceil(timeline.workers / 10),
-        fixedrange: true,
-      },
-      traces: showsLoad ? [makeLoadTrace(timeline)] : makeSpanTraces(timeline),
-    };
+    const end = showsLoad ? timeline.end_s : timeline.until_s;
+    return { ...describeTimeline(timeline, showsLoad, end), view: `${state.timeline} ${showsLoad}` };
   });
-  const columns = [["run", 0], ["computing", 1], ["communicating", 1], ["idle", 1], ["mean queued jobs", 1]];
-  const percent = (share) => `${(100 * share).toFixed(0)}%`;
+  addShares(section, timelines, "idle", "mean queued jobs", ({ queue }) => queue);
+}
+
+// The runs of scripts are drawn below each other, on one scale.
+function addScriptTimelines() {
+  const timelines = DATA.timelines.filter((timeline) => timeline.is_script);
+  if (!timelines.length) return;
+  const cut = timelines.filter(isCut);
+  const views = [["whole", "whole run"], ["first", "first steps"]];
+  const select = makeSelect("show", views, state.scriptView, (view) => { state.scriptView = view; });
+  let note = "Where a lane is blank, its script waits for other machines.";
+  if (cut.length) note += " The whole of a long run shows only computing: the stronger the colour, the more of it.";
+  if (DATA.timelines_of > DATA.timelines.length) note += ` Only ${DATA.timelines.length} of ${DATA.timelines_of} runs are drawn.`;
+  const section = addFigureSection("script-timelines", "Worker timelines", note, ...(cut.length ? [select] : []));
+  timelines.forEach((timeline, index) => {
+    section.append(element("b", {}, timeline.name));
+    addFigure(section, `script timeline ${index}`, `worker timelines of ${timeline.name}`, () => {
+      const isWhole = !cut.length || state.scriptView === "whole";
+      const end = isWhole ? Math.max(...timelines.map((one) => one.end_s)) : Math.min(...cut.map((one) => one.until_s));
+      return { ...describeTimeline(timeline, isWhole && isCut(timeline), end), view: state.scriptView };
+    });
+  });
+  addShares(section, timelines, "waiting", "away", ({ away }) => formatPercent(away));
+}
+
+function describeTimeline(timeline, showsLoad, end) {
+  const laneHeight = Math.max(7, Math.min(22, 320 / timeline.workers));
+  return {
+    height: 60 + laneHeight * Math.max(3, timeline.workers),
+    barmode: "overlay",
+    plot_bgcolor: cssValue("--lane"),
+    xaxis: { ...makeAxis("seconds"), range: [0, end] },
+    yaxis: {
+      ...makeAxis("worker"),
+      range: [timeline.workers - 0.5, -0.5],
+      dtick: Math.ceil(timeline.workers / 10),
+      fixedrange: true,
+    },
+    traces: showsLoad ? [makeLoadTrace(timeline)] : makeSpanTraces(timeline),
+  };
+}
+
+function addShares(section, timelines, waitHeading, lastHeading, describeLast) {
+  const columns = [["run", 0], ["computing", 1], ["communicating", 1], [waitHeading, 1], [lastHeading, 1]];
   const rows = timelines.map(({ name, shares }) => (
-    [name, percent(shares.compute), percent(shares.communicate), percent(shares.wait), shares.queue]
+    [name, ...[shares.compute, shares.communicate, shares.wait].map(formatPercent), describeLast(shares)]
   ));
   section.append(element("div", { class: "scroll" }, makeTable(columns, rows)));
 }
@@ -595,7 +628,7 @@ function makeSpanTraces(timeline) {
       },
       hovertemplate: "from %{base:.4~g} s",
     };
-  });
+  }).filter(({ name }) => name !== (timeline.is_script ? "job queued" : "away"));
 }
 
 // Returns one bar per worker and interval. Neighbouring intervals with equal load are merged.
@@ -760,6 +793,7 @@ function buildPage() {
   DATA.against.forEach(addFit);
   addGraphs();
   addTimelines();
+  addScriptTimelines();
   addStaleness();
   DATA.machines.forEach(addMachineTable);
   addSummary();

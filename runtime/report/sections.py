@@ -22,6 +22,7 @@ from offbeat.runtime.report import recorded
 from offbeat.runtime.report.collection import RunCollection
 from offbeat.runtime.report.machines import MachineMark, MachineTable
 from offbeat.runtime.report.recorded import RecordedRun
+from offbeat.runtime.report.script_timeline import summarize_script_timeline
 from offbeat.runtime.run.records import read_trace_chunks
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.fits import FitFigure
@@ -272,17 +273,23 @@ def summarize_timelines(runs: Sequence[RecordedRun]) -> list[Timeline]:
     timelines: list[Timeline] = []
     seeds_by_name = Counter(tables.label_setting(run.axes) for run in runs)
     for run in runs:
-        if len(timelines) == MAX_TIMELINES or run.folder is None or run.trace_path is None:
-            continue
-        # A study's own settings may leave the number of workers open.
-        workers = recorded.read_settings(run.folder)["fleet"]["workers"]
-        chunks = partial(read_trace_chunks, run.trace_path)
-        timeline = summarize_timeline(chunks, workers, run.is_gossip, run.row.get("busy"))
-        if timeline is not None:
+        if len(timelines) < MAX_TIMELINES and (timeline := _read_timeline(run)) is not None:
             name = tables.label_setting(run.axes)
             timeline["name"] = f"{name}, seed {run.seed}" if seeds_by_name[name] > 1 else name
             timelines.append(timeline)
     return timelines
+
+
+def _read_timeline(run: RecordedRun) -> Timeline | None:
+    if run.timeline_path is not None:
+        workers = run.line["settings"]["fleet"]["workers"]
+        return summarize_script_timeline(run.timeline_path, workers)
+    if run.folder is None or run.trace_path is None:
+        return None
+    # A study's own settings may leave the number of workers open.
+    workers = recorded.read_settings(run.folder)["fleet"]["workers"]
+    chunks = partial(read_trace_chunks, run.trace_path)
+    return summarize_timeline(chunks, workers, run.is_gossip, run.row.get("busy"))
 
 
 def describe_graphs(runs: Sequence[RecordedRun]) -> list[GraphScene]:
