@@ -131,8 +131,11 @@ class KubernetesOptions(LauncherOptions, ServerMemoryOption):
     """The options of Kubernetes. The command declares ``memory`` itself, next to ``cpus``."""
 
 
-class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption):
-    """The options of KubeRay, which cannot run a script."""
+class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption, total=False):
+    """The options of KubeRay, which runs a script only in place of an experiment file."""
+
+    script_args: Annotated[ScriptArguments, Default(ADDRESS)]
+    nproc_per_node: Annotated[Processes, Default(1)]
 
 
 def _add_recipe(command: Command) -> Command:
@@ -145,9 +148,9 @@ def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment
     settings |= {key: options[key] for key in ("memory", "server_memory") if key in options}
     settings |= {key: options[key] or () for key in ("include", "overrides")}
     if file.suffix == ".py":
-        if "script" not in options or options["script"] is not None:
+        if options.get("script") is not None:
             raise ConfigError(
-                f"{file}: kuberay and --script need an experiment file. Deploy a script with "
+                f"{file}: --script needs an experiment file. Deploy a script with "
                 f"DistributedOptimizer as in: offbeat deploy kubernetes {file} --nodes 4"
             )
         arguments = "" if options["script_args"] == ADDRESS else options["script_args"]
@@ -157,6 +160,11 @@ def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment
     if "script" in options:
         settings["script"] = parse_script(
             options["script"], options["script_args"], options["nproc_per_node"]
+        )
+    elif options["script_args"] != ADDRESS or options["nproc_per_node"] != 1:
+        raise ConfigError(
+            f"--script-args and --nproc-per-node apply to a script, but {file} is an experiment. "
+            "Leave them out, or write: offbeat deploy kuberay train.py --nodes 4"
         )
     return plan(file, run=options["name"], **settings)
 
@@ -252,7 +260,7 @@ def kuberay(
     device: Device = "cpu",
     **options: Unpack[KubeRayOptions],
 ) -> None:
-    """Write a KubeRay RayJob, for an experiment with engine = "ray"."""
+    """Write a KubeRay RayJob, for a script or for an experiment with engine = "ray"."""
     deployment = _plan(
         file, options, nodes=nodes, engine="ray", device=device, memory=memory, **IN_CONTAINERS
     )

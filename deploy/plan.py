@@ -176,11 +176,22 @@ class Deployment:
         """
         run = [hosts] if self.launch_options else [self.experiment, "--hosts", hosts]
         words = [*run, "--node", node, *self.known(keys), "--out", out]
-        words += [f"--{key.replace('_', '-')}={one}" for key, one in self.launch_options.items()]
+        words += self._list_launch_options()
         if self.script is None:
             return ["peer", *words]
         on = device or ("cuda:0" if self.cuda else "cpu")
         return self._launch(self.script, [*words, "--device", on])
+
+    def launch_fleet(self, cpus: float) -> list[str]:
+        """Return the arguments of ``offbeat`` that run the script on Ray, on ``cpus`` per node."""
+        assert self.script is not None
+        gpus = f", num_gpus={self.processes}" if self.cuda else ""
+        engine = f"ray(address=auto, num_cpus={cpus:g}{gpus})"
+        words = ["--fleet", str(len(self.participants)), "--engine", engine]
+        return self._launch(self.script, [*words, *self._list_launch_options()])
+
+    def _list_launch_options(self) -> list[str]:
+        return [f"--{key.replace('_', '-')}={one}" for key, one in self.launch_options.items()]
 
     def _launch(self, script: Script, words: list[str]) -> list[str]:
         several = ["--nproc-per-node", str(script.processes)] if script.processes > 1 else []

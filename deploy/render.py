@@ -291,6 +291,8 @@ def kuberay(
         storage: The size of the run folder's volume.
     """
     values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
+    if plan.launch_options:  # KubeRay rounds a pod's CPUs up, and a machine takes them all
+        values["command"] = plan.launch_fleet(math.ceil(float(values["cpus"])))
     document = _render("kuberay/rayjob.yaml", **values, ray=version("ray"))
     return _render_dockerfile(plan, image) | {"rayjob.yaml": document}
 

@@ -38,12 +38,13 @@ def plan_script(
     offbeat: str = "offbeat",
     memory: str = "",
     server_memory: str = "",
+    engine: str = "zmq",
     **fields: Any,
 ) -> Deployment:
     """Like ``plan``, for machines that each start ``script``. The ``fields`` are the result's."""
     if nodes is None:
         raise ConfigError("--nodes: a script does not show how many machines it needs. Pass it.")
-    if server_memory:
+    if server_memory and engine != "ray":
         raise ConfigError("--server-memory: this run has no server. Use --memory.")
     if fields.get("device", "cpu") not in DEVICES:
         raise ConfigError(f'--device must be cpu or cuda, not "{fields["device"]}"')
@@ -61,11 +62,14 @@ def plan_script(
     shipment.check_included()
     shipment.check_script_paths(shipment.code[-1])
     requirements, notes = shipment.describe_needs(is_script=True)
+    if engine == "ray":  # the head runs only the driver
+        head_mb = parse_memory_mb(server_memory, "--server-memory") if server_memory else None
+        fields["server_memory_mb"] = head_mb
     return Deployment(
         name=name,
         text=f"# The settings of this run are in {Path(script.path).name}.\n",
         peers=True,
-        engine="zmq",
+        engine=engine,
         participants=names,
         offbeat=word(offbeat, "--offbeat"),
         hosts=hosts,

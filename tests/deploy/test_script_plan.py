@@ -1,14 +1,17 @@
 """``deploy`` and ``doctor`` for a script with ``DistributedOptimizer``."""
 
+import shlex
 from pathlib import Path
 
 import deploying
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from offbeat import ConfigError
 from offbeat.deploy import doctor
 from offbeat.runtime.cli.commands import app
+from offbeat.runtime.cluster.plan import parse_engine
 from offbeat.runtime.engines.zmq.hosts import from_table, read_hosts
 
 
@@ -42,10 +45,27 @@ def test_every_machine_launches_the_script_with_the_host_file(recipe):
         assert read_hosts(out / "hosts.toml").hosts[-1].nproc_per_node == 4
 
 
+def test_a_ray_job_launches_the_script_with_one_machine_in_each_pod():
+    options = "--device", "cuda", "--nproc-per-node", "2", "--cpus", "3.5", "--set", "timeout_s=20"
+    out = deploy("kuberay", *options, "--script-args", "--lr 0.1")
+    config, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    words = shlex.split(config["data"]["entry.sh"].splitlines()[-1])[2:]
+    given = deploying.parses(words)
+    assert (given["fleet"], given["timeout_s"], given["nproc_per_node"]) == ("3", 20, 2)
+    assert words[-3:] == ["--", "--lr", "0.1"]
+    assert Path(f"{out}{given['script']}").with_name("layers.py").exists()
+    engine = parse_engine(given["engine"])
+    assert (engine.address, engine.num_cpus, engine.num_gpus) == ("auto", 4, 2)
+    (group,) = job["spec"]["rayClusterSpec"]["workerGroupSpecs"]
+    assert group["replicas"] == 3
+    assert group["template"]["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"] == 2
+    assert "ray[default]" in (out / "wheels" / "requirements.txt").read_text()
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["kuberay"], "need an experiment file"),
+        (["slurm", "--script", "train.py"], "needs an experiment file"),
         (["slurm", "--set", "lr=1"], "--script-args"),
         (["slurm", "--set", "min_replicas=4"], "number of machines is 3"),
         (["slurm", "--set", "timeout_s=1;ls"], "not a valid number"),

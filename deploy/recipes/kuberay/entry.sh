@@ -1,4 +1,11 @@
 #!/bin/sh
+{% if plan.launch_options %}
+# The Ray job's entry point. A retry starts the script again, with a new folder in runs/.
+set -eu
+
+cd /run-folder
+exec offbeat {{ command | join_words }}
+{% else %}
 # The Ray job's entry point. A retry resumes from the run folder, which outlives the cluster.
 set -eu
 
@@ -7,3 +14,4 @@ if [ -e "$run/experiment.toml" ]; then
     exec offbeat resume "$run"
 fi
 exec offbeat run {{ plan.experiment }} --out "$run"
+{% endif %}

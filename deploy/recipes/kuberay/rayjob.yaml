@@ -13,7 +13,7 @@
                 securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
                 resources:
                   requests: {cpu: "{{ cpus }}", memory: {{ size }}}
-                  limits: {cpu: "{{ cpus }}", memory: {{ size }}{{ ", nvidia.com/gpu: 1" if plan.cuda and role == "worker" }}}
+                  limits: {cpu: "{{ cpus }}", memory: {{ size }}{{ ", nvidia.com/gpu: " ~ plan.processes if plan.cuda and role == "worker" }}}
                 volumeMounts:
                   - {name: config, mountPath: /config, readOnly: true}
                   - {name: tmp, mountPath: /tmp}
