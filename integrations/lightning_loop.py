@@ -304,6 +304,9 @@ class LightningLoop:
                     # Given the index ``first``, Lightning resets the gradients.
                     place = max(index, first + 1) if number else first
                     output = optimization.run(trainer.optimizers[0], place, arguments)
+            if output and output.get("loss") is not None:  # which Lightning has divided
+                loss = output["loss"] * trainer.accumulate_grad_batches
+                trainer.optimizers[0].record(train_loss=loss)
             self._latest.append((output, batch))
         optimization.optim_progress.load_state_dict(counters)
 
