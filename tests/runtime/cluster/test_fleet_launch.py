@@ -1,0 +1,221 @@
+"""``offbeat launch --fleet`` on this host, with real processes."""
+
+import json
+import os
+import re
+import signal
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from fleets import count_starts, launch_fleet, write_script
+from typer.testing import CliRunner
+
+from offbeat import ConfigError
+from offbeat.core import system
+from offbeat.runtime.cli.commands import app
+from offbeat.runtime.cluster import shipping
+from offbeat.runtime.cluster.driver import FleetDriver, Phase
+from offbeat.runtime.cluster.folder import FleetFolder
+from offbeat.runtime.cluster.plan import FleetPlan, parse_engine, parse_fleet
+from offbeat.runtime.run.loop_folder import ACTIVITIES
+
+EXAMPLES = Path(__file__).parents[3] / "examples" / "porting"
+RAY = "--engine", "ray"
+
+
+def read_models(folder):
+    return [path.read_text() for path in folder.glob("model-*")]
+
+
+@pytest.mark.parametrize(
+    ("options", "ranks"),
+    [
+        ((), 2),
+        pytest.param(RAY, 2, marks=pytest.mark.wide),
+        pytest.param(("--nproc-per-node", 2), 4, marks=pytest.mark.wide),
+    ],
+)
+def test_the_machines_train_one_model_and_leave_one_run(tmp_path, options, ranks):
+    with launch_fleet(tmp_path, "--fleet", 2, *options, steps=30) as run:
+        run.check_end(0)
+    assert read_models(tmp_path) == read_models(tmp_path)[:1] * ranks
+    assert "hello from 0" in run.output
+    assert f"hello from {ranks - 1}" not in run.output
+    assert f"hello from {ranks - 1}" in (run.out / "logs" / "w1.log").read_text()
+    summary, rows = run.summary, run.read_rows()
+    assert [row["step"] for row in rows] == list(range(1, 31))
+    assert summary["loss"] < rows[0]["loss"] / 5
+    assert summary["rank"] == (ranks - 1) / 2
+    for worker in summary["workers"]:
+        assert worker["batches"] == 30
+        assert sum(worker[f"{key}_s"] for key in ACTIVITIES) == pytest.approx(summary["time_s"])
+    assert "communicating" in {row[1] for row in run.read_rows("timeline.jsonl")}
+
+
+@pytest.mark.wide
+def test_all_begin_together_also_if_one_starts_later_than_the_others_would_wait(tmp_path):
+    (tmp_path / "late-2").touch()
+    with launch_fleet(tmp_path, "--fleet", 3, "--timeout-s", 3, steps=10) as run:
+        run.check_end(0)
+    assert [worker["batches"] for worker in run.summary["workers"]] == [10] * 3
+
+
+@pytest.mark.parametrize("options", [(), pytest.param(RAY, marks=pytest.mark.soak)])
+def test_an_error_of_one_script_is_shown_and_ends_all(tmp_path, options):
+    with launch_fleet(tmp_path, "--fleet", 2, *options) as run:
+        run.wait_for(run.read_rows)
+        (tmp_path / "fail-1").touch()
+        run.check_end(1)
+    assert re.search(r"\[w1\] .*AssertionError: a mistake in the script", run.output)
+    assert count_starts(tmp_path) == [1, 1]
+    assert run.summary["reason"] == "failed"
+
+
+@pytest.mark.wide
+def test_an_error_is_retried_on_request(tmp_path):
+    (tmp_path / "fail-0").touch()
+    with launch_fleet(tmp_path, "--fleet", 1, "--max-restarts", 1) as run:
+        run.check_end(1)
+    assert count_starts(tmp_path) == [2]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize(
+    "options", [pytest.param((), marks=pytest.mark.wide), pytest.param(RAY, marks=pytest.mark.soak)]
+)
+def test_a_signal_leaves_no_process(tmp_path, options, number):
+    with launch_fleet(tmp_path, "--fleet", 2, *options) as run:
+        run.wait_for(run.read_rows)
+        assert "sleep" in [one.name() for one in run.list_processes()]
+        (os.killpg if number == signal.SIGINT else os.kill)(run.process.pid, number)
+        run.check_end(-number if number == signal.SIGKILL else 130)
+    assert number == signal.SIGKILL or run.summary["reason"] == "interrupted"
+
+
+def test_a_script_without_the_optimizer_is_told_so(tmp_path):
+    (tmp_path / "plain.py").write_text("import sys; print(sys.argv[1:])")
+    with launch_fleet(tmp_path, "--fleet", 1, script="plain.py", arguments=["--lr", "--"]) as run:
+        run.check_end(2)
+    assert "['--lr', '--']" in run.output
+    assert "without creating a DistributedOptimizer" in run.output
+
+
+class KillingDriver(FleetDriver):
+    """Kills the first machine twice in one batch. Once that is back, it loses the last for good."""
+
+    kills = 0
+    last_step = 0
+
+    def _tick(self):
+        super()._tick()
+        if self.records.step and not self.last_step:
+            self.last_step = 10**9
+            Path("hold-0").touch()
+        if Path("held").exists():
+            self.machines.kill_script(0)
+            self.kills += 1
+            Path("held").rename("hold-0" if self.kills < 2 else "released")
+        if self.kills == 2 and self.phases[0] is not Phase.JOINED:
+            self.last_step = self.records.step + 100
+        elif self.kills == 2 and self.records.step > self.last_step:
+            self.kills += 1
+            Path("late-2").touch()
+            self.machines.kill_script(2)
+            Path("stop").touch()
+
+
+@pytest.mark.parametrize(
+    ("engine", "method"),
+    [
+        pytest.param(None, "allreduce", marks=pytest.mark.wide),
+        pytest.param("ray", "async-allreduce", marks=pytest.mark.soak),
+    ],
+)
+def test_a_script_that_the_driver_kills_returns_without_blame(
+    tmp_path, monkeypatch, engine, method
+):
+    monkeypatch.chdir(tmp_path)
+    script, arguments, out = write_script(tmp_path), [".", method, "1000000"], tmp_path / "run"
+    plan = FleetPlan(parse_fleet("3"), "3", parse_engine(engine), script, arguments, out, 1, 0)
+    with closing(FleetFolder(plan)) as folder:
+        assert KillingDriver(plan, folder).run() == 0
+    assert count_starts(tmp_path)[:2] == [3, 1]
+    assert read_models(tmp_path) == read_models(tmp_path)[:1] * 2
+    assert "died twice" not in (out / "logs" / "w0.log").read_text()
+    workers = json.loads((out / "summary.json").read_text())["workers"]
+    assert [bool(worker["away_s"]) for worker in workers[:2]] == [True, False]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("name", "package", "steps"),
+    [("trainer", "transformers", 24), ("lightning", "lightning", 48), ("accelerate",) * 2 + (48,)],
+)
+def test_the_scripts_of_frameworks_run_unchanged(tmp_path, name, package, steps):
+    pytest.importorskip(package)
+    script = EXAMPLES / f"{name}_offbeat.py"
+    with launch_fleet(tmp_path, "--fleet", 2, script=script, arguments=["saved"]) as run:
+        run.check_end(0)
+    assert run.summary["step"] == steps
+    assert sum(worker["batches"] for worker in run.summary["workers"]) == 8 * steps
+    assert list((tmp_path / "saved").glob(f"*{steps}*"))
+    assert name == "accelerate" or run.summary["train_loss"] < run.read_rows()[0]["train_loss"]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("", "pass --fleet 4"),
+        ("--engine ray", "Add --fleet"),
+        ("hosts.toml --fleet 2", "place of a host file"),
+        ("--fleet 2 --name a", "--name cannot"),
+        ("--fleet 2 --keys keys", "--keys cannot"),
+        ("--fleet 2 --bind tcp://127.0.0.1:1", "--bind cannot"),
+        ("--fleet 2 --device cuda:0", "num_gpus=1"),
+        ("--fleet 2 --min-replicas 3", "number of machines is 2"),
+        ("--fleet 2 --engine zmq", "plain processes"),
+        ("--fleet 2 --engine ray(2)", "workers_per_actor does not"),
+        ("--fleet 2 --engine ray(device=cpu)", "device does not"),
+        ("--fleet fleet.toml", "attack"),
+        ("--fleet 100", "GB of memory"),
+        ("--fleet 2 --out old", "already holds a run"),
+    ],
+)
+def test_what_cannot_work_is_refused_before_the_start(tmp_path, monkeypatch, words, message):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(system, "find_free_memory", lambda: 8 * 10**9)
+    Path("fleet.toml").write_text('[fleet]\nworkers = 2\nattackers = [1]\nattack = "sign-flip"')
+    Path("old").mkdir()
+    Path("old/summary.json").touch()
+    command = ["launch", *words.split(), "--script", str(write_script(tmp_path))]
+    with pytest.raises(ConfigError, match=message):
+        CliRunner().invoke(app, command, catch_exceptions=False, standalone_mode=False)
+    assert not Path("runs").exists()
+
+
+@pytest.mark.wide
+def test_a_model_that_does_not_fit_is_refused_before_the_first_step(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(system, "find_free_memory", lambda: 300 * 10**6)
+    Path("large.py").write_text(
+        "import torch, offbeat\n"
+        "torch.distributed.init_process_group('gloo')\n"
+        "m = torch.nn.Linear(4000, 4000)\n"
+        "offbeat.DistributedOptimizer(m, torch.optim.SGD(m.parameters()), 'allreduce').run_step\n"
+    )
+    command = ["launch", "--fleet", "1", "--script", "large.py"]
+    with pytest.raises(ConfigError, match=r"at least 0\.4 GB"):
+        CliRunner().invoke(app, command, catch_exceptions=False, standalone_mode=False)
+
+
+def test_only_code_and_data_are_shipped(tmp_path, monkeypatch):
+    script = write_script(tmp_path)
+    for name in "data/a.csv", ".env", "venv/pyvenv.cfg", "runs/a/driver.lock", "keys/a.key_secret":
+        (script.parent / name).parent.mkdir(parents=True, exist_ok=True)
+        (script.parent / name).write_bytes(bytes(10_000))
+    (script.parent / "data" / "cycle").symlink_to(script.parent)
+    assert sorted(shipping.pack_script_folder(script)) == ["data/a.csv", "sizes.py", "train.py"]
+    monkeypatch.setattr(shipping, "MAX_SHIPPED_BYTES", 10_100)
+    with pytest.raises(ConfigError, match=r"such as .*a\.csv"):
+        shipping.pack_script_folder(script)

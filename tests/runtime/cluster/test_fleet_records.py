@@ -1,0 +1,93 @@
+"""The merged records and their report, from journals whose times are given."""
+
+import math
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from offbeat.runtime.cluster import agent
+from offbeat.runtime.cluster.folder import FleetFolder
+from offbeat.runtime.cluster.plan import FleetPlan, parse_fleet
+from offbeat.runtime.cluster.records import FleetRecords
+from offbeat.runtime.distributed.reporting import journal as entries
+from offbeat.runtime.report import report, script_timeline
+from offbeat.runtime.report.recorded import read_rows
+from offbeat.runtime.run.loop_folder import ACTIVITIES
+
+SETTINGS = """seed = 0
+clock = "real"
+task = {name = "training loop"}
+algorithm = {name = "allreduce"}
+fleet = {workers = 2}
+training_loop = {local_steps = 1}
+"""
+
+
+def record_run(out, settings=SETTINGS, fleet="2"):
+    """Steps take 5 s, of which w0 computes 1 s, w1 4 s, and the mean travels 1 s. w0 misses one."""
+
+    def start(time_s):
+        return [entries.Opened(time_s, settings, 0), entries.Joined(time_s), entries.Began(time_s)]
+
+    def take_step(step, work_s, count):
+        entered_s, end_s = 5 * step - 5 + work_s, 5 * step
+        return [
+            entries.RoundEntered(entered_s, str(step)),
+            entries.Blocked(end_s - 0.5, entered_s),
+            entries.MeanArrived(end_s, str(step)),
+            entries.Blocked(end_s, end_s - 0.5),
+            entries.Counted(end_s, 0, step, {"batches": count}, {"loss": (work_s / step, 1)}),
+        ]
+
+    fast = [*start(0), *take_step(1, 1, 1), entries.Died(5.5, ""), *start(10), *take_step(3, 1, 1)]
+    slow = [*start(0), *(entry for step in (1, 2, 3) for entry in take_step(step, 4, step))]
+    plan = FleetPlan(parse_fleet("2"), fleet, None, Path("train.py"), [], out)
+    with closing(FleetFolder(plan)) as folder:
+        records = FleetRecords(folder, plan.names)
+        for index, own in enumerate([fast, [*slow, entries.Blocked(30, 20)]]):
+            for entry in own:
+                records.add(index, entry, entry.time_s + 1000)
+        return records.finish("finished")
+
+
+def test_each_second_of_each_machine_has_one_activity(tmp_path):
+    summary = record_run(tmp_path)
+    assert summary["time_s"] == 15
+    times_s = [[worker[f"{key}_s"] for key in ACTIVITIES] for worker in summary["workers"]]
+    assert times_s == [[2.5, 2, 6, 4.5], [12, 3, 0, 0]]
+    assert [worker["batches"] for worker in summary["workers"]] == [2, 3]
+
+
+def test_the_curve_goes_on_without_the_first_machine(tmp_path):
+    record_run(tmp_path)
+    rows = read_rows(tmp_path / "metrics.jsonl")
+    assert [(row["step"], row["time_s"]) for row in rows] == [(1, 5), (2, 10), (3, 15)]
+    assert [row["loss"] for row in rows] == pytest.approx([2.5, 2, 2.5 / 3])
+
+
+def test_a_report_tells_the_runs_apart(tmp_path, monkeypatch):
+    a, b, c = (tmp_path / name for name in "abc")
+    record_run(a)
+    record_run(b, SETTINGS + 'balance = "micro-batches"')
+    record_run(c, fleet="2 1s")
+    first, second = report.collect_data([a, b])["timelines"]
+    assert (first["name"], second["name"]) == ("allreduce", "allreduce with balance")
+    assert first["shares"]["away"] == 4.5 / 30
+    assert sum(first["load"][1]) == pytest.approx(80, abs=0.1)
+    monkeypatch.setattr(script_timeline, "MAX_SPANS", 4)
+    cut = report.collect_data([a, c])["timelines"][1]
+    assert (cut["name"], cut["until_s"], cut["end_s"]) == ("allreduce · 2 1s", 5, 15)
+
+
+def test_a_journal_is_read_whole_and_stays_small(tmp_path, monkeypatch):
+    monkeypatch.setattr(agent, "MAX_JOURNAL_BYTES", 200)
+    journal, read = entries.Journal(), []
+    journal.open(tmp_path)
+    with closing(agent.JournalReader(tmp_path / entries.JOURNAL)) as reader:
+        for step in range(20):
+            journal.note(entries.Counted, 0, step, {}, {"loss": (math.nan, 1)})
+            read += map(entries.decode_entry, reader.read_lines())
+    assert [entry.step for entry in read] == list(range(20))
+    assert math.isnan(read[0].recent["loss"][0])
+    assert (tmp_path / entries.JOURNAL).stat().st_size <= 200
