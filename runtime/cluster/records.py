@@ -108,9 +108,10 @@ class FleetRecords:
     def _change_state(self, machine: MachineRecord, state: str, why: str, time_s: float) -> None:
         self._write_row_if_due()  # with the machines that have taken that step
         machine.lane.extend(machine.activity, time_s)
-        machine.totals.state = state
         event = Event(time_s, self.step, machine.name, LEFT if state == LEFT else "joined", why)
-        self._folder.append_row(loop_folder.EVENTS, msgspec.structs.asdict(event))
+        if LEFT in (state, machine.totals.state):  # all join at the start
+            self._folder.append_row(loop_folder.EVENTS, msgspec.structs.asdict(event))
+        machine.totals.state = state
 
     def _count_progress(self, index: int, status: journal.Counted, time_s: float) -> None:
         machine = self._machines[index]

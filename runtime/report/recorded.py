@@ -271,7 +271,7 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
         run.axes["clock"] = "real" if run.has_real_clock else "simulated"
         if run.is_training_loop:
             settings = run.line["settings"]
-            if "balance" in settings:
+            if settings.get("balance", "none") != "none":
                 run.axes["algorithm"] = f"{run.axes['algorithm']} with balance"
             if "spec" in settings["fleet"]:
                 run.axes["fleet"] = settings["fleet"]["spec"]

@@ -161,6 +161,10 @@ def list_measures(
     keys = [key for key in metrics.QUALITIES if key not in with_curves]
     if judge.by is not None and judge.by in columns:
         keys.append(judge.by)
+    runs = collection.runs
+    if all(run.timeline_path for run in runs) and len({run.row["step"] for run in runs}) == 1:
+        keys.insert(0, "time_s")  # of scripts that have taken the same steps
+        columns = {**columns, "time_s": {**columns["time_s"], "better": metrics.LOWER}}
     measures = [
         Measure(key=key, **columns[key])
         for key in dict.fromkeys(keys)

@@ -16,8 +16,7 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
     if not launch.has_driver:
         return
     table = describe_loop(setup.settings, len(launch.names))
-    if setup.is_balanced:
-        table["balance"] = "micro-batches"
+    table["balance"] = "micro-batches" if setup.is_balanced else "none"
     parameters = setup.parameters
     trained = sum(p.numel() * p.element_size() for p in parameters.trainable.values())
     host_bytes = 2 * trained  # an update and a mean

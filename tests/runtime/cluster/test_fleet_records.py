@@ -71,7 +71,9 @@ def test_a_report_tells_the_runs_apart(tmp_path, monkeypatch):
     record_run(a)
     record_run(b, SETTINGS + 'balance = "micro-batches"')
     record_run(c, fleet="2 1s")
-    first, second = report.collect_data([a, b])["timelines"]
+    data = report.collect_data([a, b])
+    assert (data["measures"][0]["key"], data["y"][-1]) == ("time_s", "alive")
+    first, second = data["timelines"]
     assert (first["name"], second["name"]) == ("allreduce", "allreduce with balance")
     assert first["shares"]["away"] == 4.5 / 30
     assert sum(first["load"][1]) == pytest.approx(80, abs=0.1)
