@@ -5,7 +5,7 @@ import math
 import os
 import shlex
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from enum import IntEnum, auto
 from pathlib import Path
 
@@ -97,12 +97,12 @@ class FleetDriver:
         """Return the exit code, once no process of the run is left."""
         self._announce()
         try:
-            with defer_interrupts(self._interrupt):
-                self.machines = open_machines(self._plan)
-                with closing(self.machines):
-                    while not self._is_over():
-                        self._tick()
-                        time.sleep(TICK_S)
+            # Ray's shutdown drops the handler of SIGTERM, which ``defer_interrupts`` keeps sending.
+            with ExitStack() as resources, defer_interrupts(self._interrupt):
+                self.machines = resources.enter_context(closing(open_machines(self._plan)))
+                while not self._is_over():
+                    self._tick()
+                    time.sleep(TICK_S)
         except KeyboardInterrupt:  # the second Ctrl-C
             self._code = self._code or INTERRUPTED
         except Exception:

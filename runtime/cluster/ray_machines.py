@@ -127,6 +127,8 @@ class RayMachines(Machines):
         except self._ray.exceptions.RayTaskError as error:
             name = self._plan.names[index]
             raise ComputeError(f"the actor of {name} has failed: {last_line(error)}") from None
+        except self._ray.exceptions.ActorUnavailableError:
+            return self._drop_actor(index, "its Ray actor cannot be reached")
         except self._ray.exceptions.RayError as error:
             return self._drop_actor(index, describe_death(error))
         if isinstance(answer, Site):
