@@ -19,6 +19,7 @@ from offbeat.runtime.run.records import AppendOnlyFile
 log = logging.getLogger("offbeat")
 
 LOGS = "logs"
+RAY_COPIES = "working_dir_files"  # where Ray unpacks the working directory of a job
 
 
 class FleetFolder:
@@ -42,6 +43,9 @@ class FleetFolder:
             (self.path / LOGS).mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise StorageError(f"--out: {self.path} cannot be made ({error.strerror})") from None
+        if RAY_COPIES in self.path.resolve().parts:
+            text = "--out: %s is in a Ray job's temporary folder. Pass an absolute path."
+            log.warning(text, self.path)
         self._resources = ExitStack()
         self._resources.enter_context(closing(RunLock(self.path, "driver")))
         self._files: dict[str, AppendOnlyFile] = {}

@@ -7,16 +7,18 @@ from ray.cluster_utils import Cluster
 
 from offbeat.runtime.engines.ray.loopback import loopback_only
 
+JOB = '{"runtime_env": {"env_vars": {"A": "1"}}, "metadata": {}}'  # as ray job submit sets it
 NODE = {"num_cpus": 1, "object_store_memory": 10**8}
 
 
 @pytest.fixture
-def cluster():
+def cluster(monkeypatch):
     with loopback_only():
         made = Cluster(initialize_head=True, head_node_args=NODE)
         try:
             made.add_node(**NODE)
             made.last = made.add_node(**NODE, resources={"last": 2})
+            monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", JOB)
             yield made
         finally:
             made.shutdown()

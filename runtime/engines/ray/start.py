@@ -121,7 +121,8 @@ def start(address: str = "local") -> Session:
     try:
         _check_reachable(address)
         with _keep_sigterm_handler():
-            ray.init(address, runtime_env={"py_modules": [offbeat]}, **_make_quiet_options())
+            paths = list(offbeat.__path__)  # ray job submit fails on a module object
+            ray.init(address, runtime_env={"py_modules": paths}, **_make_quiet_options())
     except Exception as error:  # Ray raises many different types
         raise ConfigError(
             f'engine = "ray": cannot join a cluster at "{address}" ({_first_line(error)}); '
