@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 import numpy as np
@@ -18,7 +19,8 @@ KINDS = {
     "away": trace_summary.AWAY,
 }
 
-Row = tuple[int, Activity, float, float]
+Seconds = Annotated[float, msgspec.Meta(ge=0)]
+Row = tuple[Annotated[int, msgspec.Meta(ge=0)], Activity, Seconds, Seconds]
 
 
 def summarize_script_timeline(path: Path, workers: int) -> Timeline | None:
