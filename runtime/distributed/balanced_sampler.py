@@ -1,6 +1,5 @@
 """``offbeat.BalancedBatchSampler``: smaller batches on the slower ranks of a training loop."""
 
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from itertools import islice
@@ -9,6 +8,7 @@ from typing import Literal, cast
 
 from torch.utils.data import Sampler
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
@@ -142,7 +142,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
         balancer = self._balancer
         count = min(self._batches_per_step, len(self._given))
         sizes = [self._given.popleft() for _ in range(count)]
-        busy_s = time.monotonic() - transport.waited_s
+        busy_s = clock.read_s() - transport.waited_s
         if sizes and self._last_busy_s is not None:
             balancer.observe(node, busy_s - self._last_busy_s, sum(sizes) // count, count)
             exchanges.set_speed(balancer.list_estimates().get(node, ()))

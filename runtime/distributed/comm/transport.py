@@ -19,7 +19,6 @@ import logging
 import secrets
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -30,6 +29,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ComputeError, is_raised_by_script
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
@@ -431,7 +431,7 @@ class Transport:
         if stops_host or self.counts_stream_waits:
             wait_for_stream(self.device)
         outer, before_s = self.waiting, self.waited_s  # blocks may be nested
-        began_s = time.monotonic()
+        began_s = clock.read_s()
         self.waiting = began_s, ranks
         try:
             with use_device(self.device):
@@ -451,7 +451,7 @@ class Transport:
             ) from error
         finally:
             self.waiting = outer
-            self.waited_s = before_s + time.monotonic() - began_s
+            self.waited_s = before_s + clock.read_s() - began_s
 
     def _allocate(self, size: Size) -> Tensor:
         dtype = torch.uint8 if size.is_compressed else self._dtype

@@ -8,12 +8,12 @@ lost machine by themselves. With a synchronous method, each live machine takes o
 import itertools
 import logging
 import math
-import time
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from torch.utils.data import DistributedSampler
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -149,7 +149,7 @@ class LedgerDealer:
         if not self._has_had_batch and self._has_missed_step():
             yield from self._give_void_batch(feed, request.size)
         while (numbers := self._take_batch(feed, request)) is not None:
-            began_s, version = time.monotonic() - transport.waited_s, session.applied.version
+            began_s, version = clock.read_s() - transport.waited_s, session.applied.version
             self._has_had_batch, state.turn_step = True, step
             self._stepper.expect_step(True)
             try:
@@ -163,7 +163,7 @@ class LedgerDealer:
             self._stepper.expect_step(False)
             state.finish_batch()
             with session.requesting() as requests:
-                requests.durations_s.append(time.monotonic() - transport.waited_s - began_s)
+                requests.durations_s.append(clock.read_s() - transport.waited_s - began_s)
 
     def _has_missed_step(self) -> bool:
         """Return whether the model that the machine has copied is beyond the script's step."""
@@ -309,7 +309,7 @@ class LedgerDealer:
         requests.needs = "", 0
         if turn.is_due:
             requests.batches.append(batch._replace(numbers=turn.reserved[:needed]))
-            self._session.mailbox.batch_began_s = time.monotonic()
+            self._session.mailbox.batch_began_s = clock.read_s()
         return turn
 
     def _add_loader(self, loader: Iterable[Any]) -> Feed:
@@ -367,7 +367,7 @@ class LedgerDealer:
 
     def _leave_after_round(self) -> None:
         session = self._session
-        session.terminated_s = min(session.terminated_s, time.monotonic())
+        session.terminated_s = min(session.terminated_s, clock.read_s())
         session.flush()
         session.wait(lambda: not session.mailbox.handovers or None)
         session.leave_for_sigterm()

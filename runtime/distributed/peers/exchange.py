@@ -6,7 +6,6 @@ import math
 import os
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 import msgspec
 from numpy.typing import NDArray
 
+from offbeat.core import clock
 from offbeat.core.errors import ComputeError, PeerError, Refused
 from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder
 from offbeat.runtime.distributed.comm.status import RankStatus
@@ -150,9 +150,9 @@ class PeerExchange:
         )
         self.links.is_leaving = True
         self.links.send(Send(node, LEAVE, 0, (why,)) for node in views.own.links)
-        end_s = time.monotonic() + self._launch.timeout_s
+        end_s = clock.read_s() + self._launch.timeout_s
         is_staying = self._member.ledger.has_ended and self._mailbox.failure is None
-        while is_staying and (now_s := time.monotonic()) < end_s:
+        while is_staying and (now_s := clock.read_s()) < end_s:
             self.poll(now_s, math.inf)
             if views.own.links <= self._leavers:
                 return

@@ -7,7 +7,6 @@ machine must call it.
 import logging
 import math
 import os
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.core.system import find_free_memory
 from offbeat.runtime.distributed.peers.attempts import (
@@ -153,7 +153,7 @@ class MachineFiles:
 
         has_state, self.has_lost_state = self._island.share(check_state)
         if has_state:
-            self._next_save_s = time.monotonic() + self._schedule.wait_s
+            self._next_save_s = clock.read_s() + self._schedule.wait_s
         return self.states.read(checks_sum=False) if has_state else None
 
     def is_save_due(self, now_s: float, is_paused: bool) -> bool:
@@ -185,7 +185,7 @@ class MachineFiles:
         except CopyFailed as error:
             log.warning("%s: the state cannot be saved: %s", self.states.path, error)
         is_first = self._next_save_s == -math.inf
-        self._next_save_s = time.monotonic() + (wait_s if is_first else self._schedule.wait_s)
+        self._next_save_s = clock.read_s() + (wait_s if is_first else self._schedule.wait_s)
 
 
 def check_same_settings(path: Path, saved: Mapping[str, str], own: Mapping[str, str]) -> None:

@@ -1,11 +1,11 @@
 """A machine's updates: it examines them, hands them to its thread, and waits for their rounds."""
 
 import math
-import time
 from collections.abc import Callable
 
 import numpy as np
 
+from offbeat.core import clock
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.peers.ledger import Distance
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
@@ -29,7 +29,7 @@ class PeerRounds:
         self.processes = session.island
         self.mailbox = session.mailbox
         self.replicas, self.index = len(session.launch.names), session.launch.index
-        self.free_s = time.monotonic()
+        self.free_s = clock.read_s()
         self._bad_updates = 0  # in a row
 
     @property
@@ -47,7 +47,7 @@ class PeerRounds:
         return own * self.processes.size
 
     def expect_batch(self, has_batch: bool) -> None:
-        self._session.state.is_in_batch, self.free_s = has_batch, time.monotonic()
+        self._session.state.is_in_batch, self.free_s = has_batch, clock.read_s()
         with self.mailbox.changed:
             self.mailbox.batch_began_s = self.free_s if has_batch else None
 
@@ -92,7 +92,7 @@ class PeerRounds:
     def wait_for_rounds(self, rounds: int) -> None:
         mailbox = self.mailbox
         self._session.wait(lambda: not mailbox.handovers or mailbox.rounds >= rounds or None)
-        self.free_s = time.monotonic()
+        self.free_s = clock.read_s()
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         self._session.wait(

@@ -7,13 +7,12 @@ import atexit
 import logging
 import math
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
 
-from offbeat.core import system
+from offbeat.core import clock, system
 from offbeat.core.errors import FINAL_CODES, ComputeError
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.status import RankStatus
@@ -103,7 +102,7 @@ class PeerSession:
         self.state = MachineState(launch, setup, island, optimizers, position, method)
         self.script = self.state.script
         limit = choose_queue_limit(island.zeros.nbytes // setup.fragments, queues=1)
-        self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
+        self.mailbox = RoundMailbox(limit, ended_s=clock.read_s())
         self.has_started = self.is_over = self.is_skipped = False
         self.has_dealt = self.is_lock_step = False
         self.knows_rank = False  # whether the script has asked for it
@@ -137,7 +136,7 @@ class PeerSession:
         self._is_outside_loop = False
 
     def _connect(self, start: Start) -> AppliedRound:
-        self.mailbox.ended_s = time.monotonic()
+        self.mailbox.ended_s = clock.read_s()
         settings, files = join_lines(self.state.settings), self.state.files
         stage = StageInfo(self._position.stage or 0, settings, dict(history.ends))
         parts = stage, self.island, self.mailbox, self.updates, start
@@ -192,7 +191,7 @@ class PeerSession:
         """
         position = self._position
         limit = NEVER if is_for_batch else position.step + position.is_in_step
-        choose_duty = partial(self._choose_duty, decide, limit, is_turn, time.monotonic())
+        choose_duty = partial(self._choose_duty, decide, limit, is_turn, clock.read_s())
         while self.has_started and not self.is_over:
             duty = self.island.share(choose_duty)
             if isinstance(duty, ApplyRound):
@@ -221,7 +220,7 @@ class PeerSession:
     ) -> Duty | EndWait[T]:
         member, mailbox, script = self.member, self.mailbox, self.script
         with mailbox.changed:
-            member.requests.seen_s = now_s = time.monotonic()
+            member.requests.seen_s = now_s = clock.read_s()
             member.requests.waiting_s = math.inf
             self._connection.counts["bytes"] = self.exchange.links.bytes_sent
             if isinstance(mailbox.failure, StageIsOver):
@@ -253,7 +252,7 @@ class PeerSession:
                 return Action.LEAVE
             member.requests.waiting_s = began_s
             mailbox.changed.wait(PAUSE_S)
-            self._connection.transport.waited_s += time.monotonic() - now_s
+            self._connection.transport.waited_s += clock.read_s() - now_s
             journal.note(Blocked, now_s)
         return Action.WAIT
 
@@ -421,13 +420,13 @@ class PeerSession:
         member, mailbox, error = self.member, self.mailbox, getattr(sys, "last_value", None)
         if error is None and not self._position.is_in_step:
             self.add_handover(Handover(), HandoverLabel())
-            end_s = time.monotonic() + self.launch.hang_timeout_s
+            end_s = clock.read_s() + self.launch.hang_timeout_s
             with mailbox.changed:
                 member.requests.is_closed = member.requests.has_exited = True
-                member.requests.waiting_s = time.monotonic()
+                member.requests.waiting_s = clock.read_s()
                 self.exchange.wake()
                 while not (member.ledger.has_ended or mailbox.failure):
-                    member.requests.seen_s = time.monotonic()
+                    member.requests.seen_s = clock.read_s()
                     if member.requests.seen_s > min(end_s, self.terminated_s):
                         break
                     mailbox.outcomes.clear()

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import Reminder
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -111,7 +112,7 @@ class PeerTeam:
     def _on_sigterm(self, number: int, frame: FrameType | None) -> None:
         session = self._session
         is_first = session.terminated_s == math.inf  # a scheduler and the launcher both send it
-        session.terminated_s = min(session.terminated_s, time.monotonic())
+        session.terminated_s = min(session.terminated_s, clock.read_s())
         if is_first and callable(self._script_handler):
             self._script_handler(number, frame)
         elif is_first and session.is_over:

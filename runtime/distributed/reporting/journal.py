@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from offbeat.core import clock
+
 if TYPE_CHECKING:
     from offbeat.runtime.distributed.comm.status import RankStatus
 
@@ -106,7 +108,7 @@ class Journal:
         """Add an entry with the current time. The first process speaks for its machine."""
         if self._folder is None or (self._rank and kind is not Counted):
             return
-        line = json.dumps(msgspec.to_builtins(kind(time.monotonic(), *fields)))
+        line = json.dumps(msgspec.to_builtins(kind(clock.read_s(), *fields)))
         try:
             with (self._folder / JOURNAL).open("ab", buffering=0) as file:
                 file.write(f"\n{line}\n".encode())  # a kill may have cut the line before it

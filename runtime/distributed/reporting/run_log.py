@@ -2,7 +2,6 @@
 
 import json
 import threading
-import time
 import tomllib
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -13,6 +12,7 @@ from typing import Any
 import msgspec
 import tomli_w
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.registry import parse_call
@@ -79,7 +79,7 @@ class RunLog:
         self._event_counts: Counter[str] = Counter()
         self._row: dict[str, float] = {"time_s": 0.0, "step": 0}  # the latest
         self._written_row = self._row
-        self._start_s = time.monotonic()
+        self._start_s = clock.read_s()
         self._mutex = threading.Lock()
         self._is_closed = self._has_warned = False
         self.exporter = None
@@ -144,7 +144,7 @@ class RunLog:
             if event in STATE_AFTER and name in self._machines:
                 self._machines[name].state = STATE_AFTER[event]
                 self._announced.add(name)
-            row = Event(time.monotonic() - self._start_s, int(step), name, event, why)
+            row = Event(clock.read_s() - self._start_s, int(step), name, event, why)
             self._append(loop_folder.EVENTS, msgspec.structs.asdict(row))
 
     def close(self, is_finished: bool) -> None:
@@ -189,7 +189,7 @@ class RunLog:
         present = [one for name, one in statuses.items() if self._machines[name].state != "left"]
         machines = self._machines.values()
         row = {
-            "time_s": time.monotonic() - self._start_s,
+            "time_s": clock.read_s() - self._start_s,
             "step": int(step),
             "gradients": sum(one.steps for one in machines),
             "bytes": sum(one.bytes for one in machines),

@@ -8,11 +8,11 @@ touches the model: the means wait in the mailbox until the script applies them.
 import logging
 import math
 import threading
-import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Protocol
 
+from offbeat.core import clock
 from offbeat.core.errors import OffbeatError
 from offbeat.core.tensors import is_tensor
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
@@ -116,8 +116,8 @@ class RoundThread:
             try:
                 for device in self._devices:
                     devices.enter_context(use_device_on_thread(device))
-                while not exchange.is_over(time.monotonic()):
-                    if pause_s := self.advance(time.monotonic()):
+                while not exchange.is_over(clock.read_s()):
+                    if pause_s := self.advance(clock.read_s()):
                         exchange.sleep(pause_s, self._find_deadline_s(-math.inf))
             except Exception as error:  # others may just have ended, so only the script raises it
                 level = logging.INFO if isinstance(error, OffbeatError) else logging.ERROR

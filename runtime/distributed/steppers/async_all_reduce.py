@@ -5,13 +5,13 @@ batches, so a slow one is some steps behind until the replicas meet.
 """
 
 import threading
-import time
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
+from offbeat.core import clock
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -242,7 +242,7 @@ class AsyncAllReduceStepper(Stepper, RoundMethod):
         lead_s = self._early.end_batch((weight, scale))
         local = local.cpu() if self._setup.offloads_gradients else local
         values = self._processes.collect(local)
-        gradient = Gradient(values, version, time.monotonic() - rounds.free_s + spare_s, weight)
+        gradient = Gradient(values, version, clock.read_s() - rounds.free_s + spare_s, weight)
         self._restore_exact()
         # A rank that has stalled catches up first, because afterwards the rounds expect it again.
         rounds.catch_up()

@@ -6,7 +6,6 @@ time is up. The thread joins a round without one for a script that is late. The 
 """
 
 import math
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
@@ -16,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.core.state import Tree, load_state
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
@@ -107,7 +107,7 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         """Tell the thread until when it leaves the next round to the script."""
         step_s = self._fastest_step_s
         left_s = self.pacer.left_s + self.pacer.is_sending * self._setup.round_steps * step_s
-        self._updates.due_s = math.inf if self._has_edit else time.monotonic() + max(left_s, 0.0)
+        self._updates.due_s = math.inf if self._has_edit else clock.read_s() + max(left_s, 0.0)
         self._updates.grace_s = GRACE_STEPS * step_s
 
     def expect_step(self, has_batch: bool) -> None:

@@ -10,6 +10,7 @@ from types import FrameType
 import torch
 import torch.distributed as dist
 
+from offbeat.core import clock
 from offbeat.core.errors import ComputeError, ConfigError, OffbeatError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.collectives import find_blocking_call
@@ -130,7 +131,7 @@ class BackgroundThread:
 
     def _warn_of_long_wait(self) -> None:
         waiting = self._connection.transport.waiting
-        if waiting is not None and (waited_s := time.monotonic() - waiting[0]) > WARN_AFTER_S:
+        if waiting is not None and (waited_s := clock.read_s() - waiting[0]) > WARN_AFTER_S:
             text = "rank %d has waited %.0f s for ranks %s. %s"
             log.warning(text, self._rank, waited_s, waiting[1], ADVICE)
 

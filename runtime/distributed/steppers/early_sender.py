@@ -1,6 +1,5 @@
 """Offers the round thread a gradient's buckets while the backward pass computes the others."""
 
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
@@ -8,6 +7,7 @@ from contextlib import contextmanager, nullcontext
 import torch
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
 from offbeat.runtime.distributed.rounds.contract import Rounds
@@ -117,7 +117,7 @@ class EarlySender:
 
     def _offer_buckets(self, offer: EarlyUpdate, ready: int) -> None:
         if not offer.ready:
-            self._began_s = time.monotonic()
+            self._began_s = clock.read_s()
         offer.ready = ready
         self._rounds.send_early(offer)
 
@@ -126,7 +126,7 @@ class EarlySender:
         copy = self._copy
         for wait in self._waits:
             wait.result()
-        lead_s = 0.0 if self._offer is None else time.monotonic() - self._began_s
+        lead_s = 0.0 if self._offer is None else clock.read_s() - self._began_s
         if self._offer is not None:
             self._rounds.send_early(None)
         copy.end_batch(has_same_weight=self._weight in (None, weight))

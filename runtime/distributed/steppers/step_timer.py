@@ -1,12 +1,12 @@
 """Measures a rank's steps without emptying its GPU's queue."""
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 
+from offbeat.core import clock
 from offbeat.runtime.distributed.comm.transport import Transport
 
 EXACT_STEPS = 2  # the first ones wait for the GPU, so that one which compiles is not counted twice
@@ -18,11 +18,11 @@ class StepTimer:
 
     def __init__(self, get_waited_s: Callable[[], float]) -> None:
         self._get_waited_s = get_waited_s
-        self._busy_s = time.monotonic() - get_waited_s()
+        self._busy_s = clock.read_s() - get_waited_s()
 
     def end_step(self) -> float:
         """Return the seconds since the last call, or since its creation."""
-        before_s, self._busy_s = self._busy_s, time.monotonic() - self._get_waited_s()
+        before_s, self._busy_s = self._busy_s, clock.read_s() - self._get_waited_s()
         return self._busy_s - before_s
 
 
@@ -59,7 +59,7 @@ class SpanTimer:
         self._batches = 0
 
     def _read_clock(self) -> float:
-        return time.monotonic() - self._transport.waited_s
+        return clock.read_s() - self._transport.waited_s
 
     def start(self, batches: int) -> None:
         """Begin to time that many ``batches``."""

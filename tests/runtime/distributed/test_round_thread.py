@@ -16,6 +16,7 @@ from outer_reference import LR, record_events, replay_events
 from simulated_ranks import Condition, Gloo, Links, Simulation, Store, run_ranks, take_share
 
 from offbeat.algorithms.gossip import ALGORITHMS
+from offbeat.core import clock
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers import exchange as peer_exchange
@@ -28,7 +29,6 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox
 from offbeat.runtime.distributed.rounds.notes import BatchInfo
 from offbeat.runtime.distributed.settings import Options, make_setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
-from offbeat.runtime.distributed.steppers import async_diloco, step_timer
 from offbeat.runtime.distributed.torchrun import claims
 from offbeat.runtime.distributed.torchrun import exchange as store_exchange
 from offbeat.runtime.distributed.torchrun import rounds as store_rounds
@@ -53,7 +53,7 @@ def simulate(seed):
         return Mock(start=partial(simulation.submit, target), is_alive=lambda: False)
 
     with ExitStack() as stack:
-        timed = claims, groups, step_timer, async_diloco, thread, store_rounds, store_exchange
+        timed = claims, groups, clock, store_rounds, store_exchange
         for replacement in (
             *(patch.object(module, "time", simulation.time) for module in timed),
             patch.object(claims, "ThreadPoolExecutor", lambda _: simulation),
