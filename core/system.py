@@ -27,7 +27,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, NamedTuple
+from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple
 
 from offbeat.core.errors import ConfigError
 
@@ -117,6 +117,25 @@ def lock_descriptor(descriptor: int, *, wait: bool) -> None:
         BlockingIOError: It is locked already, and ``wait`` is false.
     """
     fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextmanager
+def lock_open_file(file: BinaryIO) -> Iterator[None]:
+    """Keep other processes out of the block, also forked ones. A kill releases the lock."""
+    fcntl.lockf(file, fcntl.LOCK_EX)
+    try:
+        yield
+    finally:
+        fcntl.lockf(file, fcntl.LOCK_UN)
+
+
+def read_core_wait_s() -> float:
+    """Return for how long the main thread has waited for a core; 0 if the system does not tell."""
+    try:
+        with open("/proc/self/schedstat", "rb", buffering=0) as file:
+            return int(file.read(128).split()[1]) / 1e9
+    except OSError:
+        return 0.0
 
 
 def sync_file(descriptor: int) -> None:

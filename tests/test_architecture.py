@@ -38,6 +38,7 @@ LAYERS = (
     "runtime/network/transport/",
     "runtime/network/routes/",
     "runtime/network/",
+    "runtime/emulation/",
     "runtime/distributed/",
     "runtime/distributed/model/",
     "runtime/distributed/comm/",

@@ -47,11 +47,19 @@ def launch(
         typer.Argument(help="The script's arguments, after --. {address} becomes the address."),
     ] = None,
     fleet: Annotated[
-        str | None, _for_host_file("Start all machines, in place of a host file: their number.")
+        str | None,
+        _for_host_file(
+            "Start all machines, in place of a host file: their number, or a fleet to emulate, as "
+            'text ("8 100ms stragglers=2x4 bandwidth=200Mbit/s") or as a file.'
+        ),
     ] = None,
     engine: Annotated[
         str | None,
         _for_host_file("With --fleet, ray or \"ray(address='auto')\" (default: plain processes)."),
+    ] = None,
+    pace: Annotated[
+        float | None,
+        _for_host_file("Real seconds per emulated second (default: 1, or as many as it needs)."),
     ] = None,
     name: Annotated[
         str, typer.Option("--name", "--node", help="The name of this node and of its key.")
@@ -118,7 +126,8 @@ def launch(
     release_torch_threads()
     if fleet is not None:
         from offbeat.runtime.cluster.driver import run_fleet
-        from offbeat.runtime.cluster.plan import FleetPlan, parse_engine, parse_fleet
+        from offbeat.runtime.cluster.plan import FleetPlan, parse_engine
+        from offbeat.runtime.emulation.fleets import parse_fleet
 
         # Without an address, the parser takes the script's first argument for one.
         words = [] if address is None else [address, *(arguments or ())]
@@ -134,8 +143,11 @@ def launch(
             processes=nproc_per_node,
             max_restarts=max_restarts,
             options=given,
+            pace=pace,
         )
         raise typer.Exit(run_fleet(plan))
+    if pace is not None:
+        raise ConfigError('--pace is for an emulation. Add --fleet "4 100ms", or leave it out.')
     if engine is not None:
         raise ConfigError(
             "--engine starts the machines of a fleet. Add --fleet 4, or leave it out."

@@ -13,12 +13,15 @@ from offbeat.core import system
 from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.runtime.cluster.agent import Assignment, MachineAgent, News, Site
 from offbeat.runtime.cluster.display import Display, describe_step, describe_summary
+from offbeat.runtime.cluster.emulator import Emulator
 from offbeat.runtime.cluster.folder import LOGS, FleetFolder
 from offbeat.runtime.cluster.machines import Lost, Machines, ProcessMachines
 from offbeat.runtime.cluster.memory import check_fleet_fits, check_memory_left
 from offbeat.runtime.cluster.plan import FILES, FleetPlan
 from offbeat.runtime.cluster.records import FINISHED, FleetRecords
+from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.distributed.reporting import journal
+from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.join.supervisor import INTERRUPTED, describe_exit
 from offbeat.runtime.run.signals import defer_interrupts
 
@@ -58,8 +61,12 @@ def run_fleet(plan: FleetPlan) -> int:
     if plan.is_local:
         check_fleet_fits(plan, len(plan.names), system.find_free_memory())
     system.raise_open_file_limit()
-    with closing(FleetFolder(plan)) as folder:
-        return FleetDriver(plan, folder).run()
+    with closing(FleetFolder(plan)) as folder, ExitStack() as stack:
+        emulator = None
+        if needs_emulation(plan.fleet):
+            timeout_s = plan.options.get("hang_timeout_s", HANG_TIMEOUT_S)
+            emulator = stack.enter_context(closing(Emulator(plan.fleet, plan.pace, timeout_s)))
+        return FleetDriver(plan, folder, emulator).run()
 
 
 def open_machines(plan: FleetPlan) -> Machines:
@@ -76,7 +83,10 @@ class FleetDriver:
 
     machines: Machines
 
-    def __init__(self, plan: FleetPlan, folder: FleetFolder) -> None:
+    def __init__(
+        self, plan: FleetPlan, folder: FleetFolder, emulator: Emulator | None = None
+    ) -> None:
+        self._emulator = emulator
         self._plan = plan
         self.records = FleetRecords(folder, plan.names)
         self.phases = [Phase.UNPLACED] * len(plan.names)
@@ -91,7 +101,7 @@ class FleetDriver:
 
     def read_time_s(self) -> float:
         """Return the time on the clock of the journals. The driver records no other."""
-        return time.monotonic()
+        return time.monotonic() if self._emulator is None else self._emulator.clock.read_s()
 
     def run(self) -> int:
         """Return the exit code, once no process of the run is left."""
@@ -125,6 +135,8 @@ class FleetDriver:
         if not self._code:
             self._start_machines()
             self._watch_start()
+        for index in self._emulator.poll() if self._emulator else ():
+            self.machines.kill_script(index)
         self.records.write_due()
         if self._display.is_progress_due:
             self._display.show_progress(f"offbeat: {self._describe_progress()}")
@@ -159,6 +171,9 @@ class FleetDriver:
         if plan.engine is not None and plan.engine.num_cpus:
             cores = plan.engine.num_cpus
         threads = os.environ.get(THREADS) or str(max(int(cores / plan.processes), 1))
+        options = {**plan.options, **({"metrics": ""} if index else {})}  # one port
+        if self._emulator is not None:
+            options["emulation"] = str(self._emulator.folder)
         return Assignment(
             name=plan.names[index],
             sites=sites,
@@ -166,7 +181,7 @@ class FleetDriver:
             directory=os.getcwd(),
             processes=plan.processes,
             max_restarts=plan.max_restarts,
-            options={**plan.options, **({"metrics": ""} if index else {})},  # one port
+            options=options,
             variables={THREADS: threads},
             has_lost_model=self.records.step > 0,
         )
@@ -206,11 +221,17 @@ class FleetDriver:
         elif isinstance(entry, journal.Opened) and not self._has_started:
             free = [site.free_bytes for site in self._list_sites_beside(index)]
             check_fleet_fits(self._plan, len(free), max(free), entry.host_bytes)
+        if self._emulator is not None and isinstance(entry, journal.Died):
+            self._emulator.note_death(index)
+        elif self._emulator is not None and isinstance(entry, journal.Ready):
+            self._emulator.note_ready(index)
         self.records.add(index, entry, time_s)
 
     def _note_loss(self, index: int, why: str) -> None:
         self.phases[index], now_s = Phase.UNPLACED, self.read_time_s()
         self.records.add(index, journal.Died(now_s, why), now_s)
+        if self._emulator is not None:
+            self._emulator.note_death(index)
         name = self._plan.names[index]
         self._display.show_line(
             f"offbeat: {name} is lost ({why}), and restarts where Ray has room."
@@ -218,6 +239,9 @@ class FleetDriver:
 
     def _note_exit(self, index: int, code: int) -> None:
         phase, self.phases[index] = self.phases[index], Phase.EXITED
+        if self._emulator is not None:
+            self._emulator.note_death(index)
+            self._emulator.note_ready(index)  # it is not restarted
         if self._code or (not code and self._has_started):
             return
         script, name = self._plan.script, self._plan.names[index]
@@ -258,8 +282,11 @@ class FleetDriver:
         out, show = self._plan.out, self._display.show_line
         self._display.clear_progress()
         reason = {0: FINISHED, INTERRUPTED: "interrupted"}.get(self._code, "failed")
-        if (summary := self.records.finish(reason)) is not None:
+        extra = {} if self._emulator is None else self._emulator.summarize()
+        if (summary := self.records.finish(reason, extra)) is not None:
             print(describe_summary(summary, self.records.compute_means()), flush=True)
+            if self._emulator is not None:
+                print(self._emulator.describe_pace(), flush=True)
             show(f"offbeat: to see the run, use: offbeat report {shlex.quote(str(out))}")
         elif not self._code:
             show("offbeat: the script has taken no step, so there are no records.")
@@ -297,4 +324,6 @@ class FleetDriver:
             return f"waiting for {self._name_machines_before(phase)} to start"
         records, absent = self.records, self._name_machines_before(Phase.JOINED)
         text = describe_step(records.step, records.time_s, records.compute_means())
+        if self._emulator is not None:
+            text += f"; pace {self._emulator.pace:.3g}"
         return f"{text}; without {absent}" if absent and records.step else text

@@ -1,5 +1,6 @@
 """What ``offbeat launch --fleet`` was asked to run."""
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -8,11 +9,11 @@ from typing import Any
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_limit
 from offbeat.core.registry import Unset
+from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation
 from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS
 from offbeat.runtime.experiment.engines import ENGINES, Ray
 from offbeat.runtime.join.machine_settings import check_machines
-from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
-from offbeat.workers.fleet.fleet_file import expand_file
+from offbeat.workers.fleet.fleet import Fleet
 
 FILES = "files"  # in the run folder: what scripts on other hosts have written
 UNUSED_RAY_OPTIONS = {
@@ -37,6 +38,7 @@ class FleetPlan:
         processes: Those of each machine.
         max_restarts: None if an error of the script ends the run.
         options: Fields of every machine's ``LaunchSettings``.
+        pace: The least real seconds per emulated second, if the user has set it.
     """
 
     fleet: Fleet
@@ -48,28 +50,26 @@ class FleetPlan:
     processes: int = 1
     max_restarts: int | None = None
     options: Mapping[str, Any] = field(default_factory=dict)
+    pace: float | None = None
 
     def __post_init__(self) -> None:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
         check_machines(self.fleet.workers, self.options.get("min_replicas", 1), has_mailbox=False)
+        majority = self.fleet.workers // 2 + 1
+        check_can_finish(self.fleet, self.options.get("min_replicas", majority))
+        if self.pace is not None and not 0 < self.pace < math.inf:
+            raise ConfigError(f"--pace must be a positive number such as 4, not {self.pace:g}.")
+        if self.pace is not None and not needs_emulation(self.fleet):
+            raise ConfigError(
+                f"--pace stretches emulated time, but --fleet {self.fleet_text} emulates nothing. "
+                f'Leave it out, or give speeds, as in --fleet "{self.fleet.workers} 100ms".'
+            )
         self.names = [f"w{index}" for index in range(self.fleet.workers)]
 
     @property
     def is_local(self) -> bool:
         """Whether all machines are on the driver's host, and see its files."""
         return self.engine is None or self.engine.address == "local"
-
-
-def parse_fleet(text: str) -> Fleet:
-    """Return the fleet in a text or a file, or raise ConfigError if it cannot be emulated."""
-    fleet = Fleet.parse(text)
-    given = ["speeds"] if text.startswith(TRACE_PREFIX) else expand_file(Fleet.parse_options(text))
-    if refused := [key for key in given if key != "workers"]:
-        raise ConfigError(
-            f"--fleet: {', '.join(refused)} cannot be emulated for a script. Give only the number "
-            f"of machines, as in --fleet {fleet.workers}."
-        )
-    return fleet
 
 
 def parse_engine(text: str | None) -> Ray | None:

@@ -111,6 +111,8 @@ class Replica:
     def on_gradient(self, index: int) -> None:
         """Note that a backward pass has reached a parameter."""
         if self.own_parameters is None:  # else it is part of an evaluation
+            if self.connection.pacer is not None:
+                self.connection.pacer.add_gradient(index)
             self.optimizers.with_gradient.add(index)
             self.stepper.current.on_gradient(index)
 
@@ -126,6 +128,8 @@ class Replica:
             optimizers.add(number, optimizer)
         optimizers.update_frozen(optimizer)
         communicating = self.connection.communicating
+        if (pacer := self.connection.pacer) is not None:
+            closure = pacer.finish_before_step(closure)
         if not self._is_in_step:
             with communicating():
                 stepper.begin_step()

@@ -18,6 +18,7 @@ from offbeat.runtime.distributed.comm.ranks import Ranks, find_island, find_repl
 from offbeat.runtime.distributed.comm.status import StatusBoard
 from offbeat.runtime.distributed.comm.transport import Transport
 from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.emulation.batches import BatchPacer
 
 log = logging.getLogger("offbeat")
 
@@ -33,6 +34,7 @@ class GroupConnection:
         store: Keys that ``all_ranks`` share.
         thread_store: The same keys, for requests that are made beside the script.
         counts: The "bytes" that this rank has sent in training, among the node's other counters.
+        pacer: On an emulated fleet, it holds a gradient back until its worker would have it.
         lock: Held while communicating, which the script and the background thread both do.
     """
 
@@ -51,6 +53,7 @@ class GroupConnection:
         self.board = StatusBoard(self.store, self.all_ranks)
         self.exchanges = ExchangeTracker(self.transport, self.store, self.board.raise_failure)
         self.counts: Counter[str] = Counter()
+        self.pacer: BatchPacer | None = None
         self.lock = threading.RLock()
         self._world = weakref.ref(dist.group.WORLD)
         self._has_failed = False

@@ -151,13 +151,19 @@ class BatchLoop:
         self._step_size.batches = size
         deal = self.dealer.deal_step(StepRequest(loader, size, is_divided, is_equal))
         self.position.counts_calls = self.position.is_in_step = True
-        is_complete = deal.is_lock_step
+        is_complete, pacer = deal.is_lock_step, self._connection.pacer
         try:
             with closing(deal.shares):
                 for slots in deal.shares:
                     journal.note_batch()
+                    if pacer is not None:
+                        pacer.begin_fetching()
                     with self._fetching_share(deal.feed, slots, size, is_divided) as group:
+                        if pacer is not None:
+                            pacer.begin_share(len(group))
                         yield group if accumulate else group[0]
+                        if pacer is not None:
+                            pacer.end_share()
             is_complete = True
         finally:
             if is_complete:

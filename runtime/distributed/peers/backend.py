@@ -11,7 +11,7 @@ from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.dealer import LedgerDealer
 from offbeat.runtime.distributed.peers.diloco import PeerDiLoCoStepper
-from offbeat.runtime.distributed.peers.driven import open_journal
+from offbeat.runtime.distributed.peers.driven import make_pacer, open_journal
 from offbeat.runtime.distributed.peers.epochs import iterate_steps
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
@@ -45,6 +45,7 @@ class PeerBackend:
     ) -> None:
         launch = read_launch_settings()
         assert launch is not None
+        connection.pacer = make_pacer(launch, setup)
         open_journal(launch, setup)
         self._launch = launch
         self._setup = setup

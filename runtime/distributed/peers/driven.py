@@ -1,14 +1,18 @@
-"""Opens the journal of a machine that ``offbeat launch --fleet`` has started."""
+"""What a machine does in addition if ``offbeat launch --fleet`` has started it."""
 
 import os
+from functools import partial
 from pathlib import Path
 
 import tomli_w
 
+from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Opened, journal
 from offbeat.runtime.distributed.reporting.run_log import describe_loop
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.emulation.batches import BatchPacer
+from offbeat.runtime.emulation.machine import EmulatedMachine, open_emulation
 
 
 def open_journal(launch: LaunchSettings, setup: Setup) -> None:
@@ -25,3 +29,19 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
         host_bytes += 2 * trained + frozen
     journal.open(Path(launch.scratch), int(os.environ["LOCAL_RANK"]))
     journal.note(Opened, tomli_w.dumps(table), host_bytes)
+
+
+def find_emulation(launch: LaunchSettings) -> EmulatedMachine | None:
+    """Return None unless it is an emulated machine's first process, for which its others wait."""
+    if not launch.emulation:
+        return None
+    machine = open_emulation(launch.emulation, launch.index)
+    return None if int(os.environ["LOCAL_RANK"]) else machine
+
+
+def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
+    """Return what gives this process's batches their emulated times, if they have any."""
+    if (machine := find_emulation(launch)) is None:
+        return None
+    sizes = [p.numel() * p.element_size() for p in setup.parameters.trainable.values()]
+    return machine.make_pacer(sizes, partial(wait_for_stream, setup.parameters.device))

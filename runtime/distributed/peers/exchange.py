@@ -57,6 +57,7 @@ class PeerExchange:
         open_links: Connects it with the others.
         is_checkpoint: Whether its script has loaded its model, which may be of another run.
         may_restart: Returns whether a restart would bring it a model from its disk.
+        woken: The event on which the thread sleeps, if not a plain one.
     """
 
     joins_early = False
@@ -70,6 +71,7 @@ class PeerExchange:
         *,
         is_checkpoint: bool = False,
         may_restart: Callable[[], bool] = lambda: False,
+        woken: threading.Event | None = None,
     ) -> None:
         self._may_restart = may_restart
         self._fetcher = StateFetcher(launch, member, zeros.nbytes)
@@ -80,7 +82,7 @@ class PeerExchange:
         place = launch.index, len(launch.names), launch.min_replicas, member.position
         layouts = member.updates.layouts, zeros.dtype, member.updates.choose_layout
         self._rounds = QuorumRounds(member, *place, secrets.randbits(62), *layouts, is_checkpoint)
-        self._woken = threading.Event()
+        self._woken = woken or threading.Event()
         self._began_s = member.mailbox.ended_s
         self._requested_s = math.inf
         self._sent_s = self._began_s  # its part of the last round

@@ -32,6 +32,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     save_every_s: float = SAVE_EVERY_S
     scratch: str = ""  # a folder that lasts as long as the supervisor
     has_driver: bool = False  # under --fleet
+    emulation: str = ""  # the folder of its clock, if that fleet is emulated
 
     @property
     def name(self) -> str:

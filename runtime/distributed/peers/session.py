@@ -19,6 +19,7 @@ from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import copy_to_tensor
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round
+from offbeat.runtime.distributed.peers.driven import find_emulation
 from offbeat.runtime.distributed.peers.duties import (
     Action,
     ApplyRound,
@@ -55,6 +56,7 @@ from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
+from offbeat.runtime.emulation.waiting import EmulatedCondition
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest
 
@@ -103,6 +105,9 @@ class PeerSession:
         self.script = self.state.script
         limit = choose_queue_limit(island.zeros.nbytes // setup.fragments, queues=1)
         self.mailbox = RoundMailbox(limit, ended_s=clock.read_s())
+        self._emulation = find_emulation(launch)
+        if self._emulation is not None:
+            self.mailbox.changed = EmulatedCondition(self._emulation.script)
         self.has_started = self.is_over = self.is_skipped = False
         self.has_dealt = self.is_lock_step = False
         self.knows_rank = False  # whether the script has asked for it
@@ -126,6 +131,8 @@ class PeerSession:
         position.stage = history.count
         history.count += 1
         self._is_outside_loop = True
+        if self._emulation is not None:
+            self._emulation.join()
         start, later_ends = self.state.prepare_start()
         self.state.set_applied(self.island.share(lambda: self._connect(start)), is_start=True)
         self.has_started = True
@@ -390,6 +397,8 @@ class PeerSession:
         if not self.island.rank:
             atexit.unregister(self._leave_at_exit)
             self.exchange.leave(why, has_crashed)
+            if self._emulation is not None:
+                self._emulation.script.set_active(False)
             self._thread.join()
         self.is_over = True
 

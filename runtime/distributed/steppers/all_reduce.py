@@ -99,6 +99,8 @@ class AllReduceStepper(Stepper):
 
     def _start_averaging(self) -> float | None:
         connection = self._connection
+        if connection.pacer is not None:
+            connection.pacer.finish_work()
         connection.exchanges.count_exchange()
         self._consistency.count_all_reduce()
         if self._averager.compressed is None:

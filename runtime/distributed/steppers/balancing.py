@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.rounds.notes import Speed
 from offbeat.runtime.distributed.steppers.step_timer import CudaSpanTimer, SpanTimer
@@ -47,7 +48,7 @@ class MicroBatchDivider:
         self._present = list(range(len(self._names)))  # the nodes that take part
         self._delayed = DelayedReader() if device.type == "cuda" else None
         self._timer: SpanTimer | CudaSpanTimer = SpanTimer(connection.transport)
-        if self._delayed is not None:
+        if self._delayed is not None and not clock.is_emulated():
             self._timer = CudaSpanTimer(device)
         # A GPU's times arrive two steps later, so one of them has to be enough to show a change.
         change_jobs = CHANGE_JOBS if self._delayed is None else 1

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from offbeat.core import clock
 from offbeat.core.errors import ComputeError
 from offbeat.core.state import Tree
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -110,7 +111,7 @@ class OuterStepper(RoundStepper):
     def _restart_timer(self) -> None:
         device, transport = self._parameters.device, self._connection.transport
         self._timer: StepTimer | CudaStepTimer
-        if self._follows_clock and device.type == "cuda":
+        if self._follows_clock and device.type == "cuda" and not clock.is_emulated():
             self._timer = CudaStepTimer(lambda: transport.waited_s, device)
         else:
             self._timer = StepTimer(lambda: transport.waited_s)
