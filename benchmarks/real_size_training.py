@@ -198,33 +198,37 @@ def train_on_gloo(run: Run) -> list[list[Mark]]:
     return run_ranks(gather_marks, RANKS, bandwidth=None)
 
 
-def train_under_launch(run: Run) -> list[list[Mark]]:
+def launch_machines(script: Path, arguments: list[str], folder: Path) -> None:
     """Start ``offbeat launch`` in each rank's namespace, with keys."""
+    hosts, keys = write_hosts(folder, RANKS)
+    command = [sys.executable, "-m", "offbeat", "launch", hosts, "--keys", keys]
+    command += ["--max-restarts", "0", "--script", script]
+    with (folder / "log").open("w") as log:
+        machines = [
+            subprocess.Popen(
+                [*command, "--name", f"m{rank}", "--", *arguments],
+                env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"},
+                preexec_fn=partial(prepare_rank, rank),
+                stdout=log,
+                stderr=log,
+            )
+            for rank in range(RANKS)
+        ]
+    try:
+        if any(machine.wait(LAUNCH_TIMEOUT_S) for machine in machines):
+            raise ChildProcessError(f"{arguments} failed:\n{(folder / 'log').read_text()}")
+    finally:
+        for machine in machines:
+            machine.send_signal(signal.SIGTERM)  # launch passes it on to its script
+        for machine in machines:
+            machine.wait()
+
+
+def train_under_launch(run: Run) -> list[list[Mark]]:
     shape_links(RANKS, None)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        hosts, keys = write_hosts(folder, RANKS)
-        command = [sys.executable, "-m", "offbeat", "launch", hosts, "--keys", keys]
-        command += ["--max-restarts", "0", "--script", Path(__file__).resolve()]
-        with (folder / "log").open("w") as log:
-            machines = [
-                subprocess.Popen(
-                    [*command, "--name", f"m{rank}", "--", json.dumps(run), folder],
-                    env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"},
-                    preexec_fn=partial(prepare_rank, rank),
-                    stdout=log,
-                    stderr=log,
-                )
-                for rank in range(RANKS)
-            ]
-        try:
-            if any(machine.wait(LAUNCH_TIMEOUT_S) for machine in machines):
-                raise ChildProcessError(f"{run} failed:\n{(folder / 'log').read_text()}")
-        finally:
-            for machine in machines:
-                machine.send_signal(signal.SIGTERM)  # launch passes it on to its script
-            for machine in machines:
-                machine.wait()
+        launch_machines(Path(__file__).resolve(), [json.dumps(run), name], folder)
         texts = [(folder / f"{rank}.json").read_text() for rank in range(RANKS)]
         return [[Mark(*mark) for mark in json.loads(text)] for text in texts]
 

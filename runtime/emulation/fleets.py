@@ -30,8 +30,6 @@ def parse_fleet(text: str) -> Fleet:
         refused["loss"] = "its connections deliver every message"
     if given.get("on_outage") == "pause" and fleet.unsteady:
         refused["on_outage=pause"] = "an outage kills the script"
-    if fleet.links is not None and fleet.links.sharing == "tcp":
-        refused["sharing=tcp"] = "a shared link carries messages in their order"
     if refused:
         problems = (
             f"{key} cannot be emulated for a script: {why}." for key, why in refused.items()

@@ -14,7 +14,6 @@ from torch.optim import lr_scheduler
 
 import offbeat
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.comm import transport
 
 pytestmark = pytest.mark.wide
 
@@ -297,7 +296,7 @@ def count_waits(rank):
         return wait(work)
 
     before = trainer.optimizer.seconds_waited
-    with patch.object(transport, "time", clock), patch.object(dist.Work, "wait", wait_a_second):
+    with patch("offbeat.core.clock.time", clock), patch.object(dist.Work, "wait", wait_a_second):
         trainer.run(3)
     return trainer.optimizer.seconds_waited - before, clock.now
 
