@@ -23,6 +23,7 @@ from offbeat.topologies.weights import (
     Edges,
     Parallel,
     Weights,
+    balance_directed,
     check,
     check_connected,
     remove_rounding,
@@ -244,6 +245,8 @@ def _from_graph(
             ) from None
     if weights is not None and not isinstance(weights, str):
         weights = _order_matrix(weights, [number[node] for node in graph], edges)
+    if weights is None and edges.directed:
+        weights = balance_directed(edges)
     return build("metropolis" if weights is None else weights, names=names)
 
 

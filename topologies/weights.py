@@ -36,6 +36,7 @@ __all__ = [
     "with_diagonal",
 ]
 
+MAX_SCALINGS, SCALING_TOLERANCE = 20_000, 1e-14
 WEIGHTS = Registry("weights")
 TOLERANCE = 1e-9  # of sums of rows and columns, and of symmetry
 ROUNDING = 1e-5  # by which sums may miss 1 because weights are float32, or printed to six digits
@@ -321,6 +322,28 @@ def uniform() -> Rule:
         return with_diagonal(a / (1 + low))
 
     return rule
+
+
+def balance_directed(edges: Edges) -> sparse.csr_array:
+    """Return doubly stochastic weights for a directed graph, by scaling rows and columns in turn.
+
+    They are the uniform ones if all degrees are equal (Sinkhorn and Knopp, 1967).
+
+    Raises:
+        ConfigError: The scaling does not converge.
+    """
+    pattern = sparse.csr_array(edges.hears + sparse.eye_array(edges.n))
+    rows = np.ones(edges.n)
+    for _ in range(MAX_SCALINGS):
+        columns = 1 / (pattern.T @ rows)
+        sums = pattern @ columns
+        error, rows = np.abs(rows * sums - 1).max(), 1 / sums
+        if error < SCALING_TOLERANCE:
+            return sparse.csr_array(pattern * rows[:, None] * columns)
+    raise ConfigError(
+        "weights: no doubly stochastic ones were found for this directed graph. Add edges so that "
+        "every node reaches every other, or pass a mixing matrix as weights."
+    )
 
 
 @WEIGHTS.register("attribute")

@@ -226,6 +226,7 @@ class Gossip(ABC):
     _published_in_ask: Sequence[str] = ()  # and nowhere else after the start, and read in ``ask``
     _read_in_tell: Sequence[str] = ()  # and not in ``ask``
     # The runtime has loops of its own for these, which ``runtime.experiment.training`` tells apart.
+    _carried_fields: Sequence[str] = ()  # that ``begin`` finds if it starts again on a new graph
     _family: Literal["all-reduce", "outer rounds", "gradient rounds"] | None = None
 
     def __init__(

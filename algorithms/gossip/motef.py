@@ -49,6 +49,7 @@ class MoTEF(Tracking):
     capabilities = ELEMENTWISE
     _published_in_ask = ("x",)
     _read_in_tell = ("v",)
+    _carried_fields = ("m",)
 
     def __init__(self, lr: float, gamma: float, lam: float, compressor: str | Compressor) -> None:
         channels = {"x": Channel(gain=gamma), "v": Channel(gain=gamma, conserved=True)}
@@ -64,6 +65,9 @@ class MoTEF(Tracking):
 
     def begin(self, node: Node, gradient: NDArray) -> None:
         """Initialise the momentum and its tracker: M_0 = V_0 = g(X_0), or lam times that."""
+        if hasattr(node, "m"):  # the members have changed; V = M restores mean(V) = mean(M)
+            node.m = node.v = (1 - self.lam) * node.m + self.lam * gradient
+            return
         starts_from_zero = self.mean_optimizer is not None and self.points == 1
         node.m = node.v = self.lam * gradient if starts_from_zero else gradient
 

@@ -16,6 +16,7 @@ from offbeat.runtime.cluster.lanes import Lane
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.run import loop_folder
 from offbeat.runtime.run.loop_folder import TRAINING, Activity, Event, Machine
+from offbeat.runtime.run.loop_graphs import GRAPH
 
 SORTING_S = 0.5  # for which an entry waits for earlier ones of other machines
 PUBLISH_S = 2.0  # between two versions of machines.json
@@ -58,7 +59,7 @@ class FleetRecords:
         self._unsorted: list[tuple[float, int, float, int, journal.AnyEntry]] = []  # a heap
         self._numbers = itertools.count()
         self._entered_s: dict[str, float] = {}  # when each round got its last member
-        self._settings = ""
+        self._settings = self._graph = ""
         self._row_s = self._published_s = -math.inf
         folder.append(loop_folder.EVENTS, "")
 
@@ -100,6 +101,10 @@ class FleetRecords:
                     del self._entered_s[next(iter(self._entered_s))]
             case journal.MeanArrived():
                 machine.lane.add_transfer(self._entered_s.get(entry.key, time_s), time_s)
+            case journal.GraphBegan() if entry.edges != self._graph:
+                self._graph = entry.edges
+                event = Event(time_s, self.step, "all", GRAPH, entry.edges)
+                self._folder.append_row(loop_folder.EVENTS, msgspec.structs.asdict(event))
             case journal.Counted():
                 if not entry.rank:
                     self._count_progress(index, entry, time_s)

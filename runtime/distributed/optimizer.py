@@ -90,7 +90,7 @@ class DistributedOptimizer(Optimizer):
         fragments: A DiLoCo exchanges the model in so many parts, in turn: one in every
             ``local_steps / fragments`` steps. That divides its messages and their buffers.
         balance: With "micro-batches", ``batches`` divides the accumulated batches of each step
-            among the ranks by their speeds. It is for "allreduce" and "async-allreduce".
+            among the ranks by their speeds. It is for "allreduce", "async-allreduce" and gossip.
 
     Raises:
         ConfigError: On all ranks, if an argument is invalid on one or differs between them.
@@ -485,13 +485,14 @@ class DistributedOptimizer(Optimizer):
     def consensus_distance(self) -> float:
         """Return the root of the nodes' mean squared distance to their mean model.
 
-        Every rank must call it. For a sharded model it covers this rank's shard.
+        Every rank must call it. For a sharded model it covers this rank's shard, and under
+        ``offbeat launch`` all shards.
         """
         replica = self._replica
         replica.synchronize(checks_model=False)
         gap = replica.read_model()
-        gap -= replica.transport.compute_mean(gap)
-        return math.sqrt(float(replica.transport.compute_mean(gap.dot(gap).reshape(1))))
+        gap -= replica.stepper.average_vector(gap.clone())
+        return math.sqrt(replica.stepper.average_number(gap.dot(gap)))
 
     def close(self) -> None:
         """Leave the ranks' mean in the model, and stop communicating. Every rank must call it.

@@ -222,7 +222,7 @@ class Replica:
         if not parameters.have_their_shapes():
             tensors += map(get_local, parameters.trainable.values())
         elif self._may_models_differ():
-            parameters.write(self.transport.average_in_place(self.read_model()))
+            parameters.write(self.stepper.average_vector(self.read_model()))
         if tensors:
             dtype = (
                 torch.float64 if any(t.dtype == torch.float64 for t in tensors) else torch.float32

@@ -90,6 +90,11 @@ class Setup(NamedTuple):
         return count_warmup_rounds(self.method)
 
     @property
+    def is_gossip(self) -> bool:
+        """Whether the method's messages follow a graph."""
+        return self.method._family is None
+
+    @property
     def averages_gradients(self) -> bool:
         """Whether the method is "allreduce", whose backward passes communicate."""
         method = self.method
@@ -175,10 +180,16 @@ def make_setup(
     topology: TopologyLike | str | Mapping[str, object] | None,
     options: Options,
     nodes: int,
+    run_nodes: int | None = None,
 ) -> Setup:
-    """Validate the arguments on this rank, without communicating."""
+    """Validate the arguments on this rank, without communicating.
+
+    The process group has so many ``nodes``. A graph spans the ``run_nodes``, if those differ.
+    """
     local_steps, seed = options.local_steps, options.seed
     method, note = make_method(algorithm, optimizer, local_steps)
+    if method._family is None:
+        nodes = run_nodes or nodes
     parameters = LoopParameters(model)
     if optimizer is not None:
         check_optimized_parameters(optimizer, parameters)
@@ -220,11 +231,11 @@ def _check_balance(setup: Setup, balance: object) -> None:
             f'balance must be "micro-batches" or None, not {balance!r}. Set their number with '
             "optimizer.batches(loader, accumulate=...)."
         )
-    if not (setup.averages_gradients or setup.has_late_gradients):
+    if not (setup.averages_gradients or setup.has_late_gradients or setup.is_gossip):
         raise ConfigError(
             f"balance: {setup.settings['algorithm']} does not average the ranks' gradients, so it "
-            'has no step to divide among them. Leave balance out, or use "allreduce" or '
-            '"async-allreduce".'
+            'has no step to divide among them. Leave balance out, or use "allreduce", '
+            '"async-allreduce" or a gossip method.'
         )
 
 
@@ -290,8 +301,8 @@ def make_method(
         kind = "is asynchronous" if isinstance(method, Gossip) else "needs a parameter server"
         raise ConfigError(
             f"algorithm: {name} {kind}, and DistributedOptimizer runs synchronous gossip and "
-            "all-reduce. Use offbeat.join for it, or a method such as dsgd, motef or "
-            "diloco(allreduce=ring)."
+            "all-reduce. Use offbeat.join for it, or a method such as async-allreduce, "
+            "async-diloco or motef-auto."
         )
     if type(local_steps) is not int or local_steps < 1:
         raise ConfigError(f"local_steps must be a whole number of at least 1, not {local_steps!r}.")

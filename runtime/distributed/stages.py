@@ -66,7 +66,9 @@ def open_replica(
     uses_gloo = _sends_by_gloo(gossip_group, device)
 
     def validate() -> Setup:
-        setup = make_setup(model, optimizer, algorithm, topology, options, len(ranks.members))
+        nodes = len(ranks.members)
+        run_nodes = backend.count_replicas(nodes)
+        setup = make_setup(model, optimizer, algorithm, topology, options, nodes, run_nodes)
         setup = place_rounds(setup, options.offload, uses_gloo, has_group=group is not None)
         return backend.adapt_setup(setup, optimizer, len(island))
 

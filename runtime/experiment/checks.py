@@ -604,10 +604,11 @@ def find_balance_errors(experiment: ExperimentFields) -> Messages:
 
 def find_division_errors(experiment: ExperimentFields, count: int) -> Messages:
     """Yield an error if a step cannot be divided into ``count`` micro-batches per worker."""
-    if not can_divide_steps(experiment.algorithm):
+    if not can_divide_steps(experiment.algorithm) or experiment.asynchronous:
         yield (
-            "balance: micro-batches divides the step of allreduce or async-allreduce, and "
-            f'{get_method_name(experiment.algorithm)} has none. Use one of those, or "batch".'
+            "balance: micro-batches divides the step of allreduce, async-allreduce or synchronous "
+            f"gossip, and {get_method_name(experiment.algorithm)} has none. Use one of those, or "
+            '"batch".'
         )
     if not is_gradient_or_clip(experiment.given_work):
         yield (

@@ -93,8 +93,10 @@ def has_shuffled_data(task: Task) -> bool:
 
 
 def can_divide_steps(method: Algorithm | Gossip) -> bool:
-    """Return whether ``method`` takes balance="micro-batches": it steps on a mean gradient."""
-    return isinstance(method, Gossip) and not method.channels and method.optimizer_use == "mean"
+    """Return whether ``method`` takes balance="micro-batches": its nodes step together."""
+    if not (isinstance(method, Gossip) and method.synchronous):
+        return False
+    return bool(method.channels) or method.optimizer_use == "mean"
 
 
 def find_epoch_gradients(task: Task, work: Work) -> float | None:

@@ -5,13 +5,13 @@ would wait for more input. So its only effects are ``Compute`` and ``RoundDone``
 make the same calls in the same order.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any, Protocol
 
 from torch import Tensor
 
 from offbeat.algorithms.compression.contract import decode
-from offbeat.core.array_types import Array
+from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.state import dump_state, load_state
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
@@ -24,22 +24,45 @@ from offbeat.runtime.gossip.node.outer import OuterNode
 from offbeat.runtime.gossip.node.parts import REGULAR, MessagePart
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 
+Outgoing = Mapping[int, Sequence[WireItem]]
+
+
+class NodeTransport(Protocol):
+    """What a node needs of a ``Transport``, which describes the members."""
+
+    index: int
+
+    def post(
+        self, key: Hashable, outgoing: Outgoing, senders: Sequence[int], width: int
+    ) -> Any: ...
+
+    def post_dense(
+        self, outgoing: Outgoing, senders: Sequence[int], lengths: Sequence[int]
+    ) -> Any: ...
+
+    def finish(self, exchange: Any) -> dict[int, list[Tensor | bytes | None]]: ...
+
+    def compute_mean(self, vector: ArrayT) -> ArrayT: ...
+
+    def count_all_reduce(self, nbytes: int, messages: int = 0) -> dict[str, int]: ...
+
 
 class DistributedNode(SynchronousNode):
-    """One rank's node. Its links never close: if a rank fails, the launcher restarts all of them.
+    """One rank's node. Its links never close: if a rank fails, all begin with new nodes.
 
     Args:
         network: The run's graph and method.
         transport: Connects the ranks.
     """
 
-    def __init__(self, network: Network, transport: Transport) -> None:
+    def __init__(self, network: Network, transport: NodeTransport) -> None:
         self._transport = transport
         super().__init__(network, transport.index)
         self.tolerates_failures = False
         self._in_flight: dict[tuple[int, str], PostedTransfers] = {}  # by round and part, as posted
         self._by_parts: PartitionedMean | None = None  # unless a transfer has it
         if network.partition is not None and not network.report_fields:
+            assert isinstance(transport, Transport)
             self._by_parts = PartitionedMean(transport, network.partition)
         self.is_contribution_mean = False
         """Whether the caller's gradients, which the method all-reduces, are means already."""
@@ -135,6 +158,8 @@ class DistributedNode(SynchronousNode):
 
 class DistributedOuterNode(DistributedNode, OuterNode):
     """An ``OuterNode`` of the torch engine. It takes the arguments of ``DistributedNode``."""
+
+    _transport: Transport
 
     def _choose_transfer(self) -> CollectiveTransfer:
         self._transfer = CollectiveTransfer(

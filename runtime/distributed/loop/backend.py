@@ -162,6 +162,10 @@ class Backend(Protocol):
         """Return the setup as it runs a replica of so many ``processes``, or raise ConfigError."""
 
     @staticmethod
+    def count_replicas(in_group: int) -> int:
+        """Return those of the whole run, given those that the process group has."""
+
+    @staticmethod
     def count_replica_processes() -> int:
         """Return the fewest processes that hold one model together, as by DDP."""
 

@@ -13,7 +13,12 @@ from offbeat.runtime.distributed.peers.dealer import LedgerDealer
 from offbeat.runtime.distributed.peers.diloco import PeerDiLoCoStepper
 from offbeat.runtime.distributed.peers.driven import make_pacer, open_journal
 from offbeat.runtime.distributed.peers.epochs import iterate_steps
-from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.distributed.peers.gossip import (
+    PeerGradientGossipStepper,
+    PeerLocalStepGossipStepper,
+    check_smaller_graphs,
+)
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.rounds import PeerRounds
 from offbeat.runtime.distributed.peers.session import PeerSession
@@ -43,8 +48,7 @@ class PeerBackend:
         optimizers: OptimizerSet,
         position: RunPosition,
     ) -> None:
-        launch = read_launch_settings()
-        assert launch is not None
+        launch = _read_launch()
         connection.pacer = make_pacer(launch, setup)
         open_journal(launch, setup)
         self._launch = launch
@@ -61,9 +65,12 @@ class PeerBackend:
         return setup._replace(transfers_on_host=setup.is_timed)
 
     @staticmethod
+    def count_replicas(in_group: int) -> int:
+        return len(_read_launch().names)
+
+    @staticmethod
     def count_replica_processes() -> int:
-        launch = read_launch_settings()
-        assert launch is not None
+        launch = _read_launch()
         return launch.processes[launch.index]
 
     @staticmethod
@@ -89,6 +96,11 @@ class PeerBackend:
             rounds = connect(remote)
             rounds.use_updates(remote.connect(rounds, setup))
             return AllReduceStepper(setup, connection, optimizers, divider, remote)
+        if setup.is_gossip:
+            kind = (
+                PeerGradientGossipStepper if setup.takes_gradients else PeerLocalStepGossipStepper
+            )
+            return kind(setup, connection, optimizers, optimizer, divider, position, connect)
         if setup.warmup_steps:
             remote = RoundAverager(parameters, optimizers, connection, position, None, True)
         return PeerDiLoCoStepper(setup, connection, optimizers, connect, remote)
@@ -105,6 +117,12 @@ class PeerBackend:
         return team
 
 
+def _read_launch() -> LaunchSettings:
+    launch = read_launch_settings()
+    assert launch is not None
+    return launch
+
+
 def _check_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> None:
     """Raise ConfigError if it cannot run between machines that come and go."""
     parameters, name = setup.parameters, setup.settings["algorithm"]
@@ -114,14 +132,20 @@ def _check_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> N
             "model in DistributedDataParallel or fully_shard over all of them; or give the host "
             "slots in the host file, and launch each slot."
         )
-    if not (setup.is_timed or setup.averages_gradients):
+    if setup.is_gossip:
+        launch = _read_launch()
+        check_smaller_graphs(setup, launch.min_replicas)
+        if len(set(launch.processes)) > 1 and any(map(is_sharded, parameters.parameters())):
+            raise ConfigError(
+                "model: with gossip, each shard talks to the same shard on other machines, but the "
+                f"machines have {launch.processes} processes. Give all the same number, or use "
+                "DistributedDataParallel within a machine."
+            )
+    elif not (setup.is_timed or setup.averages_gradients):
         raise ConfigError(
             f"algorithm: {name} needs every machine in every round, so under offbeat launch "
-            'DistributedOptimizer cannot run it. Use "allreduce", "async-allreduce", or '
-            '"async-diloco" without step_counts. For gossip that survives a lost machine, put the '
-            "method and its graph into an experiment file, and train inside: "
-            'with offbeat.join("gossip.toml", model, optimizer, hosts="hosts.toml", name="a") '
-            "as run"
+            'DistributedOptimizer cannot run it. Use "allreduce", "async-allreduce", '
+            '"async-diloco" without step_counts, or gossip such as "motef-auto".'
         )
     if setup.averages_gradients and (optimizer is None or isinstance(optimizer, LBFGS)):
         raise ConfigError(

@@ -128,7 +128,7 @@ class LedgerDealer:
     @property
     def is_lock_step(self) -> bool:
         """Whether the next step of the optimiser waits for every live machine."""
-        return self._setup.averages_gradients or self._stepper.current is not self._stepper
+        return not self._setup.is_timed or self._stepper.current is not self._stepper
 
     def deal_step(self, request: StepRequest) -> Deal:
         if not self._monitor.is_out_of_step:  # since the last meeting

@@ -28,9 +28,7 @@ def iterate_steps(
         for batch in loop.iterate_step(loader, None):
             steps_before = status.steps
             yield batch
-            if status.steps == steps_before and (
-                schedule.is_used or replica.setup.averages_gradients
-            ):
+            if status.steps == steps_before and (schedule.is_used or not replica.setup.is_timed):
                 raise ConfigError(
                     "epoch(): a batch has ended without optimizer.step(), but under offbeat launch "
                     "each is a step of the run. To accumulate gradients, train in "

@@ -29,7 +29,7 @@ from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.buckets import WeightedSum
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum import snapshots
-from offbeat.runtime.gossip.quorum.attempt import InvalidMessage
+from offbeat.runtime.gossip.quorum.attempt import InvalidMessage, RoundValues
 from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, decode_item
 from offbeat.runtime.network.links import CLOSED, LinkEvent
 
@@ -275,7 +275,7 @@ class PeerExchange:
         self,
         now_s: float,
         handovers: Sequence[Handover],
-        values: WeightedSum | None,
+        values: RoundValues,
         note: RoundNote,
     ) -> None:
         with self._mailbox.changed:
@@ -288,7 +288,7 @@ class PeerExchange:
     def take_round(self, now_s: float) -> FinishedRound:
         key = self._member.position.digest.hex()
         finished = self._member.take_round(now_s)
-        if finished.mean is not None:
+        if finished.mean is not None or finished.messages:
             journal.note(MeanArrived, key)
         if self._member.has_lost_all_models and not self._member.ledger.has_ended:
             self._rounds.end_view()

@@ -140,6 +140,7 @@ def describe_stage(setup: Setup, position: RunPosition) -> dict[str, str]:
         "fragments": setup.fragments,
         "balance": setup.is_balanced,
         **{key: setup.settings[key] for key in COMPARED},
+        **({"topology": setup.settings["topology"]} if setup.is_gossip else {}),
     }
     return {key: str(value) for key, value in settings.items()}
 

@@ -169,6 +169,11 @@ class MachineState:
             self._buffers.update()
         self.set_applied(outcome)
 
+    def undo_bad_batch(self) -> None:
+        """Repair the buffers and the optimisers' states after values that were not finite."""
+        self._buffers.restore()
+        self.script.reset_bad_moments()
+
     def finish_batch(self) -> None:
         """Note that the script has finished a batch. Now and then, check that it can be copied.
 

@@ -41,6 +41,7 @@ from offbeat.runtime.gossip.quorum.healing import Healer
 from offbeat.runtime.gossip.quorum.rounds import RoundResult, decode_item
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange, SnapshotRequest
 from offbeat.runtime.gossip.quorum.views import Position
+from offbeat.runtime.run.loop_graphs import GRAPH
 
 log = logging.getLogger("offbeat")
 
@@ -184,6 +185,12 @@ class RunMember:
         level = logging.INFO if event == "joined" and self.position.rounds <= 1 else logging.WARNING
         verb = "was rejected" if event == "rejected" else event
         log.log(level, "%s %s at step %d%s", name, verb, self.run_step, why and f": {why}")
+
+    def add_graph(self, text: str, step: int, is_whole: bool) -> None:
+        """Log the graph on which gossip goes on."""
+        self.events.append((GRAPH, "all", text, step))
+        level = logging.INFO if is_whole and not step else logging.WARNING
+        log.log(level, "from step %d on, the graph is: %s", step, text)
 
     def describe_round(self) -> AppliedRound:
         """Return the last round, without its step."""
@@ -380,6 +387,7 @@ class RunMember:
             {node: note.update for node, note in notes.items()},
             frozenset(active),
             is_last=ledger.met > met or ledger.has_ended,
+            messages=result.messages,
         )
 
     def store_step(self, step: Step | None) -> None:

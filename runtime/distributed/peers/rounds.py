@@ -1,7 +1,7 @@
 """A machine's updates: it examines them, hands them to its thread, and waits for their rounds."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -11,9 +11,11 @@ from offbeat.runtime.distributed.peers.ledger import Distance
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.member import NOT_FINITE, Damage, HandoverLabel
 from offbeat.runtime.distributed.peers.session import PeerSession
+from offbeat.runtime.distributed.reporting.journal import GraphBegan, journal
 from offbeat.runtime.distributed.rounds.contract import UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate, Handover
 from offbeat.runtime.distributed.rounds.updates import Updates
+from offbeat.runtime.run.loop_graphs import describe_graph
 
 LONG_SHARE = 0.1  # of the model's norm, from which on an update may be corrupt
 MAX_BAD_UPDATES = 5  # that are not finite, in a row, before the model counts as their cause
@@ -67,6 +69,25 @@ class PeerRounds:
     def report_edit(self) -> None:
         """Note in place of an update that the script has replaced weights."""
         self._session.add_handover(Handover(), HandoverLabel(fault=EDITED, damage=Damage.MODEL))
+
+    def leave_out_update(self) -> None:
+        """Report an update that is not finite, and undo what it has done beside the weights."""
+        session = self._session
+        session.state.undo_bad_batch()
+        if not self.processes.rank:
+            why = f"{NOT_FINITE}. That update is left out."
+            with self.mailbox.changed:
+                session.member.add_event("rejected", self.index, why)
+
+    def report_graph(self, members: Sequence[int], edges: Sequence[Sequence[int]]) -> None:
+        """Record that gossip goes on between these machines, along edges (sender, receiver)."""
+        if not self.processes.rank:
+            text = describe_graph(self._session.launch.names, members, edges)
+            journal.note(GraphBegan, text)
+            with self.mailbox.changed:
+                self._session.member.add_graph(
+                    text, self._session.script.step, is_whole=len(members) == self.replicas
+                )
 
     def _examine(self, source: UpdateSource) -> HandoverLabel:
         """Return what lets the others judge an update. Only the first process's result counts."""

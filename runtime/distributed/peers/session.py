@@ -312,7 +312,9 @@ class PeerSession:
         is_stuck = now_s > max(self.mailbox.ended_s, began_s) + self.launch.timeout_s
         is_outside = self._is_outside_loop or not self.has_dealt
         is_known = is_outside or self._position.is_in_step or self.script.pending is not None
-        if not (self.method.can_be_copied and (is_known or is_stuck)):
+        if not (
+            self.method.can_be_copied and self.method.can_admit_peer and (is_known or is_stuck)
+        ):
             return []
         # A script cannot go back, so it gets a later step, if this one can reach that without it.
         step = NEVER if is_stuck or is_outside or self.is_lock_step else self.script.step

@@ -67,6 +67,12 @@ class MeanArrived(JournalEntry):
     key: str
 
 
+class GraphBegan(JournalEntry):
+    """Gossip goes on along these edges."""
+
+    edges: str
+
+
 class Counted(JournalEntry):
     """The status of one of the machine's processes."""
 
@@ -83,7 +89,18 @@ class Died(JournalEntry):
     is_error: bool = False
 
 
-AnyEntry = Opened | Ready | Joined | Began | Blocked | RoundEntered | MeanArrived | Counted | Died
+AnyEntry = (
+    Opened
+    | Ready
+    | Joined
+    | Began
+    | Blocked
+    | RoundEntered
+    | MeanArrived
+    | GraphBegan
+    | Counted
+    | Died
+)
 
 
 def decode_entry(line: bytes) -> AnyEntry:

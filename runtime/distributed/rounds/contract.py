@@ -54,6 +54,11 @@ class RoundMethod(ABC):
         return True
 
     @property
+    def can_admit_peer(self) -> bool:
+        """Whether a replica that copies them now could take part from there."""
+        return True
+
+    @property
     def applies_means_later(self) -> bool:
         """Whether a replica can also apply the means of rounds in which it has had no batch."""
         return True

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core.array_types import Array
@@ -40,6 +41,7 @@ class RoundNote(msgspec.Struct, array_like=True):
     frame: bytes = b""  # compressed values that cannot be added on their way
     edited: list[int] = []  # the parameters whose anchors its script has replaced
     frozen: list[int] | None = None  # those that it has frozen, if it says so in this round
+    is_reset: bool = False  # whether its gossip node is lost
 
 
 class FinishedRound(NamedTuple):
@@ -53,6 +55,7 @@ class FinishedRound(NamedTuple):
         active: Those of them whose scripts will send further updates.
         edits: For each parameter that any has edited, the mean of the new anchors.
         is_last: Whether a meeting or the end of the run follows.
+        messages: What others have addressed to this replica alone, by sender.
     """
 
     number: int
@@ -61,6 +64,7 @@ class FinishedRound(NamedTuple):
     active: frozenset[int]
     edits: Mapping[int, Tensor] = {}
     is_last: bool = False
+    messages: Mapping[int, NDArray] = {}
 
 
 def describe_layouts(parameters: Sequence[Tensor]) -> dict[int, int]:

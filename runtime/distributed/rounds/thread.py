@@ -21,6 +21,7 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, S
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.gossip.node.buckets import WeightedSum
+from offbeat.runtime.gossip.quorum.attempt import RoundValues
 
 log = logging.getLogger("offbeat")
 
@@ -79,7 +80,7 @@ class RoundExchange(Protocol):
         self,
         now_s: float,
         handovers: Sequence[Handover],
-        values: WeightedSum | None,
+        values: RoundValues,
         note: RoundNote,
     ) -> None:
         """Send this replica's part of the next round."""

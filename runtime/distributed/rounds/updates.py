@@ -11,6 +11,7 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, S
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.node.outer_round import Result, Update
+from offbeat.runtime.gossip.quorum.attempt import RoundValues
 
 
 class RoundTimes(NamedTuple):
@@ -68,7 +69,7 @@ class Updates(ABC):
     @abstractmethod
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
-    ) -> WeightedSum | None:
+    ) -> RoundValues:
         """Return the values for the round with this ``number``, if any, and fill in the note."""
 
     @abstractmethod

@@ -129,6 +129,14 @@ class Stepper(ABC):
         """Turn a copy of the parameters into the node's model, which differs for a few methods."""
         return point
 
+    def average_vector(self, vector: Tensor) -> Tensor:
+        """Return the nodes' mean of a ``vector`` of the model's shape, which it may overwrite."""
+        return self._connection.transport.average_in_place(vector)
+
+    def average_number(self, number: Tensor) -> float:
+        """Return the nodes' mean of a ``number``."""
+        return float(self._connection.transport.compute_mean(number.reshape(1)))
+
     @abstractmethod
     def state(self) -> Entry:
         """Return the method's state as plain values and tensors."""

@@ -31,6 +31,7 @@ from offbeat.runtime.distributed.state.state_dicts import (
     convert_to_tensors,
 )
 from offbeat.runtime.distributed.steppers.anchors import Anchors
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import (
     FAILED_ROUND,
     Closure,
@@ -59,17 +60,34 @@ EDITABLE_METHODS = frozenset(
         "sparta",
     ]
 )
+CARRIED = "carried"  # all that the state of a node has whose graph may change
+OTHER_LAUNCHER = (
+    "load_state_dict: a state of gossip continues only under the launcher that has saved it. To "
+    "change between torchrun and offbeat launch, start from a model saved in averaged()."
+)
 EDIT_CHECK_ROUNDS = 50  # between two reads from a GPU of whether the parameters were modified
 
 
 class GossipStepper(RoundStepper):
     """Keeps a model's parameters and a ``DistributedNode`` in step."""
 
-    def __init__(self, setup: Setup, connection: GroupConnection, optimizers: OptimizerSet) -> None:
+    def __init__(
+        self,
+        setup: Setup,
+        connection: GroupConnection,
+        optimizers: OptimizerSet,
+        optimizer: Optimizer | None,
+        divider: MicroBatchDivider | None = None,
+    ) -> None:
         super().__init__(setup, connection, optimizers)
+        self._optimizer = optimizer
+        self.divider = divider
         self._method = setup.method
         self._unwritten: Collection[int] = ()  # frozen parameters, which differ from the point
         self._held_point: Array | None = None  # of the parameters, if the node has moved on
+        self._open_node()
+
+    def _open_node(self) -> None:
         self.node = self._make_node()
         self.overlaps = self.node.overlaps
         self.start()
@@ -107,6 +125,40 @@ class GossipStepper(RoundStepper):
         self.adopt_initial_weights()
         self._catch_up()
 
+    def _weigh_gradients(self, closure: Closure | None) -> Closure | None:
+        """With ``balance``, end the share now, or return a ``closure`` that does so afterwards.
+
+        A node with its own data keeps its full weight, however many micro-batches it has had.
+        """
+        divider = self.divider
+        if divider is None or not divider.is_dividing:
+            return closure
+
+        def compute_and_weigh() -> Any:
+            loss = evaluate_closure(closure)
+            divider.end_work()
+            for gradient in self._parameters.list_gradients() if divider.scale != 1 else ():
+                gradient.mul_(divider.scale)
+            return loss
+
+        if closure is None and not divider.has_sent:  # else an earlier optimiser has done it
+            compute_and_weigh()
+        return closure and compute_and_weigh
+
+    def weigh_gradient(self, weight: float) -> None:
+        if self.divider is not None:
+            self.divider.keep_gradient()
+
+    def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
+        return super().step(wrapper, number, self._weigh_gradients(closure))
+
+    def _share_speeds(self) -> None:
+        if (divider := self.divider) is not None:
+            table = torch.empty(divider.table_size, device=self._parameters.device)
+            divider.write_speed(table)
+            self._connection.transport.add_over_nodes(table)
+            divider.read_speeds(table)
+
     def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
         """Take the node through a round, without touching the parameters. None means zeros."""
         node = self.node
@@ -118,6 +170,7 @@ class GossipStepper(RoundStepper):
             node.network.override_rate("work_lr" if has_optimizer else "lr", float(lr))
         if not node.is_contribution_mean:
             self._connection.exchanges.count_exchange()
+        self._share_speeds()
         try:
             node.accept(tuple(gradients))
         except ConfigError:
@@ -183,9 +236,11 @@ class GossipStepper(RoundStepper):
         }
 
     def restore(self, state: Entry) -> None:
+        if CARRIED in (tree := convert_to_arrays(state["node"])):
+            raise ConfigError(OTHER_LAUNCHER)
         self.node.discard_messages()
         self.node = self._make_node()
-        self.node.restore(convert_to_arrays(state["node"]))
+        self.node.restore(tree)
         self.node.counts = self._connection.counts
         self._unwritten = state["unwritten"]
         self._has_started = False
@@ -194,7 +249,8 @@ class GossipStepper(RoundStepper):
         self.node.discard_messages()
 
     def close(self) -> None:
-        vars(self.node).clear()
+        if hasattr(self, "node"):
+            vars(self.node).clear()
 
 
 class LocalStepGossipStepper(GossipStepper):
@@ -269,17 +325,8 @@ class LocalStepGossipStepper(GossipStepper):
 class GradientGossipStepper(GossipStepper):
     """The method gets each gradient, and steps by its own rule or with the user's ``optimizer``."""
 
-    def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        optimizer: Optimizer | None,
-    ) -> None:
-        self._optimizer = optimizer
-        self._tracked_step: TrackedStep | None = None
-        self._was_modified: Tensor | bool = False  # on a GPU, it is read from time to time
-        super().__init__(setup, connection, optimizers)
+    _tracked_step: TrackedStep | None = None
+    _was_modified: Tensor | bool = False  # on a GPU, it is read from time to time
 
     def _copy_settings(self) -> NetworkSettings:
         settings = super()._copy_settings()
@@ -299,6 +346,7 @@ class GradientGossipStepper(GossipStepper):
                 f"algorithm: it needs gradients at {count} points on one batch. Call "
                 "optimizer.step(closure), with a closure that computes the loss and its gradient."
             )
+        closure = self._weigh_gradients(closure)
         others = self._compute_other_gradients(closure)
         loss = evaluate_closure(closure)
         is_valid = unscale_gradients(wrapper, self._parameters)

@@ -50,6 +50,10 @@ class StoreBackend:
         return setup
 
     @staticmethod
+    def count_replicas(in_group: int) -> int:
+        return in_group
+
+    @staticmethod
     def count_replica_processes() -> int:
         return 1
 
@@ -69,12 +73,12 @@ class StoreBackend:
         if setup.averages_gradients:
             return AllReduceStepper(setup, connection, optimizers, divider, None)
         if setup.takes_gradients:
-            return GradientGossipStepper(setup, connection, optimizers, optimizer)
+            return GradientGossipStepper(setup, connection, optimizers, optimizer, divider)
         if setup.is_asynchronous:
             return StoreDiLoCoStepper(setup, connection, optimizers, rounds)
         if setup.has_outer_step:
             return DiLoCoStepper(setup, connection, optimizers)
-        return LocalStepGossipStepper(setup, connection, optimizers)
+        return LocalStepGossipStepper(setup, connection, optimizers, optimizer, divider)
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor

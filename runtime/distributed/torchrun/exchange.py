@@ -22,6 +22,7 @@ from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooResult, GlooRounds, RankNote
 from offbeat.runtime.gossip.node.buckets import WeightedSum
+from offbeat.runtime.gossip.quorum.attempt import RoundValues
 
 MIN_POLL_S, MAX_POLL_S = 0.002, 0.1
 # Ranks are at most two rounds apart, so an old request cannot overwrite a newer one.
@@ -253,9 +254,10 @@ class StoreExchange:
         self,
         now_s: float,
         handovers: Sequence[Handover],
-        values: WeightedSum | None,
+        values: RoundValues,
         note: RoundNote,
     ) -> None:
+        assert not isinstance(values, dict)  # gossip uses the process group
         if self._script.is_urgent:  # its update may have to wait for its turn
             self._script.request_rounds(self._store, self._mailbox.rounds + 1)
         if self._island is not None and not self._is_follower:

@@ -61,6 +61,7 @@ class Layout(NamedTuple):
         device: Where the values and their mean are, and are quantised. None for the host.
         scales_entries: Whether small entries get finer steps, as an adaptive optimiser needs.
         reuses_memory: Whether rounds are so frequent that a mean's memory should stay allocated.
+        is_addressed: Whether the values are bytes for single members, and have no mean.
     """
 
     compressor: Compressor | None
@@ -68,6 +69,7 @@ class Layout(NamedTuple):
     device: "torch.device | None" = None
     scales_entries: bool = False
     reuses_memory: bool = False
+    is_addressed: bool = False
 
     @property
     def is_scaled(self) -> bool:
@@ -109,9 +111,9 @@ class WeightedSum:
         self._keys = [(id(vector), factor) for vector, factor in terms]
         self._vectors = terms  # so that no other vector gets one of their ids
 
-    def is_same(self, other: "WeightedSum | None") -> bool:
+    def is_same(self, other: object) -> bool:
         """Return whether ``other`` has the very same vectors, with equal factors."""
-        return other is not None and other._keys == self._keys
+        return isinstance(other, WeightedSum) and other._keys == self._keys
 
     def read(self, entries: slice) -> tuple[Array, float]:
         """Return some entries, and a factor by which they have yet to be multiplied."""

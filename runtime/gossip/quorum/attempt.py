@@ -1,9 +1,12 @@
 """What one attempt at a round agrees on, however its values travel.
 
 Every member sends its label to all others. A ``ValueTransfer`` may put that into a message with
-values. ``mean`` has the transfer of an all-reduce.
+values. ``mean`` has the transfer of an all-reduce, and ``addressed`` that of gossip.
 """
 
+# ruff: noqa: B027 (a transfer without rounding errors needs only some of the hooks)
+
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol
@@ -17,7 +20,8 @@ from offbeat.core.errors import PeerError
 from offbeat.runtime.gossip.node.buckets import WeightedSum
 from offbeat.runtime.gossip.node.items import Item
 
-PART, MEAN = "part", "mean"
+RoundValues = WeightedSum | dict[int, NDArray] | None  # a vector to average, or bytes by receiver
+PART, MEAN, RECEIPT = "part", "mean", "receipt"
 NO_BUCKET = -1  # of a message that has only a label
 
 
@@ -127,23 +131,26 @@ class RoundNotes:
 
 
 class Delivery(NamedTuple):
-    """The ``values`` of a round, and their bytes for a member that has missed them."""
+    """The values that a round has brought."""
 
-    values: Array | None
-    pieces: list[NDArray]
+    mean: Array | None
+    pieces: list[NDArray]  # its bytes, for a member that has missed them
+    messages: Mapping[int, NDArray] = {}  # by sender
 
 
 class RoundAttempt(Protocol):
     """One member's transfer of a round's values in one view. Only ``commit`` leaves a trace.
 
     Attributes:
-        values: This member's.
-        ready: The buckets of those that can be sent.
+        ready: The buckets of its values that can be sent.
     """
 
     notes: RoundNotes
-    values: WeightedSum | None
     ready: int
+
+    @property
+    def values(self) -> RoundValues:
+        """This member's."""
 
     def complete_update(self, label: Label) -> None:
         """Note that all buckets can be sent, with this ``label``."""
@@ -166,20 +173,20 @@ class RoundAttempt(Protocol):
         """Continue from this attempt, whose round has ended."""
 
 
-class ValueTransfer(Protocol):
+class ValueTransfer(ABC):
     """How the values of one layout travel, with what one node keeps between two such rounds."""
 
-    @property
-    def bucket_count(self) -> int:
-        """The pieces in which an update is sent."""
+    bucket_count = 1  # the pieces in which an update is sent
 
     def set_members(self, members: Sequence[int], me: int) -> None:
         """Prepare for the rounds of other ``members`` than before."""
 
-    def begin_attempt(self, notes: RoundNotes, values: WeightedSum | None) -> RoundAttempt:
+    @abstractmethod
+    def begin_attempt(self, notes: RoundNotes, values: RoundValues) -> RoundAttempt:
         """Return an attempt to which this node brings these ``values``."""
 
-    def adopt_result(self, values: WeightedSum | None, data: Item) -> Delivery:
+    @abstractmethod
+    def adopt_result(self, values: RoundValues, data: Item) -> Delivery:
         """End a round that has had these ``values`` by another member's bytes of its result."""
 
     def clear_errors(self) -> None:
@@ -187,6 +194,8 @@ class ValueTransfer(Protocol):
 
     def dump_shared(self) -> list[bytes]:
         """Return the part of its state that is equal on all members."""
+        return []
 
+    @abstractmethod
     def copy_with_shared(self, shared: Sequence[bytes]) -> "ValueTransfer":
         """Return a transfer that has only another member's state, or raise PeerError."""

@@ -27,13 +27,15 @@ from offbeat.runtime.gossip.quorum.attempt import (
     Delivery,
     Label,
     RoundNotes,
+    RoundValues,
+    ValueTransfer,
     blaming,
     view_bytes,
 )
 from offbeat.runtime.gossip.quorum.codec import LayoutCodec, RoundCodec
 
 
-class MeanTransfer:
+class MeanTransfer(ValueTransfer):
     """The ``ValueTransfer`` of an all-reduce, in which each member averages one part."""
 
     def __init__(self, codec: LayoutCodec) -> None:
@@ -43,10 +45,12 @@ class MeanTransfer:
     def set_members(self, members: Sequence[int], me: int) -> None:
         self._codec.divide_parts(len(members), members.index(me))
 
-    def begin_attempt(self, notes: RoundNotes, values: WeightedSum | None) -> "MeanAttempt":
+    def begin_attempt(self, notes: RoundNotes, values: RoundValues) -> "MeanAttempt":
+        assert not isinstance(values, dict)
         return MeanAttempt(RoundCodec(self._codec), notes, values)
 
-    def adopt_result(self, values: WeightedSum | None, data: Item) -> Delivery:
+    def adopt_result(self, values: RoundValues, data: Item) -> Delivery:
+        assert not isinstance(values, dict)
         codec = RoundCodec(self._codec)
         lengths = [partition.nbytes for partition in codec.partitions]
         mean = None if data is None else view_bytes(data, sum(lengths))

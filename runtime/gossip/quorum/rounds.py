@@ -27,7 +27,7 @@ Links must be reliable and ordered while they are up, and both ends must learn i
 """
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -40,15 +40,18 @@ from offbeat.core.errors import PeerError, Refused
 from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.node.items import Item
+from offbeat.runtime.gossip.quorum.addressed import AddressedTransfer
 from offbeat.runtime.gossip.quorum.attempt import (
     MEAN,
     PART,
+    RECEIPT,
     BucketHead,
     Delivery,
     Label,
     NoteJudge,
     RoundAttempt,
     RoundNotes,
+    RoundValues,
     ValueTransfer,
     blaming,
 )
@@ -59,7 +62,7 @@ from offbeat.runtime.gossip.quorum.views import Position, Presence, Standing, Vi
 T = TypeVar("T")
 
 PRESENCE, RESULT, STATE = "presence", "result", "state"
-KINDS = PRESENCE, PART, MEAN, RESULT, STATE
+KINDS = PRESENCE, PART, MEAN, RECEIPT, RESULT, STATE
 MAX_UNREAD = 8  # messages of one node for each bucket; a correct one is at most a round ahead
 
 
@@ -76,6 +79,7 @@ class RoundResult(NamedTuple):
     position: Position  # after it
     notes: dict[int, bytes]  # by member, in ascending order
     mean: Array | None  # over the members, with zeros for empty and rejected updates
+    messages: Mapping[int, NDArray] = {}  # those for this node, by sender
 
 
 class SharedHead(msgspec.Struct, frozen=True, array_like=True):
@@ -167,7 +171,8 @@ class QuorumRounds:
         self._me = me
         self._choose_layout = choose_layout
         self._transfers: list[ValueTransfer] = [
-            MeanTransfer(LayoutCodec(layout, dtype)) for layout in layouts
+            AddressedTransfer() if layout.is_addressed else MeanTransfer(LayoutCodec(layout, dtype))
+            for layout in layouts
         ]
         self._owners: tuple[int, ...] = ()  # the members for which the transfers are prepared
         self._max_unread = MAX_UNREAD * max(one.bucket_count for one in self._transfers)
@@ -178,7 +183,7 @@ class QuorumRounds:
         self._must_check_view = True
         self._announced: dict[int, Presence] = {}
         self._source: int | None = None  # while it waits for that node's result or state
-        self._pending: tuple[Label, WeightedSum | None] | None = None
+        self._pending: tuple[Label, RoundValues] | None = None
         self._last: tuple[Summary, list[NDArray]] | None = None  # with the bytes of its mean
         # What each node has sent since its last vote, by kind, round and bucket:
         self._inbox: dict[int, dict[tuple[str, int, int], tuple[Any, Item]]] = {me: {}}
@@ -222,7 +227,7 @@ class QuorumRounds:
             if len(self._inbox[sender]) >= self._max_unread:
                 raise PeerError(f'node {sender} sent "{kind}" for too many rounds at once')
             bucket, head = 0, items[0]
-            if kind in (PART, MEAN):
+            if kind in (PART, MEAN, RECEIPT):
                 bucket, head = msgspec.structs.astuple(decode_item(head, BucketHead))
             self._inbox[sender][kind, number, bucket] = head, items[1]
             return
@@ -264,7 +269,7 @@ class QuorumRounds:
         if self.is_ready and self._attempt is not None and values.is_same(self._attempt.values):
             self._attempt.ready = ready
 
-    def contribute(self, values: WeightedSum | NDArray | None, note: bytes) -> None:
+    def contribute(self, values: RoundValues | NDArray, note: bytes) -> None:
         """Take this node's update for the current round, whose ``values`` must not change."""
         assert self._pending is None
         self._identifier += 1
@@ -272,7 +277,7 @@ class QuorumRounds:
         self._pending = Label(self._identifier, own is not None, note), own
         if self._attempt is None:
             return
-        if own is not None and own.is_same(self._attempt.values):
+        if isinstance(own, WeightedSum) and own.is_same(self._attempt.values):
             self._attempt.complete_update(self._pending[0])
         else:
             self.end_view()
@@ -438,7 +443,7 @@ class QuorumRounds:
 
     # -- A round ---------------------------------------------------------------------------------
 
-    def _begin_attempt(self, values: WeightedSum | None) -> RoundAttempt:
+    def _begin_attempt(self, values: RoundValues) -> RoundAttempt:
         notes = RoundNotes(self.members, self._me, self._participant, self._take, self._send_bucket)
         return self._transfer.begin_attempt(notes, values)
 
@@ -485,4 +490,6 @@ class QuorumRounds:
         self.position = summary.position
         self._last = summary, delivery.pieces
         self._pending = self._attempt = None
-        self._participant.apply_result(RoundResult(summary.position, notes, delivery.values))
+        messages = {node: one for node, one in delivery.messages.items() if node in notes}
+        result = RoundResult(summary.position, notes, delivery.mean, messages)
+        self._participant.apply_result(result)

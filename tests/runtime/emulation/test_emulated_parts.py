@@ -170,7 +170,9 @@ def test_only_a_plain_number_emulates_nothing():
 
 
 def test_outages_that_would_pause_the_run_for_good_are_refused(tmp_path):
-    (tmp_path / "fleet.toml").write_text("[fleet]\nworkers = 2\noutages = [{worker = 0, from_s = 1}]")
+    (tmp_path / "fleet.toml").write_text(
+        "[fleet]\nworkers = 2\noutages = [{worker = 0, from_s = 1}]"
+    )
     fleet = parse_fleet(str(tmp_path / "fleet.toml"))
     check_can_finish(fleet, min_replicas=1)
     with pytest.raises(ConfigError, match="leave 1 of 2 machines"):

@@ -1,0 +1,190 @@
+"""Gossip in a script under ``offbeat launch``: its recursion, and machines that come and go."""
+
+import json
+import os
+import random
+import subprocess
+import sys
+from collections import defaultdict
+
+import gossip_script
+import numpy as np
+import pytest
+import torch
+from fleets import launch_fleet
+from machines import find_free_ports
+
+from offbeat.runtime.distributed.settings import make_topology
+from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
+
+WIDE = pytest.mark.wide
+TOP = "motef(gamma=0.5, lam=0.2, compressor='topk(0.5)')"
+EXACT = "motef(gamma=0.5, lam=0.2, compressor=identity)"
+
+
+def read_rows(folder, key, stage=0):
+    lines = [
+        line for path in sorted(folder.glob("*.jsonl")) for line in path.read_text().splitlines()
+    ]
+    return [row for row in map(json.loads, lines) if key in row and row["stage"] == stage]
+
+
+def launch(folder, fleet, stages, *options):
+    folder.mkdir(exist_ok=True)
+    script = {"script": gossip_script.__file__, "arguments": [folder, json.dumps(stages)]}
+    with launch_fleet(folder, "--fleet", fleet, *options, **script) as run:
+        run.check_end(0)
+    return run
+
+
+def torchrun(folder, ranks, stages):
+    folder.mkdir(exist_ok=True)
+    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
+    command += ["--master-addr=127.0.0.1", f"--master-port={find_free_ports(1)[0]}"]
+    command += [gossip_script.__file__, folder, json.dumps(stages)]
+    subprocess.run(command, check=True, timeout=600, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
+
+
+def keep_top_half(x):
+    return torch.where(x.abs() >= x.abs().topk(x.shape[1] // 2).values[:, -1:], x, 0)
+
+
+def check_recursion(folder, n, stages, processes=1):
+    for number, stage in enumerate(stages):
+        make = gossip_script.GRAPHS.get(stage["graph"])
+        topology = make_topology(make(n) if make else stage["graph"], n, 0)
+        compress = keep_top_half if stage["method"] == TOP else torch.clone
+        x = gossip_script.train_motef_plainly(
+            lambda k, own=topology: own.matrix(k).toarray(), n, stage["steps"], 0.5, 0.2, compress
+        )
+        ends = read_rows(folder, "final", number)[::processes]
+        np.testing.assert_allclose([end["own"] for end in ends], x, atol=1e-12, rtol=0)
+        np.testing.assert_allclose([end["final"] for end in ends], x.mean(0).expand(n, -1), 1e-10)
+        distance = (x - x.mean(0)).square().sum(1).mean().sqrt()
+        np.testing.assert_allclose([end["distance"] for end in ends], distance)
+
+
+@pytest.mark.parametrize("start", [launch, pytest.param(torchrun, marks=WIDE)])
+def test_motef_equals_a_plain_loop_of_its_recursion(start, tmp_path):
+    graphs = "ring", "one-peer-exponential", "own sequence", "own directed ring"
+    stages = [{"method": EXACT, "graph": graph, "steps": 16} for graph in graphs]
+    stages.append({"method": TOP, "graph": "ring", "steps": 16})
+    start(tmp_path, 4, stages)
+    check_recursion(tmp_path, 4, stages)
+
+
+@WIDE
+def test_a_machine_of_two_processes_is_one_node(tmp_path):
+    stages = [
+        {"method": EXACT, "graph": "own path", "steps": 9, "wrap": w} for w in ("ddp", "fsdp")
+    ]
+    launch(tmp_path, 3, stages, "--nproc-per-node", 2)
+    check_recursion(tmp_path, 3, stages, processes=2)
+
+
+@WIDE
+def test_balance_leaves_a_slow_node_its_weight(tmp_path):
+    stages = [{"method": EXACT, "graph": "ring", "steps": 16, "balance": "micro-batches"}]
+    launch(tmp_path, "3 10ms stragglers=1x4", stages)
+    assert read_rows(tmp_path, "batches")[-1]["batches"] == 1
+    check_recursion(tmp_path, 3, stages)  # all micro-batches of a step are equal
+
+
+WITH_SGD = "beer choco deepsqueeze dsgd dsgt gradient-push momentum-tracking motef-vr relaysgd"
+WITH_SGD += " dsgd(order=combine-then-adapt) gossip-pga noloco slowmo sparta"
+OWN_STEP = "cedas exact-diffusion graph-scaffnew qg-dsgd motef"
+ALL_METHODS = [
+    *({"method": name} for name in WITH_SGD.split()),
+    *({"method": name, "own_step": True} for name in OWN_STEP.split()),
+    {"method": "choco", "local_steps": 3},
+    {"method": "dsgd(order=combine-then-adapt)", "local_steps": 3},
+    {"method": TOP, "graph": "one-peer-exponential"},
+]
+
+
+@WIDE
+def test_every_method_takes_the_same_steps_under_both_launchers(tmp_path):
+    stages = [{"graph": "ring", "steps": 24, **one} for one in ALL_METHODS]
+    torchrun(tmp_path / "torchrun", 4, stages)
+    launch(tmp_path / "launch", 4, stages)
+    for number, stage in enumerate(stages):
+        expected, got = (
+            [[*end["own"], *end["final"]] for end in read_rows(tmp_path / name, "final", number)]
+            for name in ("torchrun", "launch")
+        )
+        assert len(got) == 4
+        np.testing.assert_allclose(got, expected, atol=1e-9, err_msg=str(stage))
+
+
+def write_fleet(folder, workers, outages):
+    rows = ", ".join("{{worker = {}, from_s = {}, to_s = {}}}".format(*one) for one in outages)
+    text = f"[fleet]\nworkers = {workers}\nspeeds = 0.1\nlatency_s = 0.03\noutages = [{rows}]"
+    (folder / "fleet.toml").write_text(text)
+    return folder / "fleet.toml"
+
+
+def check_tracking(folder):
+    """Check mean(V) = mean(M) in each step that all nodes have logged, and return their numbers."""
+    by_step = defaultdict(list)
+    for row in read_rows(folder, "v"):
+        by_step[row["step"]].append(row)
+    whole = [rows for _, rows in sorted(by_step.items()) if len(rows) == rows[0]["nodes"]]
+    for rows in whole:
+        v, m = (np.mean([row[name] for row in rows], axis=0) for name in "vm")
+        np.testing.assert_allclose(v, m, atol=1e-9, err_msg=f"step {rows[0]['step']}")
+    return list(map(len, whole))
+
+
+def check_one_model(folder, machines):
+    """Return the final model's distance from the optimum of all machines' data, per weight."""
+    first, *others = [end["final"] for end in read_rows(folder, "final")]
+    assert others == [first] * (machines - 1)
+    return np.sqrt(np.mean(np.square(np.array(first) - (machines - 1) / 2)))
+
+
+@pytest.mark.each(5)
+@pytest.mark.parametrize(
+    "stage",
+    [
+        {"method": TOP, "graph": "ring"},
+        {"method": EXACT, "graph": "own directed ring", "bad_step": 3},
+        {"method": "dsgd", "graph": "own path", "local_steps": 3},
+        {"method": "gossip-pga", "graph": "own sequence"},
+        {"method": "gradient-push", "graph": "one-peer-exponential"},
+    ],
+    ids=lambda stage: f"{stage['method'].partition('(')[0]}, {stage['graph']}",
+)
+def test_the_graph_heals_around_a_machine_that_is_lost_and_returns(stage, tmp_path):
+    fleet = write_fleet(tmp_path, 4, [(1, 1.07, 3.0)])
+    run = launch(tmp_path, fleet, [stage | {"steps": 110}], "--pace", 0.1)
+    assert check_one_model(tmp_path, 4) < 0.1  # without machine 1 it would be 1/6
+    events = run.read_rows("events.jsonl")
+    before, during, afterwards = [read_graph(one["why"]) for one in events if one["event"] == GRAPH]
+    assert before == afterwards
+    assert during.keys() == {"w0", "w2", "w3"}
+    assert "w2" in during["w0"]
+    assert "the graph is: " in run.output
+    if "motef" in stage["method"]:
+        assert set(check_tracking(tmp_path)) == {3, 4}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [0])
+def test_six_machines_come_through_ten_kills(seed, tmp_path):
+    draw, stage = random.Random(seed), {"method": TOP, "graph": "ring", "steps": 330}
+    starts_s = [1 + 2 * turn + draw.random() for turn in range(9)]
+    outages = [(draw.randrange(6), from_s, from_s + 0.9) for from_s in starts_s]
+    outages.append(((outages[4][0] + 1) % 6, *outages[4][1:]))
+    run = launch(tmp_path, write_fleet(tmp_path, 6, outages), [stage], "--pace", 0.1)
+    assert sum(one["event"] == "left" for one in run.read_rows("events.jsonl")) == 10
+    sizes = check_tracking(tmp_path)
+    assert set(sizes) == {4, 5, 6}
+    assert len(sizes) >= 330 - 10
+    ring = make_topology("ring", 6, 0).matrix().toarray()
+    undisturbed = [
+        gossip_script.train_motef_plainly(lambda _: ring, 6, steps, 0.5, 0.2, keep_top_half)
+        for steps in range(210, 331, 30)
+    ]
+    errors = [float((x.mean(0) - 2.5).square().mean().sqrt()) for x in undisturbed]
+    print(check_one_model(tmp_path, 6), errors)
+    assert abs(check_one_model(tmp_path, 6) - errors[-1]) < np.std(errors)
