@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.compression.dithering import natural_dithering, qsgd, terngrad
     from offbeat.algorithms.compression.halves import bf16, fp16
     from offbeat.algorithms.compression.identity import identity
-    from offbeat.algorithms.compression.integers import int4, int8
+    from offbeat.algorithms.compression.integers import int1, int4, int8
     from offbeat.algorithms.compression.kashin import kashin
     from offbeat.algorithms.compression.layerwise import layerwise
     from offbeat.algorithms.compression.natural import natural
@@ -44,6 +44,7 @@ __all__ = [
     "fp16",
     "identity",
     "induced",
+    "int1",
     "int4",
     "int8",
     "kashin",

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.gossip.exact_diffusion import exact_diffusion
     from offbeat.algorithms.gossip.gossip_pga import gossip_pga
     from offbeat.algorithms.gossip.innovation import innovation
-    from offbeat.algorithms.gossip.motef import beer, motef, motef_vr
+    from offbeat.algorithms.gossip.motef import beer, motef, motef_auto, motef_vr
     from offbeat.algorithms.gossip.noloco import noloco
     from offbeat.algorithms.gossip.push import gradient_push
     from offbeat.algorithms.gossip.quasi_global import qg_dsgd
@@ -56,6 +56,7 @@ __all__ = [
     "innovation",
     "momentum_tracking",
     "motef",
+    "motef_auto",
     "motef_vr",
     "noloco",
     "qg_dsgd",

@@ -363,6 +363,7 @@ class Tracking(Gossip):
     optimizer_use: OptimizerUse = "tracked"
     has_own_momentum = False
     """Whether it tracks a moving average of weight ``lam``, in place of an optimiser's momentum."""
+    _keeps_step_length = False  # whether it corrects the rate of an optimiser such as Adam for that
     lr: float
     lam: float
 

@@ -18,6 +18,10 @@ With a run's ``optimizer``, its step on V replaces -lr V, which the paper's theo
 M then takes the place of the optimiser's own momentum, and like that it starts from zero:
 M_0 = V_0 = lam g(X_0). MoTEF-VR corrects no error in M_0, so it keeps g(X_0).
 
+Adam divides V by V's own root mean square, and a moving average of noise is sqrt(lam / (2 - lam))
+times as large as the noise. "motef-auto" multiplies the rate by that, so that the steps are as long
+as under DistributedDataParallel.
+
 The theory assumes a symmetric W. Otherwise the fixed point is the same, but it may be unstable.
 Without compression, for f = L/2 |x|^2 and an eigenvalue l of W, disagreement evolves like z^k with
 
@@ -36,10 +40,13 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
+from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node, Tracking
 from offbeat.core.registry import Positive, Share
 
-__all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
+__all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_auto", "motef_vr"]
+
+TYPICAL_SIZE = 10**6  # of a model
 
 
 class MoTEF(Tracking):
@@ -88,6 +95,13 @@ class MoTEF(Tracking):
         node.publish("v", node.v)
 
 
+class AutoMoTEF(MoTEF):
+    """MoTEF whose steps have the length that its optimiser gives to the mean gradient."""
+
+    capabilities = ELEMENTWISE
+    _keeps_step_length = True
+
+
 class MoTEFVR(MoTEF):
     """MoTEF with STORM variance reduction, which needs two gradients on the same minibatch."""
 
@@ -118,6 +132,30 @@ def motef(
         compressor: Spec string of a contractive compressor.
     """
     return MoTEF(lr, gamma, lam, compressor)
+
+
+@ALGORITHMS.register("motef-auto")
+def motef_auto(
+    lr: Positive = 0.05, gamma: Positive | None = None, compressor: str = "int4"
+) -> MoTEF:
+    """MoTEF with settings that follow from the optimiser and the compressor. Keep those of DDP.
+
+    Args:
+        lr: Learning rate, in a run without an optimiser.
+        gamma: Consensus step size. By default it is 1 with four bits or more, 0.5 with one bit or
+            a tenth of the entries, and 0.1 with less.
+        compressor: Spec string of a contractive compressor. "int1" sends one bit per entry.
+    """
+    return AutoMoTEF(lr, gamma or _choose_gamma(made(compressor)), 0.1, compressor)
+
+
+def _choose_gamma(compressor: Compressor) -> float:
+    alpha = compressor.alpha(TYPICAL_SIZE) or 0.0
+    if alpha > 0.5:
+        return 1.0
+    # The alpha of signs is that of their worst case. They usually keep 2 / pi.
+    is_signs = compressor.spec is not None and compressor.spec.name == "int1"
+    return 0.5 if alpha >= 0.1 or is_signs else 0.1
 
 
 @ALGORITHMS.register("motef-vr")

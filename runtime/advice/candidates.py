@@ -50,7 +50,10 @@ RIVALS = [
     ),
     [Setting(BALANCED, "allreduce", balance=one) for one in ("batch(weights=samples)", "batch")],
     _vary("pure"),
-    _vary("motef", "motef(gamma=0.5)", "motef(gamma=0.7, lam=0.2)", rate=0.5),
+    [
+        *_vary("motef", "motef-auto", "motef-auto(compressor=int1)"),
+        *_vary("motef", "motef(gamma=0.5)", rate=0.5),
+    ],
     _vary(
         "diloco",
         "diloco(compressor={}, momentum=0.6, allreduce=ring)",

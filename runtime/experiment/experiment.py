@@ -280,6 +280,7 @@ class Experiment(ExperimentFields):
                 self.notes.extend(
                     momentum.fit_momentum(self.algorithm, template, self.fleet.workers)
                 )
+                optimizer.steps.set_rate_factor(momentum.find_rate_factor(self.algorithm))
             given = select_gradient_work(self.work, use)
             work: Any = configure_work(given, self.task, of_gradients)
         elif self.mean_clip is not None:

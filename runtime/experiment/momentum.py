@@ -1,5 +1,6 @@
 """Keeps the momentum of a run's optimiser from coming on top of its method's."""
 
+import math
 from typing import TYPE_CHECKING, TypeGuard
 
 from offbeat.algorithms.base import get_method_name
@@ -9,7 +10,7 @@ from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import DiscardStale
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.training import find_optimizer_use
-from offbeat.workers.work.optimizers.momentum import find_momentum
+from offbeat.workers.work.optimizers.momentum import divides_by_magnitude, find_momentum
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -23,6 +24,13 @@ def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[Tracking]:
     if not isinstance(method, Tracking) or not method.has_own_momentum:
         return False
     return method.lam < 1 and find_optimizer_use(method) == "tracked"
+
+
+def find_rate_factor(method: Algorithm | Gossip) -> float:
+    """Return by how much the method shortens the steps of an optimiser such as Adam."""
+    if replaces_momentum(method) and method._keeps_step_length:
+        return math.sqrt(method.lam / (2 - method.lam))
+    return 1.0
 
 
 def suggest_momentum(concurrency: int) -> float:
@@ -72,13 +80,21 @@ def _move_momentum(method: Tracking, optimizer: "Optimizer") -> list[str]:
             f"optimizer: {name} replaces the optimiser's momentum by a moving average, which this "
             f'{kind} does not allow. Use another optimiser, or "choco".'
         )
+    if momentum and method.spec is not None and method.lam == DEFAULT_LAM:
+        method.lam = round(1 - momentum, 12)
+    is_adaptive = any(map(divides_by_magnitude, optimizer.param_groups))
+    if method._keeps_step_length:
+        factor = find_rate_factor(method) if is_adaptive else 1.0
+        return [
+            f"{name}: compressor={method.compressor}, gamma={method.channels['x'].gain:g}, "
+            f"lam={method.lam:g} in place of {kind}'s momentum, and {factor:.2g} times its rate."
+        ]
     if not momentum:
         return []
-    if method.spec is not None and method.lam == DEFAULT_LAM:
-        method.lam = round(1 - momentum, 12)
+    advice = ' "motef-auto" also keeps the length of its steps.' if is_adaptive else ""
     return [
         f"{name}: its tracked momentum (lam={method.lam:g}) replaces that of {kind} "
-        f"({momentum:g}), so that momentum does not apply twice."
+        f"({momentum:g}), so that momentum does not apply twice.{advice}"
     ]
 
 

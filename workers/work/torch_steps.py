@@ -84,6 +84,7 @@ class TorchSteps(LocalSteps):
         epoch_steps: float | None = None,
     ) -> None:
         self._has_momentum = has_momentum
+        self._rate_factor = 1.0
         unwrapped: Any = task.task if isinstance(task, Guarded) else task
         self._factory = optimizer
         self._model = (
@@ -289,6 +290,10 @@ class TorchSteps(LocalSteps):
             return False
         return self._is_elementwise or stored.data_ptr() % ALIGNMENT == 0
 
+    def set_rate_factor(self, factor: float) -> None:
+        """Set that of ``without_momentum``, for an optimiser whose momentum is off."""
+        self._rate_factor = factor
+
     def _step_optimizer(self, optimizer: Optimizer, closure: Callable[[], Tensor]) -> Tensor:
         """Take one step, and return the loss before it."""
         loss: Tensor
@@ -296,7 +301,11 @@ class TorchSteps(LocalSteps):
             loss = optimizer.step(closure)  # type: ignore[arg-type, assignment]
         else:
             loss = closure()
-            with nullcontext() if self._has_momentum else without_momentum(optimizer):
+            with (
+                nullcontext()
+                if self._has_momentum
+                else without_momentum(optimizer, self._rate_factor)
+            ):
                 optimizer.step()
         return loss
 

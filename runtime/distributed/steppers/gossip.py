@@ -56,6 +56,7 @@ EDITABLE_METHODS = frozenset(
         "gossip-pga",
         "momentum-tracking",
         "motef",
+        "motef-auto",
         "motef-vr",
         "sparta",
     ]

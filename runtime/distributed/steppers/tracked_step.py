@@ -13,7 +13,7 @@ from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.distributed.model.parameters import LoopParameters
-from offbeat.runtime.experiment.momentum import replaces_momentum
+from offbeat.runtime.experiment.momentum import find_rate_factor, replaces_momentum
 from offbeat.workers.work.optimizers.momentum import without_momentum
 
 State = TypeVar("State")
@@ -63,7 +63,8 @@ class TrackedStep:
                 if p.grad is not None:
                     get_local(p.grad).copy_(piece)
             drop_zero_gradients(self._unused)
-            with without_momentum(optimizer) if replaces_momentum(self._method) else nullcontext():
+            options = without_momentum(optimizer, find_rate_factor(self._method))
+            with options if replaces_momentum(self._method) else nullcontext():
                 optimizer.step()
         finally:
             for p, own in own_gradients:

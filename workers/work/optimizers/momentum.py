@@ -41,12 +41,26 @@ def _list_changes(optimizer: "Optimizer", group: Mapping[str, Any]) -> dict[str,
     return changes
 
 
+def divides_by_magnitude(group: Mapping[str, Any]) -> bool:
+    """Return whether a group's step is divided by its past gradients' size: Adam's, not Muon's."""
+    return "eps" in group and "ns_steps" not in group
+
+
 @contextmanager
-def without_momentum(optimizer: "Optimizer") -> Iterator[None]:
-    """Within the block, the optimiser takes its gradients to be moving averages already."""
+def without_momentum(optimizer: "Optimizer", rate_factor: float = 1.0) -> Iterator[None]:
+    """Within the block, the optimiser takes its gradients to be moving averages already.
+
+    ``rate_factor`` shortens the steps of a group that ``divides_by_magnitude``, but not its decay.
+    """
+    has_decoupled_decay = any(name in type(optimizer).__name__ for name in ("AdamW", "Adafactor"))
     originals = []
     for group in optimizer.param_groups:
         changes = _list_changes(optimizer, group)
+        if rate_factor != 1 and divides_by_magnitude(group) and group.get("lr") is not None:
+            changes["lr"] = rate_factor * changes.get("lr", group["lr"])
+            is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)
+            if is_decoupled and group.get("weight_decay"):
+                changes["weight_decay"] = group["weight_decay"] / rate_factor
         originals.append((group, {key: group[key] for key in changes}))
         group.update(changes)
     try:
