@@ -16,12 +16,20 @@ spans. Each span holds the scales m of its blocks, followed by their integers.
 import struct
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Literal
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import allocate_like, choose_piece_size, make_operand
+from offbeat.algorithms.compression.arrays import (
+    add_values,
+    allocate_like,
+    cast,
+    choose_piece_size,
+    make_operand,
+    view_as,
+)
 from offbeat.algorithms.compression.coding import BitReader, packed_size
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -31,13 +39,21 @@ from offbeat.algorithms.compression.contract import (
     Coded,
     Compressor,
     Message,
+    Random,
     codec,
     header,
 )
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
-from offbeat.core.tensors import dtype_of, get_namespace, is_finite, to_device, to_numpy
+from offbeat.core.tensors import (
+    dtype_of,
+    get_namespace,
+    is_finite,
+    is_tensor,
+    to_device,
+    to_numpy,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -139,7 +155,87 @@ class Steps(Coded):
 
     @classmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
-        return _read_spans(source, d, dtype, *_read_settings(source))
+        bits, block = _read_settings(source)
+        if bits == 4 and d > SPAN and not block % 2:
+            return _read_nibbles(source, d, dtype, block)
+        return _read_spans(source, d, dtype, bits, block)
+
+
+class Nibbles(Steps):
+    """One row of 4-bit levels that stay packed, also on their way to and from a device.
+
+    ``codes`` has two levels in each byte, the first in its lower half. The ``block`` is even.
+    """
+
+    def __init__(self, d: int, codes: NDArray[np.int8], most: NDArray, block: int) -> None:
+        Coded.__init__(self, 1, d, most.dtype)
+        self._codes = codes
+        self.most = most[None]
+        self.bits, self.block = 4, block
+
+    @cached_property
+    def steps(self) -> NDArray[np.int8]:  # type: ignore[override]
+        """The levels ``[1, d]``."""
+        return _unpack_nibbles(self._codes)[None, : self.d] >> 4
+
+    def _iter_values(self, like: Any) -> Iterator[tuple[slice, Any]]:
+        """Yield the entries and the values of one piece after another, where ``like [1, d]`` is."""
+        codes, most = (
+            to_device(one, like.device) if is_tensor(like) else one
+            for one in (self._codes, self.most[0])
+        )
+        divisor = make_operand(like, 16 * STEPS[4])
+        for _, entries, blocks, width in _iter_blocks(like, self.block):
+            levels = _unpack_nibbles(codes[_find_bytes(entries)])[: entries.stop - entries.start]
+            part = cast(levels, self.dtype).reshape(-1, width)
+            part /= divisor
+            part *= most[blocks, None]
+            yield entries, part.reshape(-1)
+
+    def _write_rows(self, out: Any) -> Any:
+        for entries, values in self._iter_values(out):
+            out[0, entries] = values
+        return out
+
+    def _rows(self, out: NDArray | None = None) -> NDArray:
+        return self._write_rows(np.empty((1, self.d), self.dtype) if out is None else out)
+
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return self._write_rows(to_device(self.most[:, :0], device).new_empty(1, self.d))
+
+    def _add_rows(self, rows: Array, scale: float) -> None:
+        for entries, values in self._iter_values(rows):
+            add_values(rows[0, entries], values, scale)
+
+    def _encode_spans(self, row: int) -> Iterator[bytes]:
+        for entries, blocks in _iter_spans(self.d, self.block):
+            yield self.most[0, blocks].astype(self.dtype.newbyteorder("<"), copy=False).tobytes()
+            yield self._codes[_find_bytes(entries)].tobytes()
+
+
+def _find_bytes(entries: slice) -> slice:
+    return slice(entries.start // 2, (entries.stop + 1) // 2)
+
+
+def _unpack_nibbles(codes: Any) -> Any:
+    """Return 16 times the levels in these bytes, as int8. That needs no extension of the sign."""
+    pairs = cast(view_as(codes, np.uint8), np.int16)
+    pairs |= pairs * 16
+    pairs &= 0x0F0F
+    pairs *= 16
+    return view_as(pairs, np.int8)
+
+
+def _read_nibbles(source: BitReader, d: int, dtype: np.dtype, block: int) -> Nibbles:
+    source = BitReader(source.take(_count_bytes(d, dtype, 4, block)))
+    codes, most = np.empty((d + 1) // 2, np.int8), np.empty(-(-d // block), dtype)
+    for entries, blocks in _iter_spans(d, block):
+        most[blocks] = source.array(dtype.newbyteorder("<").str, len(most[blocks]))
+        part = codes[_find_bytes(entries)]
+        part[:] = source.array("|i1", len(part))
+        if min(part.min(), (part * np.int8(16)).min()) < -16 * STEPS[4]:
+            raise PeerError(f"A frame has level -8, beyond its {STEPS[4]} steps.")
+    return Nibbles(d, codes, most, block)
 
 
 def _read_spans(source: BitReader, d: int, dtype: np.dtype, bits: int, block: int) -> Steps:
@@ -180,6 +276,8 @@ class Absmax(Compressor):
 
     def _compress(self, x: Array, rng: object = None) -> Steps:
         n, d = x.shape
+        if n == 1 and self._stays_packed(x[0]):
+            return self._compress_to_nibbles(x[0], None)
         lib = get_namespace(x)
         steps = allocate_like(x, (n, d), np.int8)
         most = allocate_like(x, (n, -(-d // self.block)), dtype_of(x))
@@ -192,6 +290,42 @@ class Absmax(Compressor):
             scaled *= STEPS[self.bits]
             steps[rows, entries] = lib.round(scaled, out=scaled).reshape(len(part), -1)
         return Steps(to_numpy(steps), to_numpy(most), self.bits, self.block)
+
+    def _stays_packed(self, x: Array) -> bool:
+        return self.bits == 4 and not self.block % 2 and (is_tensor(x) or len(x) > SPAN)
+
+    def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
+        if self._stays_packed(x) and type(self)._compress is Absmax._compress:
+            with np.errstate(all="ignore"):
+                message = self._compress_to_nibbles(x, h)
+            message.lead = ()
+            if message.is_finite():  # else ``compress`` explains it
+                return message
+        return super()._compress_difference(x, h, rng)
+
+    def _compress_to_nibbles(self, x: Any, h: Any) -> Nibbles:
+        """Compress ``x [d]``, or its difference from ``h``, in pieces that stay in the cache."""
+        lib, d = get_namespace(x), len(x)
+        codes = allocate_like(x, [(d + 1) // 2], np.int8)
+        most = allocate_like(x, [-(-d // self.block)], dtype_of(x))
+        for _, entries, blocks, width in _iter_blocks(x[None], self.block):
+            part = (x[entries] if h is None else x[entries] - h[entries]).reshape(-1, width)
+            scaled = lib.abs(part)
+            if is_tensor(x):
+                m = scaled.amax(1)
+            else:  # as integers they have the same order, and NumPy compares those faster
+                bits = scaled.reshape(-1).view(f"i{x.itemsize}")
+                m = np.maximum.reduceat(bits, np.arange(0, len(bits), width)).view(x.dtype)
+            most[blocks] = m
+            lib.divide(part, lib.where(m != 0, m, 1)[:, None], out=scaled)
+            scaled *= STEPS[4]
+            (lib.round if is_tensor(x) else np.rint)(scaled, out=scaled)
+            levels = cast(scaled, np.int8).reshape(-1)
+            if len(levels) % 2:
+                levels = lib.concatenate([levels, 0 * levels[:1]])
+            pairs = view_as(levels, np.int16) & 0x0F0F
+            codes[_find_bytes(entries)] = pairs | pairs >> 4
+        return Nibbles(d, to_numpy(codes), to_numpy(most), self.block)
 
 
 class Rounding(Message):

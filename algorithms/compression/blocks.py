@@ -6,9 +6,11 @@ For scaled signs, alpha is 1 / B regardless of d.
 """
 
 from collections.abc import Sequence
+from typing import cast
 
 import numpy as np
 
+from offbeat.algorithms.compression.arrays import CHUNK
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -19,6 +21,7 @@ from offbeat.algorithms.compression.contract import (
     Compressor,
     Joined,
     Message,
+    Random,
     Stack,
     codec,
     header,
@@ -28,6 +31,7 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
+from offbeat.core.tensors import is_tensor
 
 __all__ = ["Blocks", "Blockwise", "blocks"]
 
@@ -52,10 +56,11 @@ class Blocks(Joined, Coded):
         out = [self.parts[0].d.to_bytes(4, "little")]
         last = None
         for part in self.parts:
-            frames = part.encode()
-            if part.d != last:
-                out.append(frames[0][:HEADER])
-            out += [frame[HEADER:] for frame in frames]
+            if part.d != last and isinstance(part, Coded):
+                out.append(part.head(part.dtype, part.d))
+            elif part.d != last:
+                out.append(part.encode()[0][:HEADER])
+            out.append(part._join_payloads())
             last = part.d
         return [b"".join(out)]
 
@@ -112,6 +117,18 @@ class Blockwise(Compressor):
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         rows: list[Message] = [self._compress_row(row, rng) for row in x]
         return rows[0] if len(rows) == 1 else Stack(rows)
+
+    def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
+        step = max(CHUNK // self.size, 1) * self.size
+        if self.draws or is_tensor(x) or len(x) <= step or type(self) is not Blockwise:
+            return super()._compress_difference(x, h, rng)
+        parts: list[Message] = []
+        for start in range(0, len(x), step):  # so that the difference stays in the cache
+            piece = self.compress(x[start : start + step] - h[start : start + step])
+            parts += cast(Blocks, piece).parts
+        message = Blocks(parts)
+        message.lead = ()
+        return message
 
     def _compress_row(self, x: Array, rng: np.random.Generator) -> Blocks:
         whole = len(x) - len(x) % self.size

@@ -173,6 +173,10 @@ class Message(ABC):
         """Concatenate messages that are all of this class."""
         return Stack(messages)
 
+    def _join_payloads(self) -> bytes:
+        """Return the frames of all rows, each without its header."""
+        return b"".join(frame[HEADER:] for frame in self.encode())
+
     @abstractmethod
     def _rows(self) -> NDArray:
         """Return the decompressed rows ``[n, d]``."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import allocate_like, iter_pieces
+from offbeat.algorithms.compression.arrays import add_values, allocate_like, iter_pieces
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -93,6 +93,18 @@ class Signs(Coded):
         is_positive = (bits[:, :, None] & _make_bit_values(device)).reshape(self.n, -1) != 0
         rows: torch.Tensor = scale.where(is_positive[:, : self.d], -scale)
         return rows
+
+    def _add_rows(self, rows: Array, scale: float) -> None:
+        if is_tensor(rows):
+            return super()._add_rows(rows, scale)
+        for some, columns in pieces(self.n, self.d):
+            target = rows[some, columns]
+            bits = self.bits[some, columns.start // 8 : (columns.stop + 7) // 8]
+            add_values(target, Signs(target.shape[1], bits, self.scale[some])._rows(), scale)
+
+    def _join_payloads(self) -> bytes:
+        scale = np.ascontiguousarray(self.scale, self.dtype.newbyteorder("<"))
+        return np.hstack([scale[:, None].view(np.uint8), self.bits]).tobytes()
 
     def is_finite(self) -> bool:
         return is_finite(self.scale)

@@ -92,16 +92,16 @@ class DistributedNode(SynchronousNode):
         self._in_flight[k, kind] = self._transport.post(kind, outgoing, senders, width)
 
     def _mix_parts(self, view: LocalView, parts: Sequence[MessagePart]) -> bool:
-        by_sender = self.inbox.setdefault(self.round, {}) if parts else {}
-        for part in parts:
-            received = self._transport.finish(self._in_flight.pop((self.round, part.kind)))
-            for j, items in received.items():
-                message = by_sender.setdefault(j, [None] * self._width)
-                for place, item in zip(self._places[part.kind], items, strict=True):
-                    message[place] = self._decode(
-                        item, is_buffers=place == len(self.method.channels)
-                    )
+        for part in () if self.full else parts:
+            self._receive_part(self.round, part)
         return super()._mix_parts(view, parts)
+
+    def _receive_part(self, k: int, part: MessagePart) -> None:
+        by_sender = self.inbox.setdefault(k, {})
+        for j, items in self._transport.finish(self._in_flight.pop((k, part.kind))).items():
+            message = by_sender.setdefault(j, [None] * self._width)
+            for place, item in zip(self._places[part.kind], items, strict=True):
+                message[place] = self._decode(item, is_buffers=place == len(self.method.channels))
 
     def _decode(self, item: Tensor | bytes | None, is_buffers: bool) -> DecodedItem:
         """Return a received item as the channels take it. All ranks of a job trust each other."""

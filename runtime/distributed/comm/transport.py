@@ -133,7 +133,7 @@ def _drain(exchanges: list[PostedTransfers]) -> None:
         try:
             for request in exchange.requests:
                 request.wait()
-        except RuntimeError as error:
+        except (RuntimeError, ValueError, ComputeError) as error:  # the group may be destroyed
             log.info("a last message, which no rank needs, was not delivered: %s", error)
 
 
@@ -380,8 +380,15 @@ class Transport:
         self._posted.append(exchange)
         return exchange
 
+    def start_exchanges(self, function: Callable[[], None]) -> PostedTransfers:
+        """Run a ``function`` that posts and finishes messages on a copy of this transport."""
+        exchange = PostedTransfers(self.group, {})
+        self._posted.insert(0, exchange)  # at the exit, only its thread may wait for those
+        exchange.requests = [ThreadRequest(function, self.model_device)]
+        return exchange
+
     def finish_collective(self, exchange: PostedTransfers) -> None:
-        """Wait for what ``start_collective`` or ``start_thread`` returned."""
+        """Wait for what one of these three methods has returned."""
         self._posted.remove(exchange)
         with self.waiting_for(None, stops_host=False):
             exchange.requests[0].wait()

@@ -23,7 +23,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.comm.node import DistributedNode
+from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode, can_overlap
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopModel
 from offbeat.runtime.distributed.peers.graph_calls import GraphCalls, GraphOutdated
@@ -105,7 +105,9 @@ class PeerGossipStepper(GossipStepper, RoundMethod):
         model = LoopModel(parameters, topology.n)
         network = Network(replace(self._copy_settings(), topology=topology, model=model))
         self._transport = GraphTransport(calls, calls.members)
-        self.node = DistributedNode(network, self._transport)
+        has_thread = self.rounds.processes.size == 1  # only a machine's first process has one
+        postpones = has_thread and self._setup.takes_gradients and can_overlap(network)
+        self.node = OverlappingNode(network, self._transport, postpones)
         pairs = np.array(calls.members)[np.argwhere(join_rounds(network.topology).T)]
         self.rounds.report_graph(calls.members, pairs.tolist())
         self.start()
@@ -167,7 +169,9 @@ class PeerGossipStepper(GossipStepper, RoundMethod):
         if (transport := self._transport) is not None:
             with self._leaving_outdated_graph():
                 super().end_step()
-                if transport.has_posts:
+                if self.node.postpones:
+                    transport.exchange_on_thread(self.node)
+                elif transport.has_posts:
                     transport.send_posts()
 
     def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
@@ -182,6 +186,9 @@ class PeerGossipStepper(GossipStepper, RoundMethod):
 
     def _share_speeds(self) -> None:
         """Leave that to the notes of the calls."""
+
+    def _start_exchange(self) -> None:
+        """Leave that to ``end_step``, so that one call has all posts of the step."""
 
     def _restart_or_refuse(self) -> None:
         self._refuse_edit()

@@ -56,6 +56,7 @@ class GraphCalls:
         kind: CallKind,
         number: float = 0.0,
         make_values: Callable[[], RoundValues] | None = None,
+        on_result: Callable[[CallResult], None] | None = None,
     ) -> Callable[[], Answer]:
         """Begin a call after the last has ended, and return a function that waits for its end.
 
@@ -68,7 +69,7 @@ class GraphCalls:
         speed = (0.0, 0.0) if self._divider is None else self._divider.own_speed
         self._open = []
         self.rounds.hand_over(
-            Handover(GraphCall(kind, self._position.step, number, speed, make_values))
+            Handover(GraphCall(kind, self._position.step, number, speed, make_values, on_result))
         )
         return partial(self._wait, self._open)
 

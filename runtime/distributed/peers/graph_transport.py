@@ -16,9 +16,10 @@ from torch import Tensor
 from offbeat.core.array_types import ArrayT
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import is_tensor, to_numpy
+from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode
 from offbeat.runtime.distributed.comm.transport import WireItem
 from offbeat.runtime.distributed.peers.graph_calls import Answer, GraphCalls, GraphOutdated
-from offbeat.runtime.distributed.rounds.graph_updates import CallKind
+from offbeat.runtime.distributed.rounds.graph_updates import CallKind, CallResult
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 # A message has, for each post, the items as whether each is a plain vector, and its bytes.
@@ -31,6 +32,7 @@ class Bundle:
 
     posts: list[Mapping[int, Sequence[WireItem]]] = field(default_factory=list)
     wait: Callable[[], Answer] | None = None
+    arrived: Mapping[int, NDArray] | None = None  # as the round thread has seen them
 
 
 @dataclass
@@ -79,6 +81,23 @@ class GraphTransport:
         bundle.wait = self._calls.start(CallKind.EXCHANGE, make_values=lambda: messages)
         self._sent = bundle
 
+    def exchange_on_thread(self, node: OverlappingNode) -> None:
+        """Leave a ``node`` to the round thread, until ``wait_for_posts`` has returned."""
+        bundle = self._unsent
+
+        def encode_messages() -> dict[int, NDArray]:
+            node.send_queued()
+            self._unsent = Bundle()
+            return self._pack_messages(bundle)
+
+        def decode_messages(result: CallResult) -> None:
+            if not result.is_outdated:
+                bundle.arrived = result.messages
+                node.mix_ahead()
+
+        bundle.wait = self._calls.start(CallKind.EXCHANGE, 0.0, encode_messages, decode_messages)
+        self._sent = bundle
+
     @property
     def has_posts(self) -> bool:
         """Whether ``send_posts`` would have any."""
@@ -115,7 +134,9 @@ class GraphTransport:
         return result.messages
 
     def finish(self, exchange: Post) -> dict[int, list[Tensor | bytes | None]]:
-        messages, received = self._wait(exchange.bundle), {}
+        messages, received = exchange.bundle.arrived, {}
+        if messages is None:
+            messages = self._wait(exchange.bundle)
         for node in exchange.senders:
             data: object = messages.get(self._members[node])
             if self._processes.is_sharded:

@@ -40,6 +40,7 @@ class GraphCall(NamedTuple):
         step: That of the run.
         number: What all nodes get, such as a checksum.
         make_values: Returns, on the thread, the messages by receiver or the vector to average.
+        on_result: Gets the result on the thread, before the script does.
     """
 
     kind: CallKind
@@ -47,6 +48,7 @@ class GraphCall(NamedTuple):
     number: float
     speed: Speed
     make_values: Callable[[], RoundValues] | None
+    on_result: Callable[["CallResult"], None] | None = None
 
 
 class CallNote(msgspec.Struct, array_like=True):
@@ -92,6 +94,7 @@ class GraphUpdates(Updates):
         self.report_lengths = {3}
         self.is_reset = False
         self._me = me
+        self._on_result: Callable[[CallResult], None] | None = None
         self._state = GraphState()
         self._clear_values()
 
@@ -119,6 +122,7 @@ class GraphUpdates(Updates):
         if not calls:
             return None
         (call,) = calls
+        self._on_result = call.on_result
         note.report, note.speed = [float(call.kind), call.step, call.number], call.speed
         return None if call.make_values is None else call.make_values()
 
@@ -139,6 +143,9 @@ class GraphUpdates(Updates):
         mean = self._take_mean() if kind == CallKind.MEAN else None
         self._messages = {}
         state.is_averaging = kind <= CallKind.COMPARE and not result.has_equal_numbers
+        if self._me in calls and self._on_result is not None:
+            self._on_result(result)
+            self._on_result = None
         return Step(mean, result)
 
     def _add_round(self, finished: FinishedRound) -> None:

@@ -9,7 +9,8 @@ So it stores every rank's entry whole. If all ranks have the same one, its key i
 ``state_dict["offbeat"]`` has a summary. In format 1, it was the entry. Format 3 adds the run's
 position, and stores DiLoCo's round without a gossip node around it. Format 4 adds the positions of
 all ranks in their own loaders, where ``balance`` has made them unequal. It also has a round's
-rounding errors by bucket, and the scales of small entries.
+rounding errors by bucket, and the scales of small entries. Format 5 adds a gossip node that has
+mixed its next messages already, and the state of gossip under ``offbeat launch``.
 """
 
 import json
@@ -26,7 +27,7 @@ from offbeat.core.state import Tree, extract_arrays, insert_arrays
 from offbeat.core.tensors import to_numpy
 
 KEY = "offbeat"
-FORMAT = 4
+FORMAT = 5
 ALL_RANKS = "all ranks"
 SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
 

@@ -19,7 +19,8 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.comm.node import DistributedNode
+from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode, can_overlap
+from offbeat.runtime.distributed.comm.transport import PostedTransfers
 from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import Fragment
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
@@ -86,6 +87,7 @@ class GossipStepper(RoundStepper):
         self._method = setup.method
         self._unwritten: Collection[int] = ()  # frozen parameters, which differ from the point
         self._held_point: Array | None = None  # of the parameters, if the node has moved on
+        self._exchange: PostedTransfers | None = None  # of a thread that has the node
         self._open_node()
 
     def _open_node(self) -> None:
@@ -96,15 +98,18 @@ class GossipStepper(RoundStepper):
     def _copy_settings(self) -> NetworkSettings:
         return replace(self._setup.network_settings, method=copy(self._method))
 
-    def _make_node(self) -> DistributedNode:
-        node = DistributedNode(Network(self._copy_settings()), self._connection.transport)
+    def _make_node(self) -> OverlappingNode:
+        network, transport = Network(self._copy_settings()), self._connection.transport
+        postpones = self._setup.takes_gradients and can_overlap(network)
+        # The waits of the node's thread are not the script's.
+        node = OverlappingNode(network, copy(transport) if postpones else transport, postpones)
         node.is_contribution_mean = self._setup.averages_gradients
         node.counts = self._connection.counts
         return node
 
     def start(self) -> None:
         if self.node.job is not None:
-            self.node.discard_messages()
+            self.discard_messages()
             self.node = self._make_node()
         self.node.start()
         self._load_point()
@@ -173,12 +178,33 @@ class GossipStepper(RoundStepper):
             self._connection.exchanges.count_exchange()
         self._share_speeds()
         try:
+            self._wait_for_exchange()
             node.accept(tuple(gradients))
         except ConfigError:
             if all(map(is_finite, (node.node.x, *gradients))):
                 raise
             what = f"the model or the gradient of rank {dist.get_rank()}"
             raise make_divergence_error(what, f"in round {node.round}") from None
+        self._start_exchange()
+
+    def _start_exchange(self) -> None:
+        node = self.node
+
+        def exchange_messages() -> None:
+            node.send_queued()
+            node.mix_ahead()
+
+        if node.postpones:
+            self._exchange = self._connection.transport.start_exchanges(exchange_messages)
+
+    def _wait_for_exchange(self) -> None:
+        exchange, self._exchange = self._exchange, None
+        if exchange is not None:
+            try:
+                self._connection.transport.finish_collective(exchange)
+            except BaseException:
+                self.node.job = None  # it is in the middle of a round
+                raise
 
     def _relay_round(self) -> None:
         if self._held_point is None:
@@ -230,6 +256,7 @@ class GossipStepper(RoundStepper):
         if self.node.job is None:
             raise ComputeError(FAILED_ROUND)
         self._catch_up()
+        self._wait_for_exchange()
         return {
             "node": convert_to_tensors(self.node.state()),
             "anchors": None if self.anchors is None else self.anchors.state(),
@@ -239,7 +266,7 @@ class GossipStepper(RoundStepper):
     def restore(self, state: Entry) -> None:
         if CARRIED in (tree := convert_to_arrays(state["node"])):
             raise ConfigError(OTHER_LAUNCHER)
-        self.node.discard_messages()
+        self.discard_messages()
         self.node = self._make_node()
         self.node.restore(tree)
         self.node.counts = self._connection.counts
@@ -247,6 +274,7 @@ class GossipStepper(RoundStepper):
         self._has_started = False
 
     def discard_messages(self) -> None:
+        self._wait_for_exchange()
         self.node.discard_messages()
 
     def close(self) -> None:
@@ -383,7 +411,10 @@ class GradientGossipStepper(GossipStepper):
         self._parameters.reshard()
         self._adopt_edits()
         self._run_round(gradients, weight)
-        self._load_point()
+        if self._tracked_step is not None and self._tracked_step.has_loaded(self.points[0]):
+            self._unwritten = set(self._optimizers.frozen)
+        else:
+            self._load_point()
 
     def _join_round(self) -> None:
         self._catch_up()

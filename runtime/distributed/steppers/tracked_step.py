@@ -1,5 +1,6 @@
 """Lets a gossip method step with the user's optimiser, on a gradient that the method has chosen."""
 
+import weakref
 from collections.abc import Collection
 from contextlib import nullcontext
 from typing import TypeVar, cast
@@ -36,6 +37,7 @@ class TrackedStep:
         self._unused = parameters.parameters()  # by this rank's last backward pass
         self.frozen: Collection[int] = ()
         self.is_enabled = True
+        self._result: weakref.ref[Array] | None = None  # of the last step
 
     def init_state(self, x: Array) -> dict[str, Array]:
         """Return no state, since the optimiser keeps its own."""
@@ -70,4 +72,10 @@ class TrackedStep:
             for p, own in own_gradients:
                 p.grad = own
         stepped = parameters.read_since(x)
-        return cast(ArrayT, stepped if is_tensor(x) else to_numpy(stepped))
+        result = cast(ArrayT, stepped if is_tensor(x) else to_numpy(stepped))
+        self._result = None if parameters.is_rounded else weakref.ref(result)
+        return result
+
+    def has_loaded(self, point: Array) -> bool:
+        """Return whether the last step has left this very ``point`` in the parameters."""
+        return self._result is not None and self._result() is point

@@ -55,6 +55,8 @@ class ChannelEnd(ChannelState):
         conserved: Whether the sum over nodes must survive a link that closes.
     """
 
+    _compresses_late = False  # in ``send``, and not in ``publish``
+
     def __init__(self, conserved: bool) -> None:
         self.mixed: Any = NOTHING  # a vector, or a ``Formula`` until the method has read it
         self.flow: dict[int, Array] | None = {} if conserved else None  # taken, by neighbour
@@ -197,6 +199,7 @@ class PublicCopyChannel(ChannelEnd):
         self._compress = compress
         self._damping = damping
         self._returns_copy = returns_copy
+        self._unsent: Array | None = None
         self.count = 0  # of publications
         self.first: Array = NOTHING  # the copy of a neighbour that has sent nothing yet
         self.h: Any = None  # [d], this node's public copy; None before the first publication
@@ -208,15 +211,25 @@ class PublicCopyChannel(ChannelEnd):
         self.h = self.first = value
 
     def publish(self, value: Array) -> Array:
+        self._unsent = value
+        if not self._compresses_late:
+            self._compress_unsent()
+        if not self._returns_copy:  # the method does not read it
+            return None  # type: ignore[return-value]
+        assert self.q is not None
+        return self.h + self._load(self.q)
+
+    def _compress_unsent(self) -> None:
+        value, self._unsent = self._unsent, None
+        if value is None:
+            return
         if self.h is None:
             self.h = get_namespace(value).zeros_like(value)
         self.q, self.frame = self._compress(value, self.count, minus=self.h)
         self.count += 1
-        if not self._returns_copy:  # the method does not read it
-            return None  # type: ignore[return-value]
-        return self.h + self._load(self.q)
 
     def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
+        self._compress_unsent()
         sent: Outgoing = dict.fromkeys(view.shares, self.frame)
         if self.q is not None:
             sent |= {j: self.h + self._damping * self._load(self.q) for j in reopened}
@@ -288,11 +301,13 @@ class LinkCopyChannel(ChannelEnd):
             return items
         for j in view.shares:
             if j in reopened:
+                self._private.discard(("out", j))
                 self.sent[j] = items[j] = self.value
                 continue
             h = self.out.get(j)
             q, items[j] = self._compress(self.value, self.count, j, minus=h)
-            self.sent[j] = self._add_difference(h, q)
+            if j in view.gives:  # else it is lost, and the copy stays as it is
+                self.sent[j] = self._add_difference(("out", j), h, q)
         self.count += 1
         return items
 
@@ -303,7 +318,8 @@ class LinkCopyChannel(ChannelEnd):
         for j in view.takes:
             q, whole = received[j]
             if q is not None:
-                self.back[j] = self._add_difference(None if whole else self.back.get(j), q)
+                h = None if whole else self.back.get(j)
+                self.back[j] = self._add_difference(("back", j), h, q)
         if self.value is None:
             return
         gaps: list[Gap] = []
@@ -317,11 +333,12 @@ class LinkCopyChannel(ChannelEnd):
                 gaps.append((j, weight, self.back[j], NOTHING))
         self._set_mix(gaps, NOTHING if gaps else get_namespace(self.value).zeros_like(self.value))
 
-    def _add_difference(self, h: Array | None, q: Array | PackedVector) -> Array:
-        """Return h + q as a new vector; q alone if there is no h."""
+    def _add_difference(self, key: Hashable, h: Array | None, q: Array | PackedVector) -> Array:
+        """Return h + q, in place if nothing else refers to h; q alone if there is no h."""
         if h is None:
+            self._private.discard(key)
             return load_vector(q, self._device)
-        total = copy_vector(h)
+        total = self._make_private(key, h, h)
         add_vector(total, q)
         return total
 
@@ -470,6 +487,11 @@ class NodeChannels(MethodNode):
 
         ends = {name: make_end(name, channel) for name, channel in method.channels.items()}
         super().__init__(x, ends, common)
+
+    def postpone_compression(self) -> None:
+        """Leave it to ``outbox``, which must then follow each publication before a checkpoint."""
+        for end in self._lines.values():
+            end._compresses_late = True
 
     def _read_mix(self, channel: str) -> Any:
         return self._lines[channel].mixed

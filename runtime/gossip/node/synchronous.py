@@ -262,7 +262,8 @@ class SynchronousNode(GossipNode):
         (gradient,) = self.gradient
         self.gradient = None
         self._call_method(self.method.tell, self._load_gradient(gradient))
-        self.node.drop_mixes(self.method.channels)
+        for part in self._before_tell:  # those of the other parts were dropped after ``ask``
+            self.node.drop_mixes(part.channels)
         self._mix_received()
         value = self.node._take_contribution(self._all_reduce is not None)
         if self._all_reduce is None or value is None:

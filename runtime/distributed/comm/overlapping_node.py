@@ -1,0 +1,84 @@
+"""A node whose compressed messages are encoded, sent and decoded during its next gradient.
+
+None of that needs the gradient, so the numbers are bitwise those of a ``DistributedNode``.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from offbeat.core.array_types import Array
+from offbeat.runtime.distributed.comm.node import DistributedNode, NodeTransport
+from offbeat.runtime.gossip.node.effects import Effect
+from offbeat.runtime.gossip.node.formulas import SLICE_SIZE
+from offbeat.runtime.gossip.node.network import LocalView, Network
+from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
+
+
+def can_overlap(network: Network) -> bool:
+    """Return whether a second thread can do that work, and whether there is enough of it."""
+    has_two_parts = [part.kind for part in network.parts] == [EARLY, LATE]
+    is_large = network.device is None and network.settings.model.dim > SLICE_SIZE
+    return has_two_parts and is_large and network.is_builtin and not network.method.exact
+
+
+class OverlappingNode(DistributedNode):
+    """If it ``postpones``, its owner calls ``send_queued`` and ``mix_ahead`` after each ``accept``.
+
+    Another thread may do that, until the next call of any method. A state loads either way.
+    """
+
+    def __init__(self, network: Network, transport: NodeTransport, postpones: bool) -> None:
+        super().__init__(network, transport)
+        self.postpones = postpones
+        self._queued: list[tuple[int, LocalView, Sequence[MessagePart]]] = []
+        self._has_early_mix = False  # of the next round
+
+    def _create_node(self, x: Array, *, common: bool) -> None:
+        super()._create_node(x, common=common)
+        if self.postpones:
+            self.node.postpone_compression()
+
+    def _send_parts(
+        self, k: int, view: LocalView, parts: Sequence[MessagePart]
+    ) -> tuple[list[Effect], int]:
+        if not self.postpones or (k == self.round and parts[0].kind == EARLY):  # it is needed now
+            return super()._send_parts(k, view, parts)
+        self._queued.append((k, view, parts))
+        return [], 0
+
+    def send_queued(self) -> None:
+        """Encode and post what the method has published."""
+        while self._queued:
+            k, view, parts = self._queued.pop(0)
+            _, nbytes = super()._send_parts(k, view, parts)
+            if k > self.round:
+                self.early_bytes = nbytes
+            else:
+                self.counts["bytes"] += nbytes
+
+    def mix_ahead(self) -> None:
+        """Wait for the neighbours' messages, and add them to the public copies."""
+        assert self.current is not None
+        self._mix_parts(self.current, self._before_tell)
+        k, early = self.round + 1, self._parts[EARLY]
+        self._receive_part(k, early)
+        by_sender: Any = self.inbox.pop(k)
+        self.node.inbox(self._usable_view(k), by_sender, early.channels)
+        self._has_early_mix = True
+
+    def _mix_parts(self, view: LocalView, parts: Sequence[MessagePart]) -> bool:
+        if self._has_early_mix and parts is self._before_ask:
+            self._has_early_mix = False
+            return True
+        return super()._mix_parts(view, parts)
+
+    def _node_state(self) -> dict[str, Any]:
+        if not self._has_early_mix:
+            return super()._node_state()
+        for name in self.method.channels:
+            self.node.mix(name)  # a formula cannot be stored
+        return super()._node_state() | {"has_early_mix": True}
+
+    def _restore_node(self, state: dict[str, Any]) -> None:
+        super()._restore_node(state)
+        self._has_early_mix = state.get("has_early_mix", False)  # from format 5 on

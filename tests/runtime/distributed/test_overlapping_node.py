@@ -1,0 +1,49 @@
+"""A large node that compresses during its next gradient, against one that does so in its step."""
+
+from copy import deepcopy
+from unittest.mock import patch
+
+import pytest
+import torch
+
+import offbeat
+from offbeat.runtime.distributed.steppers import gossip
+
+
+def train(rank, method, graph, overlaps):
+    """Return the weights after a stage of three steps for each of ``overlaps``, each resumed."""
+    state, generator = None, torch.Generator().manual_seed(rank)
+    for is_overlapping in overlaps:
+        torch.manual_seed(0)
+        model = torch.nn.Linear(400, 401)
+        adamw = torch.optim.AdamW(model.parameters(), 0.01)
+        can_overlap = gossip.can_overlap if is_overlapping else lambda network: False
+        with patch.object(gossip, "can_overlap", can_overlap):
+            optimizer = offbeat.DistributedOptimizer(model, adamw, method, graph)
+            if state is not None:
+                optimizer.load_state_dict(state)
+        assert optimizer._replica.stepper.node.postpones == is_overlapping
+        for _ in range(3):
+            optimizer.zero_grad()
+            (model(torch.randn(4, 400, generator=generator)) - rank).square().mean().backward()
+            optimizer.step()
+            with optimizer.averaged():
+                pass
+        state = deepcopy(optimizer.state_dict())
+        weights, sent = model.weight.detach().clone(), optimizer.bytes_sent
+        optimizer.close()
+    return weights, sent
+
+
+def compare_nodes(rank, method, graph):
+    expected, expected_bytes = train(rank, method, graph, [False] * 4)
+    weights, sent = train(rank, method, graph, [True, True, False, True])
+    assert torch.equal(weights, expected)
+    assert sent == expected_bytes
+
+
+@pytest.mark.each(3)
+@pytest.mark.parametrize("graph", ["ring", "one-peer-exponential"])
+@pytest.mark.parametrize("method", ["motef-auto", "motef-auto(compressor=int1)", "motef"])
+def test_overlapping_changes_no_bit_also_across_checkpoints(method, graph, pool):
+    pool.run(compare_nodes, method, graph)
