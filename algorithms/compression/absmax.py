@@ -308,9 +308,14 @@ class Absmax(Compressor):
         lib, d = get_namespace(x), len(x)
         codes = allocate_like(x, [(d + 1) // 2], np.int8)
         most = allocate_like(x, [-(-d // self.block)], dtype_of(x))
+        longest = min(d, max(choose_piece_size(x), 2 * self.block))
+        scratch = allocate_like(x, [1 if h is None else 2, longest], dtype_of(x))
         for _, entries, blocks, width in _iter_blocks(x[None], self.block):
-            part = (x[entries] if h is None else x[entries] - h[entries]).reshape(-1, width)
-            scaled = lib.abs(part)
+            part, length = x[entries], entries.stop - entries.start
+            if h is not None:
+                part = lib.subtract(part, h[entries], out=scratch[1, :length])
+            scaled = lib.abs(part, out=scratch[0, :length]).reshape(-1, width)
+            part = part.reshape(-1, width)
             if is_tensor(x):
                 m = scaled.amax(1)
             else:  # as integers they have the same order, and NumPy compares those faster

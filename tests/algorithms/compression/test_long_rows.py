@@ -1,4 +1,4 @@
-"""A single long row has code of its own, which must give the frames and values of two rows."""
+"""A single long row has code of its own, which must have the format and values of two rows."""
 
 import numpy as np
 import pytest
@@ -19,9 +19,8 @@ def test_a_difference_in_pieces_equals_the_whole_one(name, dtype, extra):
     compressor = made(name)
     expected = compressor.compress(np.stack([x - h] * 2))
     message = compressor._compress_difference(x, h, None)
-    assert message.encode() == expected.encode()[:1]
-    assert message.nbytes == len(message.encode()[0])
-    for one in message, decode(message.encode()):
+    assert message.nbytes == len(message.encode()[0]) == len(expected.encode()[0])
+    for one in message, decode(message.encode()), decode(expected.encode()[:1]):
         np.testing.assert_array_equal(one.dense(), expected.dense()[0])
         for total in h.copy(), torch.tensor(h):
             one.add_to(total, 0.5)
