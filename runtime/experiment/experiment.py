@@ -107,6 +107,8 @@ class Experiment(ExperimentFields):
             algorithm, note = training.adapt_to_optimizer(self.algorithm)
             self._set("algorithm", algorithm)
             self.notes.extend([note] if note else [])
+        elif self.own_loops:
+            self.notes.extend(training.list_loop_warnings(self.algorithm))
         check_limit("task", self.task.dim, MAX_DIMENSION, "parameters")
         check_limit("work", self.work.steps, MAX_LOCAL_STEPS, "local steps")
         if self.optimizer is None and any(checks.find_work_errors(self)):

@@ -84,6 +84,20 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
     return adapted, f"{name}: lr={lr} is ignored, because the optimiser sets the learning rate."
 
 
+def list_loop_warnings(method: Algorithm | Gossip) -> list[str]:
+    """Return a warning if a default rate for gradients scales the steps of a user's own loop."""
+    spec = method.spec
+    if spec is None or "lr" not in spec.options or find_optimizer_use(method) == "outer":
+        return []
+    lr = spec.options["lr"]
+    if lr in (1, None) or lr != signature(ALGORITHMS[spec.name]).parameters["lr"].default:
+        return []
+    return [
+        f"{spec.name}: its default lr={lr} multiplies the steps of the loop's optimiser. For whole "
+        f'steps, write "{spec.name}(lr=1)".'
+    ]
+
+
 def has_shuffled_data(task: Task) -> bool:
     """Return whether all workers' samples are alike. A task without a partition counts as such."""
     if isinstance(task, TorchTask):

@@ -14,6 +14,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.training import list_loop_warnings
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.make import make_loop_job
 from offbeat.runtime.network.peer_sockets import PeerAddress
@@ -57,6 +58,8 @@ class LoopSource(JobSource):
         adopt_loop_model(
             experiment, exchange.named_shapes, exchange.values(), exchange.local.digests
         )
+        for text in list_loop_warnings(experiment.algorithm):
+            log.warning("%s", text)
         self._finished_message = _describe_finished(experiment, folder)
         self._peer = PeerProcess(
             experiment, peers, me, folder, elsewhere=self._offer_job, **options

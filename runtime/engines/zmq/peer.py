@@ -474,7 +474,9 @@ class PeerProcess:
         self.protocol.events = []
         for event, j in events:
             name = self._peers[j].name
-            log_event(event, f"{self.address.name}: {name} is {event}", neighbour=name)
+            # A script that has joined shows only warnings.
+            level = WARNING if self.experiment.own_loops else INFO
+            log_event(event, f"{self.address.name}: {name} is {event}", level, neighbour=name)
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
             if event == "down" and not self._needs_all:
