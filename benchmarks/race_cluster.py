@@ -10,7 +10,8 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -61,6 +62,20 @@ def shape_links(ranks: int, bandwidth: float | None, burst_bytes: int = BURST_BY
     lines = [f"tc -n switch qdisc replace dev port{rank} root {queue}" for rank in range(ranks)]
     lines += [f"tc -n rank{rank} qdisc replace dev eth root {queue}" for rank in range(ranks)]
     run_commands(lines)
+
+
+@contextmanager
+def split_into_sites(ranks: int, bandwidth: float, burst_bytes: int) -> Iterator[None]:
+    """Within the block, the second half of the ranks is behind one link of that ``bandwidth``."""
+    ports = [f"port{rank}" for rank in range(ranks // 2, ranks)]
+    queue = f"tbf rate {8 * bandwidth:.0f}bit burst {burst_bytes} latency 1s"
+    lines = ["ip link add site up type bridge", "ip link add near type veth peer name far"]
+    lines += ["ip link set near master switch up", "ip link set far master site up"]
+    lines += [f"tc qdisc replace dev {end} root {queue}" for end in ("near", "far")]
+    run_commands([*lines, *(f"ip link set {port} master site" for port in ports)])
+    yield
+    lines = [f"ip link set {port} master switch" for port in ports]
+    run_commands([*lines, "ip link delete near", "ip link delete site"])
 
 
 def write_hosts(folder: Path, machines: int) -> tuple[Path, Path]:

@@ -9,6 +9,7 @@ so that an all-reduce can overlap the backward pass. A step computes for 1.5 s. 
     straggler             four micro-batches, and one rank is four times slower
     slow links            the bytes take four steps, at 200 Mbit/s
     both                  the straggler and the slow links
+    two sites             equal, but the two pairs of ranks share one link of 200 Mbit/s
 
 It needs an idle Linux machine with `unshare`, `ip` and `tc`. `--quick` takes under ten minutes.
 """
@@ -34,7 +35,7 @@ import offbeat
 
 BALANCED = "allreduce, balance"
 DILOCO = "async-diloco, int4"
-MOTEF = "motef, top 1%"
+MOTEF, ONE_BIT = "motef-auto", "motef-auto, int1"
 LAUNCHED_INT4 = ["launch, int4", "launch, allreduce, int4"]
 QUICK_FIELDS = {  # the contenders that run after DDP
     "equal": ["allreduce", "async-allreduce", "launch"],
@@ -42,6 +43,7 @@ QUICK_FIELDS = {  # the contenders that run after DDP
     "straggler": [BALANCED],
     "slow links": [POWER_SGD, "allreduce, int4", "async-allreduce, int4", *LAUNCHED_INT4],
     "both": ["allreduce, int4, balance"],
+    "two sites": [ONE_BIT],
 }
 FURTHER_FIELDS = {  # those that a full race adds
     "equal": [
@@ -52,6 +54,7 @@ FURTHER_FIELDS = {  # those that a full race adds
         DILOCO,
         "dsgd",
         MOTEF,
+        f"launch, {MOTEF}",
     ],
     "equal, micro-batches": ["async-allreduce, balance", "launch"],
     "straggler": [
@@ -61,10 +64,12 @@ FURTHER_FIELDS = {  # those that a full race adds
         "async-allreduce, balance",
         DILOCO,
         "dsgd",
+        f"{MOTEF}, balance",
         "launch",
     ],
-    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF],
+    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF, ONE_BIT, f"launch, {ONE_BIT}"],
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
+    "two sites": [POWER_SGD, "allreduce, int4", MOTEF],
 }
 AIMS = {  # in times DDP's speed
     ("equal", "allreduce"): 0.98,
@@ -76,6 +81,11 @@ AIMS = {  # in times DDP's speed
     ("slow links", "async-allreduce, int4"): 3.3,
     ("slow links", "launch, int4"): 3.0,
     ("slow links", "launch, allreduce, int4"): 3.0,
+    ("equal", MOTEF): 1.0,
+    ("equal", f"launch, {MOTEF}"): 0.9,
+    ("slow links", ONE_BIT): 4.0,
+    ("slow links", f"launch, {ONE_BIT}"): 4.0,
+    ("straggler", f"{MOTEF}, balance"): 2.6,
 }
 TIMED_STEPS = 5
 
@@ -109,7 +119,8 @@ def describe_run(run: Run, timing: Timing, ddp: Timing) -> Record:
         "slowdown": SLOWDOWN if case.stragglers else 1,
         "hook": contender.hook,
         "method": contender.method,
-        "topology": contender.topology,
+        "topology": run.topology,
+        "site_share": case.site_share,
         "options": contender.options,
         "is_launched": contender.is_launched,
     }

@@ -18,11 +18,13 @@ class Case(NamedTuple):
         transfer_steps: How long the bytes of one all-reduce take, in steps of computing.
         stragglers: The number of ranks that are ``SLOWDOWN`` times slower. They are the last ones.
         micro_batches: Into how many passes a rank's step is divided under DDP.
+        site_share: The bandwidth between the two halves of the ranks, relative to a rank's link.
     """
 
     transfer_steps: float
     stragglers: int = 0
     micro_batches: int = 1
+    site_share: float | None = None
 
 
 CASES = {
@@ -31,6 +33,7 @@ CASES = {
     "straggler": Case(0.5, stragglers=1, micro_batches=4),
     "slow links": Case(4),
     "both": Case(4, stragglers=1, micro_batches=4),
+    "two sites": Case(0.5, site_share=1 / 8),
 }
 
 FLOAT16 = "DDP, float16 hook"
@@ -38,6 +41,8 @@ PLAIN = Contender(method="allreduce")
 INT4 = Contender(method="allreduce(compressor=int4)")
 ASYNC = Contender(method="async-allreduce")
 ASYNC_INT4 = Contender(method="async-allreduce(compressor=int4)")
+MOTEF = Contender(method="motef-auto", topology="ring")
+MOTEF_INT1 = MOTEF._replace(method="motef-auto(compressor=int1)")
 CONTENDERS = {
     DDP: Contender(hook="allreduce"),
     FLOAT16: Contender(hook="float16"),
@@ -51,8 +56,12 @@ CONTENDERS = {
     "async-allreduce, balance": ASYNC._replace(divides_steps=True),
     "async-allreduce, int4, balance": ASYNC_INT4._replace(divides_steps=True),
     "async-diloco, int4": Contender(method="async-diloco(compressor=int4)", local_steps=4),
-    "dsgd": Contender(method="dsgd", topology=GRAPH),
-    "motef, top 1%": Contender(method="motef(compressor=topk(0.01))", topology=GRAPH),
+    "dsgd": Contender(method="dsgd(order=combine-then-adapt)", topology=GRAPH),
+    "motef-auto": MOTEF,
+    "motef-auto, balance": MOTEF._replace(divides_steps=True),
+    "motef-auto, int1": MOTEF_INT1,
+    "launch, motef-auto": MOTEF._replace(is_launched=True),
+    "launch, motef-auto, int1": MOTEF_INT1._replace(is_launched=True),
     "launch": ASYNC._replace(is_launched=True),
     "launch, int4": ASYNC_INT4._replace(is_launched=True),
     "launch, allreduce, int4": INT4._replace(is_launched=True),
@@ -89,6 +98,12 @@ class Run(NamedTuple):
         """Bytes per second of each rank's link, in each direction."""
         sent_bytes = 2 * (RANKS - 1) / RANKS * 4 * self.parameters
         return sent_bytes / (CASES[self.case].transfer_steps * self.step_s)
+
+    @property
+    def topology(self) -> str | None:
+        """That of a gossip method. Between two sites it is a path, of which one edge crosses."""
+        graph = CONTENDERS[self.contender].topology
+        return "path" if graph and CASES[self.case].site_share else graph
 
     def find_pass_s(self, rank: int) -> float:
         """Return how long the forward and backward pass of one micro-batch take on a rank."""

@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 import torch.distributed as dist
-from race_cluster import prepare_rank, run_ranks, shape_links, write_hosts
+from race_cluster import prepare_rank, run_ranks, shape_links, split_into_sites, write_hosts
 from race_training import accumulate_gradients, wrap_in_ddp
 from real_size_settings import CASES, CONTENDERS, LAYERS, RANKS, Run
 from torch import Tensor, nn
@@ -115,7 +115,7 @@ class Trainer:
             self.rank = dist.get_rank()
             return
         self.optimizer = DistributedOptimizer(
-            self.model, self.optimizer, contender.method, contender.topology, **contender.options
+            self.model, self.optimizer, contender.method, run.topology, **contender.options
         )
         self.loader = DataLoader(SAMPLES, batch_sampler=SharedBatchSampler(SAMPLES, 1))
         self.rank = self.optimizer.rank
@@ -235,7 +235,10 @@ def train_under_launch(run: Run) -> list[list[Mark]]:
 
 def time_run(run: Run) -> Timing:
     train = train_under_launch if CONTENDERS[run.contender].is_launched else train_on_gloo
-    return summarize_marks(train(run), CASES[run.case].micro_batches, count_settling_steps(run))
+    share = CASES[run.case].site_share
+    with split_into_sites(RANKS, share * run.bandwidth, BURST_BYTES) if share else nullcontext():
+        marks = train(run)
+    return summarize_marks(marks, CASES[run.case].micro_batches, count_settling_steps(run))
 
 
 def run_machine(settings: str, folder: str) -> None:
