@@ -15,7 +15,7 @@ UNEVEN = nx.DiGraph([*nx.cycle_graph(8, nx.DiGraph).edges, (0, 4), (0, 2), (5, 1
 NAMED = [
     "ring",
     "star",
-    "grid(rows=2)",
+    "torus(2, 4)",
     "hypercube",
     "exponential",
     "one-peer-exponential",
