@@ -46,6 +46,7 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
+from offbeat.core.state import is_offbeat_class
 from offbeat.core.tensors import (
     dtype_of,
     get_namespace,
@@ -295,7 +296,7 @@ class Absmax(Compressor):
         return self.bits == 4 and not self.block % 2 and (is_tensor(x) or len(x) > SPAN)
 
     def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
-        if self._stays_packed(x) and type(self)._compress is Absmax._compress:
+        if self._stays_packed(x) and is_offbeat_class(type(self)):
             with np.errstate(all="ignore"):
                 message = self._compress_to_nibbles(x, h)
             message.lead = ()

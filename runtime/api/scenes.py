@@ -41,7 +41,7 @@ class GraphScene(TypedDict):
     rounds: list[list[list[int]]]  # the edges of each round that some frame shows
     frames: list[Frame]
     caption: str
-    gap: float
+    gap: NotRequired[float]
 
 
 def find_assignment_times(trace: NDArray) -> NDArray:

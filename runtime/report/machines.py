@@ -1,4 +1,4 @@
-"""The tables of a training loop's machines, and of who left or joined."""
+"""A training loop's machines, who left or joined, and the graphs of their gossip."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -6,12 +6,15 @@ from typing import TypedDict
 
 import numpy as np
 
+from offbeat.runtime.api.scenes import Frame, GraphScene
 from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.report.recorded import read_evaluations
 from offbeat.runtime.run.loop_folder import ACTIVITIES, Event, read_events, read_machines
+from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
 from offbeat.runtime.studies.table import Row
 
 MAX_MARKS = 20  # in one picture; the table of events has the others
+MAX_FRAMES = 200  # of a graph that heals
 MAX_NAMED = 2  # machines in one label
 
 
@@ -82,7 +85,7 @@ def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
         machines["columns"][3:4] = [(f"{activity} s", 1) for activity in ACTIVITIES]
         for row, one in zip(machines["rows"], by_name.values(), strict=True):
             row[3:4] = [round((one.times_s or {}).get(activity, 0.0), 2) for activity in ACTIVITIES]
-    events = read_events(folder)
+    events = [one for one in read_events(folder) if one.event != GRAPH]
     part = f" (the last {max_events:,} of {len(events):,})" if len(events) > max_events else ""
     changes = MachineTable(
         title=f"Events of {run}{part}",
@@ -93,3 +96,33 @@ def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
         ],
     )
     return [table for table in (machines, changes) if table["rows"]]
+
+
+def describe_healing(folder: Path) -> GraphScene | None:
+    """Return the graphs on which the machines have gossiped, one frame each; None without any."""
+    events = [one for one in read_events(folder) if one.event == GRAPH][:MAX_FRAMES]
+    if not (graphs := [read_graph(one.why) for one in events]):
+        return None
+    names = list(dict.fromkeys([*read_machines(folder), *(name for one in graphs for name in one)]))
+    rounds = [
+        [[names.index(name), names.index(other)] for name in graph for other in graph[name]]
+        for graph in graphs
+    ]
+    frames = []
+    for index, (event, graph) in enumerate(zip(events, graphs, strict=True)):
+        absent = ", ".join(name for name in names if name not in graph)
+        caption = f"from step {event.step:,} on" + (absent and f", without {absent}")
+        frames.append(Frame(edges=index, caption=caption, active=list(map(names.index, graph))))
+    angles = np.linspace(0, 2 * np.pi, len(names), endpoint=False)
+    return GraphScene(
+        name=f"Graph of {folder.resolve().name}",
+        n=len(names),
+        names=names,
+        positions=((1 + np.stack([np.sin(angles), -np.cos(angles)], 1)) / 2).round(3).tolist(),
+        directed=any(
+            name not in one[other] for one in graphs for name in one for other in one[name]
+        ),
+        rounds=rounds,
+        frames=frames,
+        caption=f"{len(names)} machines",
+    )

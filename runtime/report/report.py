@@ -18,7 +18,7 @@ from offbeat.runtime.report import sections
 from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
-from offbeat.runtime.report.machines import list_marks, tabulate_machines
+from offbeat.runtime.report.machines import describe_healing, list_marks, tabulate_machines
 from offbeat.runtime.report.sections import Column, ReportData
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
@@ -131,7 +131,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         against=build_fit_figures(rows, layout, _label_if_falling(columns[judge.metric]), bounds),
         timelines=sections.summarize_timelines(runs),
         timelines_of=sum(bool(run.trace_path or run.timeline_path) for run in runs),
-        graphs=sections.describe_graphs(runs),
+        graphs=[*sections.describe_graphs(runs), *filter(None, map(describe_healing, folders))],
         table=sections.build_summary_table(collection, layout, groups),
         machines=[table for one in folders for table in tabulate_machines(one, MAX_EVENTS)],
         marks=list_marks(folders),

@@ -15,6 +15,7 @@ from fleets import launch_fleet
 from machines import find_free_ports
 
 from offbeat.runtime.distributed.settings import make_topology
+from offbeat.runtime.report.machines import describe_healing
 from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
 
 WIDE = pytest.mark.wide
@@ -163,6 +164,7 @@ def test_the_graph_heals_around_a_machine_that_is_lost_and_returns(stage, tmp_pa
     assert before == afterwards
     assert during.keys() == {"w0", "w2", "w3"}
     assert "w2" in during["w0"]
+    assert [len(one["active"]) for one in describe_healing(run.out)["frames"]] == [4, 3, 4]
     assert "the graph is: " in run.output
     if "motef" in stage["method"]:
         assert set(check_tracking(tmp_path)) == {3, 4}
