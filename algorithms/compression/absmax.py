@@ -193,6 +193,9 @@ class Nibbles(Steps):
             part *= most[blocks, None]
             yield entries, part.reshape(-1)
 
+    def is_finite(self) -> bool:
+        return is_finite(self.most)
+
     def _write_rows(self, out: Any) -> Any:
         for entries, values in self._iter_values(out):
             out[0, entries] = values
