@@ -59,7 +59,10 @@ class PeerTeam:
         self._position = position
         self._session = session
         self.names = session.launch.names
-        self.default_log = bool(session.launch.folder or session.launch.metrics)
+        launch = session.launch  # a driver keeps the records, so its folder has only the state
+        self.default_log = bool(launch.metrics or (launch.folder and not launch.has_driver))
+        if launch.folder:
+            history.folder = Path(launch.folder)
         self.on_leave = session.on_leave
         self._script_handler: Any = None  # of SIGTERM
         self._late_writes: Counter[Path] = Counter()  # by folder, those after the machine has left
