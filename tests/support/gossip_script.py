@@ -25,9 +25,9 @@ GRAPHS = {
 }
 
 
-def make_batch(node, step, seed=0):
+def make_batch(node, step):
     """The targets of a node are those of weights that all equal its number."""
-    generator = torch.Generator().manual_seed(10**6 * seed + 1000 * step + node)
+    generator = torch.Generator().manual_seed(1000 * step + node)
     inputs = torch.randn(32, WIDTH, generator=generator, dtype=torch.float64)
     noise = torch.randn(32, 2, generator=generator, dtype=torch.float64) / 10
     return inputs, node * inputs.sum(1, keepdim=True) + noise
@@ -64,7 +64,7 @@ def read_weights(model):
     return (weight.full_tensor() if hasattr(weight, "full_tensor") else weight).flatten().tolist()
 
 
-def train(write, method, graph, steps, wrap="", own_step=False, bad_step=-1, seed=0, **options):
+def train(write, method, graph, steps, wrap="", own_step=False, bad_step=-1, **options):
     size = dist.get_world_size() if wrap else 1
     node, n = offbeat.get_rank() // size, offbeat.get_world_size() // size
     model = torch.nn.Linear(WIDTH, 2, bias=False, dtype=torch.float64)
@@ -80,7 +80,7 @@ def train(write, method, graph, steps, wrap="", own_step=False, bad_step=-1, see
     optimizer = offbeat.DistributedOptimizer(model, sgd, method, topology, **options)
     accumulate = 4 if "balance" in options else 1
     for step in range(optimizer.run_step, steps):
-        draw = partial(make_batch, node, step, seed)
+        draw = partial(make_batch, node, step)
         for batches in optimizer.batches(draw, accumulate=accumulate):
 
             def closure(batches=batches, is_bad=(node, step) == (1, bad_step)):

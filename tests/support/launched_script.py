@@ -72,7 +72,9 @@ def main(folder, name, options):
     inner, scheduler = make_optimizer(model)
     method = options.get("method", "async-allreduce")
     local_steps = 5 if "diloco" in method else 1
-    optimizer = offbeat.DistributedOptimizer(model, inner, method, local_steps=local_steps)
+    optimizer = offbeat.DistributedOptimizer(
+        model, inner, method, options.get("topology"), local_steps=local_steps
+    )
     if options.get("registers", True):
         optimizer.register_state(scheduler=scheduler)
     optimizer.log_to(folder / "records")

@@ -110,10 +110,13 @@ class Host(Namespace):
     @property
     def hits(self):
         """Return the number of packets affected by faults so far."""
+        return self.read_counter()["packets"]
+
+    def read_counter(self):
         (counter,) = json.loads(self.run("nft", "-j", "list counter inet faults hit"))["nftables"][
             1:
         ]
-        return counter["counter"]["packets"]
+        return counter["counter"]
 
     def limit(self, rate):
         """Limit each direction to ``rate``."""

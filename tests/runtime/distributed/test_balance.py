@@ -531,7 +531,7 @@ def check_arguments(rank):
     with pytest.raises(offbeat.ConfigError, match='must be "micro-batches" or None'):
         Script(balance="batch")
     with pytest.raises(offbeat.ConfigError, match="does not average the ranks' gradients"):
-        Script("dsgd", topology="ring")
+        Script("async-diloco")
     with pytest.raises(offbeat.ConfigError, match="balance is None on rank 0"):
         Script(balance="micro-batches" if rank else None)
     script = Script()

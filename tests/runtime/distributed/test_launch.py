@@ -304,7 +304,7 @@ def test_only_a_machine_with_a_key_and_the_same_run_takes_part(machines, has_rel
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"method": "diloco(allreduce=ring)"}, 'with offbeat.join("gossip.toml"'),
+        ({"method": "diloco(allreduce=ring)"}, 'or gossip such as "motef-auto"'),
         ({"sizes": {"a": 2}}, "Wrap the model in DistributedDataParallel"),
         ({"code": "optimizer.step()"}, "optimizer.batches(loader)"),
         ({"code": ABORTS_AT_EXIT + "optimizer.step()"}, "optimizer.batches(loader)"),

@@ -6,13 +6,15 @@ import random
 import subprocess
 import sys
 from collections import defaultdict
+from pathlib import Path
 
 import gossip_script
+import namespaces
 import numpy as np
 import pytest
 import torch
 from fleets import launch_fleet
-from machines import find_free_ports
+from machines import Machines, find_free_ports
 
 from offbeat.runtime.distributed.settings import make_topology
 from offbeat.runtime.report.machines import describe_healing
@@ -91,9 +93,9 @@ def test_balance_leaves_a_slow_node_its_weight(tmp_path):
     check_recursion(tmp_path, 3, stages)  # all micro-batches of a step are equal
 
 
-WITH_SGD = "beer choco deepsqueeze dsgd dsgt gradient-push momentum-tracking motef-vr relaysgd"
+WITH_SGD = "beer choco deepsqueeze dsgd dsgt gradient-push motef-vr relaysgd"
 WITH_SGD += " dsgd(order=combine-then-adapt) gossip-pga noloco slowmo sparta"
-OWN_STEP = "cedas exact-diffusion graph-scaffnew qg-dsgd motef"
+OWN_STEP = "cedas exact-diffusion graph-scaffnew qg-dsgd momentum-tracking motef"
 ALL_METHODS = [
     *({"method": name} for name in WITH_SGD.split()),
     *({"method": name, "own_step": True} for name in OWN_STEP.split()),
@@ -171,9 +173,8 @@ def test_the_graph_heals_around_a_machine_that_is_lost_and_returns(stage, tmp_pa
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", [0])
-def test_six_machines_come_through_ten_kills(seed, tmp_path):
-    draw, stage = random.Random(seed), {"method": TOP, "graph": "ring", "steps": 330}
+def test_six_machines_come_through_ten_kills(tmp_path):
+    draw, stage = random.Random(0), {"method": TOP, "graph": "ring", "steps": 330}
     starts_s = [1 + 2 * turn + draw.random() for turn in range(9)]
     outages = [(draw.randrange(6), from_s, from_s + 0.9) for from_s in starts_s]
     outages.append(((outages[4][0] + 1) % 6, *outages[4][1:]))
@@ -190,3 +191,70 @@ def test_six_machines_come_through_ten_kills(seed, tmp_path):
     errors = [float((x.mean(0) - 2.5).square().mean().sqrt()) for x in undisturbed]
     print(check_one_model(tmp_path, 6), errors)
     assert abs(check_one_model(tmp_path, 6) - errors[-1]) < np.std(errors)
+
+
+@pytest.fixture
+def machines(tmp_path):
+    machines = Machines(tmp_path)
+    yield machines
+    machines.kill([name for name, one in machines.processes.items() if one.poll() is None])
+
+
+LARGE = {"method": "motef-auto", "topology": "ring", "width": 20_000}  # its thread compresses
+
+
+@WIDE
+@pytest.mark.parametrize("options", [LARGE, LARGE | {"width": 7, "device": "cuda"}], ids=str)
+def test_gossip_comes_through_the_loss_of_one_machine_and_then_of_all(options, machines):
+    def start(names):
+        for name in names:
+            machines.start(name, "--out", machines.folder / name)
+
+    machines.configure("ab", "--save-every-s=0.2", "--min-replicas=1", **options)
+    start("ab")
+    machines.wait_for_batches("ab")
+    machines.kill("a")
+    machines.wait_for_batches("b", 10)
+    start("a")
+    machines.wait_for_batches("ab")
+    machines.kill("ab")
+    count = len(machines.read("b", "batch"))
+    start("ab")
+    machines.wait_for_batches("ab", 10)
+    machines.finish("ab")
+    assert machines.read("b", "batch")[count]["step"] > 40
+
+
+@pytest.mark.soak
+@namespaces.needed
+def test_only_notes_pass_between_machines_that_are_not_neighbours(machines):
+    machines.configure("abcd", **LARGE)
+    with namespaces.Net(4) as net:
+        machines.place(net, "abcd")
+        machines.start("abcd")
+        machines.wait_for_batches("abcd", 10)
+        first = len(machines.read("a", "batch"))
+        for host in 1, 2:
+            net[host].fault("in", f"ip saddr {net[0].address}", "accept")
+        machines.wait_for_batches("a")
+        beside, opposite = (net[host].read_counter()["bytes"] for host in (1, 2))
+        steps = len(machines.read("a", "batch")) - first
+        machines.finish("abcd")
+    print(f"bytes per step: {beside / steps:.0f} to a neighbour, else {opposite / steps:.0f}")
+    assert beside / steps > 2**17  # two messages of four bits per parameter
+    assert opposite / steps < 5000
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("name", "package"), [("trainer", "transformers"), ("lightning",) * 2])
+def test_the_trainers_gossip_past_a_lost_machine(name, package, tmp_path):
+    pytest.importorskip(package)
+    example = Path(__file__).parents[3] / "examples" / "porting" / f"{name}_offbeat.py"
+    script = tmp_path / "train.py"
+    script.write_text(example.read_text().replace('"allreduce"', '"motef-auto", topology="path"'))
+    options = "--fleet", write_fleet(tmp_path, 2, [(0, 2.1, 4)]), "--min-replicas", 1, "--pace", 0.1
+    with launch_fleet(tmp_path, *options, script=script, arguments=["saved"]) as run:
+        run.check_end(0)
+    assert [len(one["active"]) for one in describe_healing(run.out)["frames"]] == [2, 1, 2]
+    assert run.summary["train_loss"] < run.read_rows()[0]["train_loss"]
+    assert list((tmp_path / "saved").glob(f"*{run.summary['step']}*"))

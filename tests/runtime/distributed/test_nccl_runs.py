@@ -94,6 +94,29 @@ def test_a_round_reads_from_the_device_only_what_the_host_must_know(name, pool):
         assert reads or not waits
 
 
+def count_host_bytes(rank, compressor):
+    with simulate_cuda() as device, open_strict_group("cuda") as group:
+        model = nn.Linear(256, 256, bias=False).to(GPU)
+        adamw, method = (
+            torch.optim.AdamW(model.parameters()),
+            f"motef-auto(compressor={compressor})",
+        )
+        optimizer = offbeat.DistributedOptimizer(model, adamw, method, "ring", group=group)
+        for _ in range(5):
+            device.bytes_to_host = 0
+            optimizer.zero_grad()
+            model(torch.randn(4, 256).to(GPU)).square().mean().backward()
+            optimizer.step()
+        return device.bytes_to_host
+
+
+@pytest.mark.parametrize("bits", [4, 1])
+def test_only_the_messages_of_motef_cross_to_the_host(bits, pool):
+    message_bytes = 256**2 * (bits / 8 + 4 / 128)
+    for count in pool.run(count_host_bytes, f"int{bits}"):
+        assert 1 <= count / (6 * message_bytes) < 1.15  # X and V: its own, and two neighbours'
+
+
 def step_with_closure(rank):
     with simulate_cuda() as device, open_strict_group("cuda") as group:
         loop = Loop(rank, "allreduce", group=group)
