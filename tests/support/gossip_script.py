@@ -16,6 +16,8 @@ import torch
 import torch.distributed as dist
 
 import offbeat
+from offbeat.runtime.distributed.comm import overlapping_node
+from offbeat.runtime.gossip.node.formulas import SLICE_SIZE
 
 WIDTH, LR = 6, 0.05
 GRAPHS = {
@@ -112,5 +114,7 @@ def write_row(stage, **row):
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     for number, settings in enumerate(json.loads(sys.argv[-1])):
+        # Only a large model would be compressed during its gradient.
+        overlapping_node.SLICE_SIZE = 0 if settings.pop("overlaps", False) else SLICE_SIZE
         train(partial(write_row, number), **settings)
     dist.destroy_process_group()

@@ -71,7 +71,7 @@ def check_recursion(folder, n, stages, processes=1):
 def test_motef_equals_a_plain_loop_of_its_recursion(start, tmp_path):
     graphs = "ring", "one-peer-exponential", "own sequence", "own directed ring"
     stages = [{"method": EXACT, "graph": graph, "steps": 16} for graph in graphs]
-    stages.append({"method": TOP, "graph": "ring", "steps": 16})
+    stages += [{"method": TOP, "graph": "ring", "steps": 16, "overlaps": on} for on in (0, 1)]
     start(tmp_path, 4, stages)
     check_recursion(tmp_path, 4, stages)
 
@@ -149,7 +149,7 @@ def check_one_model(folder, machines):
 @pytest.mark.parametrize(
     "stage",
     [
-        {"method": TOP, "graph": "ring"},
+        {"method": TOP, "graph": "ring", "overlaps": True},
         {"method": EXACT, "graph": "own directed ring", "bad_step": 3},
         {"method": "dsgd", "graph": "own path", "local_steps": 3},
         {"method": "gossip-pga", "graph": "own sequence"},
