@@ -115,7 +115,7 @@ class CodeFolder:
             return None
         spec = PathFinder.find_spec(name, [*self._roots, *sys.path])
         assert spec is not None
-        if spec.origin is None and PathFinder.find_spec(name, _list_installed_folders()):
+        if spec.origin is None and PathFinder.find_spec(name, list_installed_folders()):
             return None  # both are namespace packages
         if spec.origin is None:
             # A namespace package would otherwise search sys.path again on every import.
@@ -305,7 +305,7 @@ def _is_library(name: str) -> bool:
     """Return whether a top-level name belongs to Python or to a regular installed package."""
     if name in RESERVED:
         return True
-    spec = PathFinder.find_spec(name, _list_installed_folders())
+    spec = PathFinder.find_spec(name, list_installed_folders())
     return spec is not None and spec.origin is not None
 
 
@@ -325,7 +325,8 @@ def _read_stamp(file: str) -> tuple[int, int] | None:
 
 
 @cache
-def _list_installed_folders() -> list[str]:
+def list_installed_folders() -> list[str]:
+    """Return the folders into which this Python installs packages."""
     paths = sysconfig.get_paths()
     user = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
     return [paths["purelib"], paths["platlib"], *site.getsitepackages(), *user]

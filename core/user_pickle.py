@@ -6,6 +6,7 @@ folder, it imports the plain name.
 """
 
 import io
+import pickle
 import sys
 from collections.abc import Callable
 from functools import reduce
@@ -24,6 +25,13 @@ def has_helper_modules() -> bool:
 
 def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
     """Pickle ``value`` with the given cloudpickle module; ``pickle.loads`` reads the result."""
+    file = io.BytesIO()
+    make_pickler_class(cloudpickle)(file).dump(value)
+    return file.getvalue()
+
+
+def make_pickler_class(cloudpickle: ModuleType) -> type[pickle.Pickler]:
+    """Return the pickler of ``dump_with_folders``. It holds on to the tensors that it has seen."""
     for name, module in list(sys.modules.items()):
         if name.startswith(USER_MODULE_PREFIX):  # a user's file, which the receiver cannot import
             cloudpickle.register_pickle_by_value(module)
@@ -59,9 +67,7 @@ def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
                     return _load_function, (folder, *reduced[:2]), *reduced[2:]
             return reduced
 
-    file = io.BytesIO()
-    FolderPickler(file).dump(value)
-    return file.getvalue()
+    return FolderPickler
 
 
 def _find_reference(

@@ -158,14 +158,19 @@ def adopt_task(task: Task, name: str | None = None) -> Task:
 
 
 def load_pickle(data: bytes, source: str, target: str | None) -> Any:
-    """Unpickle a task that was on the device ``source`` in a process that computes on ``target``.
+    """Unpickle a task from the device ``source`` in a process that computes on ``target``."""
+    return choose_unpickler(source, target)(io.BytesIO(data)).load()
+
+
+def choose_unpickler(source: str, target: str | None) -> type[pickle.Unpickler]:
+    """Return the unpickler for a task that moves from the device ``source`` to ``target``.
 
     Tensors that were on a device go straight to ``target``, because this process may not see the
     sender's GPU, and should not take memory on it. Those that were on the CPU stay there. Without
     a ``target``, every tensor returns to where it was.
     """
     if target is None or source in (target, "cpu"):
-        return pickle.loads(data)
+        return pickle.Unpickler
 
     load_storage = partial(_load_storage, target=target)
 
@@ -176,7 +181,7 @@ def load_pickle(data: bytes, source: str, target: str | None) -> Any:
                 return load_storage
             return super().find_class(module, name)
 
-    return DeviceUnpickler(io.BytesIO(data)).load()
+    return DeviceUnpickler
 
 
 def _load_storage(data: bytes, target: str) -> Any:
