@@ -43,7 +43,7 @@ EVENTS = {  # name -> "meaning; fields"
     "begins": "a peer's node starts; how (start, restore, join), neighbours",
     "up": "a neighbour became reachable; neighbour",
     "down": "a neighbour became unreachable; neighbour",
-    "differs": "a neighbour runs another experiment; why",
+    "differs": "a neighbour runs another experiment, or a worker lacks the script's state; why",
     "saved": "a checkpoint was written; step, stall_s (for which training waited)",
     "save_failed": "a checkpoint could not be written; failed, most (allowed in a row), why",
     "resumed": "the run resumed; step, skipped (damaged checkpoints), lost (results)",

@@ -49,6 +49,8 @@ SHORT_TEMP_FOLDER = "/tmp"
 MAX_TEMP_FOLDER_BYTES = 56  # the whole path of a Unix socket has at most 103 bytes on macOS
 MACOS_MAX_OPEN_FILES = 10240  # OPEN_MAX; the hard limit there is "unlimited", but cannot be set
 OWN_CGROUPS = "/proc/self/cgroup"
+OWN_MAPPINGS = "/proc/self/smaps"
+MAP_NORESERVE = 0x4000  # a flag of mmap(2) on Linux
 MOUNTS = "/proc/self/mountinfo"
 UNLIMITED_BYTES = 2**60  # version 1 of cgroups shows no limit as a larger number
 CPU_INFO = "/proc/cpuinfo"
@@ -477,6 +479,37 @@ def map_memory(nbytes: int) -> mmap.mmap:
         with suppress(OSError):  # the kernel has none
             block.madvise(mmap.MADV_HUGEPAGE)
     return block
+
+
+class FileMapping(NamedTuple):
+    """The addresses from ``start`` to ``end`` show the file ``path`` from ``offset`` on."""
+
+    start: int
+    end: int
+    path: str
+    offset: int
+
+
+def list_file_mappings() -> list[FileMapping]:
+    """Return this process's mappings that equal an existing file. Only Linux lists them."""
+    mappings = []
+    modified = set()
+    for line in _read_lines(OWN_MAPPINGS):
+        name, *fields = line.split(maxsplit=5)
+        if not name.endswith(":"):
+            start, end = (int(address, 16) for address in name.split("-"))
+            mappings.append(FileMapping(start, end, "".join(fields[4:]), int(fields[1], 16)))
+        elif name in ("Anonymous:", "Swap:") and int(fields[0]):  # pages were copied on write
+            modified.add(mappings[-1])
+    # The path of a file that was removed or replaced ends in " (deleted)".
+    return [one for one in mappings if one not in modified and os.path.isfile(one.path)]
+
+
+def map_file_privately(path: str, offset: int, nbytes: int) -> mmap.mmap:
+    """Map a part of a file, which may exceed the memory. Writes stay in this process."""
+    flags = mmap.MAP_PRIVATE | (MAP_NORESERVE if sys.platform == "linux" else 0)
+    with open(path, "rb") as file:
+        return mmap.mmap(file.fileno(), nbytes, flags, offset=offset)
 
 
 def retain_freed_memory() -> bool:

@@ -70,6 +70,11 @@ def make_pickler_class(cloudpickle: ModuleType) -> type[pickle.Pickler]:
     return FolderPickler
 
 
+def is_pickled_by_name(reduced: Any) -> bool:
+    """Return whether that pickler's reduction of a class or a function only names it."""
+    return reduced is NotImplemented or reduced[0] is _load_reference
+
+
 def _find_reference(
     part: ModuleType | FunctionType | type,
 ) -> tuple[CodeFolder, list[str], list[str]] | None:
