@@ -22,10 +22,15 @@ MAIN = ""  # stands for the named file among its modules, since a copy may have 
 UTF8_MARK = b"\xef\xbb\xbf"
 
 
+def list_code_files(table: Mapping[str, Any]) -> list[str]:
+    """Return the paths of the Python files that an experiment's settings name."""
+    named = files.find_file_options(table)
+    return [path for path, reads in named.items() if reads.files is imported]
+
+
 def list_worker_code(table: Mapping[str, Any]) -> list[str]:
     """Return the paths of the Python files that a worker of this experiment has to run."""
-    named = files.find_file_options({key: table[key] for key in WORKER_PARTS if key in table})
-    return [path for path, reads in named.items() if reads.files is imported]
+    return list_code_files({key: table[key] for key in WORKER_PARTS if key in table})
 
 
 def hash_code(path: Path) -> dict[str, str]:

@@ -26,6 +26,7 @@ class GossipBackend(ABC):
             ``stop_all`` works. Otherwise a process that hangs or fails ends the run.
         job_timeout_s: After how long a job counts as hung; None for never.
         silence_limit_s: The same for a process that sends no report, without that timeout.
+        notes: Warnings of the processes, for the run's result. The list is shared.
     """
 
     nodes: Sequence[list[int]]
@@ -33,6 +34,7 @@ class GossipBackend(ABC):
     restarts_processes = False
     job_timeout_s: float | None = None
     silence_limit_s = 600.0
+    notes: list[str] | None = None
 
     @abstractmethod
     def start(self, states: States | None, incarnations: Sequence[int]) -> None:

@@ -127,6 +127,8 @@ class GossipDriver(RecoveringLoop):
         keeps_state = experiment.has_quorum_rounds or not self._tolerates_failures
         super().__init__(experiment, records, backend.restarts_processes, keeps_state, **hooks)
         self._backend = backend
+        if isinstance(backend, GossipBackend) and backend.notes is not None:
+            self.notes = backend.notes
         self._evaluating: CompletedRound | None = None
         self._last_models: NDArray | None = None  # ``[n, d]``, from the last query
         self._last_buffers: NDArray | None = None

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
-from offbeat.core.torch_settings import call_with_torch_settings, capture_torch_settings
+from offbeat.core.script_state import ScriptState
 from offbeat.runtime.experiment import files
+from offbeat.runtime.experiment.code_files import list_code_files
 from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.cell import CellJob, run_cell
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY
@@ -101,7 +102,8 @@ def _run_jobs(
     """Yield each cell's encoded line: first those that share a run, and then the rest."""
     remaining = {job.cell: job for job in work}
     limit_s = study.limits.cell_s
-    torch_settings = capture_torch_settings()
+    code = {path for job in work for path in list_code_files(job.table)} if study.files else ()
+    state = ScriptState(files=sorted(code))
     is_timed = study.tune is not None and "wall_s" in (study.tune.by or "")
     fast_paths: list[tuple[pool.Function, list[list[CellJob]]]] = []
     if not is_timed:  # a shared run has no time per cell
@@ -110,7 +112,7 @@ def _run_jobs(
     for run_group, groups in fast_paths:
         if not groups:
             continue
-        run_group = partial(call_with_torch_settings, torch_settings, run_group)
+        run_group = partial(state.call, run_group)
         with closing(runner(run_group, groups, jobs, limit_s * min(map(len, groups)))) as outcomes:
             for _, (lines, _) in outcomes:  # after an error, the cells run alone and report it
                 for key, text in (lines or {}).items():
@@ -118,7 +120,7 @@ def _run_jobs(
                     yield text
     work = list(remaining.values())
     if work:
-        run_one = partial(call_with_torch_settings, torch_settings, run_cell)
+        run_one = partial(state.call, run_cell)
         with closing(runner(run_one, work, jobs, limit_s)) as outcomes:
             for index, (encoded, error) in outcomes:
                 job = work[index]

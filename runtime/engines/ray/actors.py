@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.runtime.compute.shipment import check_task, report_warning
 from offbeat.runtime.engines.ray.gpus import count_fitting_actors, reserve_gpus
 from offbeat.runtime.engines.ray.start import last_line, load, start
 from offbeat.runtime.run import signals
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -38,10 +41,22 @@ CONCURRENCY_GROUPS = {HEARTBEAT: 1, WATCH: 1}
 class SupervisedActor:
     """The base class of a run's actors. Each computes on one core."""
 
+    _warnings: Sequence[str] = ()
+
     def __init__(self) -> None:
         threadpool_limits(1)  # there may be more actors than cores
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)
+
+    def _adopt_task(self, task: Task, device: str) -> Task:
+        """Move the task to this actor's device, check it against the driver's, and return it."""
+        task = devices.adopt_task(task, device)
+        self._warnings = check_task(task)
+        return task
+
+    def list_warnings(self) -> Sequence[str]:
+        """Return how this actor was found to differ from the driver."""
+        return self._warnings
 
     def heartbeat(self) -> Hashable:
         """Show that the process responds. A subclass may return what it is working on."""
@@ -83,6 +98,7 @@ class ActorSupervisor:
 
     Attributes:
         options: The same, with the GPUs that each actor reserves.
+        notes: Receives the actors' warnings.
 
     Raises:
         ConfigError: Ray is unavailable, or the actors do not fit on the cluster.
@@ -90,6 +106,7 @@ class ActorSupervisor:
 
     def __init__(self, actor_class: type[SupervisedActor], count: int, options: Ray) -> None:
         self.ray = load()
+        self.notes: list[str] = []
         self.slots = [ActorSlot() for _ in range(count)]
         self._heartbeat_s = max(HEARTBEAT_S, count / HEARTBEATS_PER_S)
         self._next_check_s = 0.0
@@ -111,9 +128,9 @@ class ActorSupervisor:
     def _create_actor(
         self, index: int, *arguments: Any, **options: Any
     ) -> tuple[ActorHandle, ObjectRef]:
-        """Return a new actor, and a call that ends once it has started."""
+        """Return a new actor, and a call that returns its warnings once it has started."""
         actor = self._actor_class.options(**self._placements[index]).remote(*arguments, **options)
-        return actor, actor.heartbeat.remote()
+        return actor, actor.list_warnings.remote()
 
     def await_all(self, on_lost: Callable[[int, str], None] | None = None) -> None:
         """Wait until no actor is starting. ``on_lost`` may replace one that dies meanwhile.
@@ -183,14 +200,19 @@ class ActorSupervisor:
         slot = self.slots[index]
         was_starting = slot.ready is not None
         try:
-            slot.activity = self.ray.get(slot.ready if was_starting else slot.heartbeat)
+            reply = self.ray.get(slot.ready if was_starting else slot.heartbeat)
         except self.ray.exceptions.RayError as error:
             if getattr(error, "actor_init_failed", False):
                 raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
             self.kill(index)
             return ActorEvent(index, describe_death(error))
         slot.ready = slot.heartbeat = None
-        return ActorEvent(index) if was_starting else None
+        if not was_starting:
+            slot.activity = reply
+            return None
+        for warning in reply or ():
+            report_warning(self.notes, warning)
+        return ActorEvent(index)
 
     def _find_late_starts(self) -> list[ActorEvent]:
         starting = [index for index, slot in enumerate(self.slots) if slot.ready is not None]

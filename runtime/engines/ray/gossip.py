@@ -33,7 +33,6 @@ from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.items import Item, count_item_bytes
 from offbeat.runtime.gossip.node.make import make_loop_job
 from offbeat.runtime.gossip.node_loop import NodeLoop
-from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop
 
 if TYPE_CHECKING:
@@ -59,7 +58,7 @@ def store_experiment(ray: ModuleType, experiment: Experiment, device: str) -> An
         object.__setattr__(portable, "clock", "real" if experiment.real else "virtual")
         object.__setattr__(portable, "engine", None)  # the nodes do not need it
         parts = experiment.task, experiment.work, experiment.algorithm
-        return ray.put(copy_if_mutable(portable, *parts, device=device))
+        return ray.put(copy_if_mutable(portable, *parts, device=device, experiment=experiment))
     except (TypeError, AttributeError) as error:
         raise ConfigError(
             f'engine = "ray": the experiment cannot be sent to an actor ({error})'
@@ -81,7 +80,7 @@ class GossipActor(SupervisedActor):
     ) -> None:
         retain_memory_of_threads()
         super().__init__()
-        devices.adopt_task(experiment.task, device)
+        self._adopt_task(experiment.task, device)
         if experiment.mean_optimizer is not None:  # or each node's imports would delay the next
             experiment.mean_optimizer.warm_up(experiment.task.initial(experiment.seed))
         self._ray = load()
@@ -198,6 +197,7 @@ class RayGossip(GossipBackend):
         self._report_interval_s = min(max_s, max(min_s, count / REPORTS_PER_S))
         self._loops = experiment.own_loops
         self._actors = self.supervisor_class(GossipActor, count, options)
+        self.notes = self._actors.notes
         self._slots = self._actors.slots
         try:
             options = self._actors.options

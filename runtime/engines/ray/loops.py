@@ -29,7 +29,7 @@ from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, ActorSource, resolve_loop
 from offbeat.runtime.engines.ray.actors import WATCH, ActorSupervisor
-from offbeat.runtime.engines.ray.start import last_line
+from offbeat.runtime.engines.ray.start import PrivateCopy, last_line
 from offbeat.runtime.run.stored_loop_model import make_loop_model
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import External
@@ -199,7 +199,8 @@ def adopt_initial_model(
             "\"own-loop(loop='module:function')\""
         )
     needs = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
-    ref = ray.remote(probe_model).options(**needs, resources=options.resources).remote(work)
+    sent = PrivateCopy(work, experiment=experiment)
+    ref = ray.remote(probe_model).options(**needs, resources=options.resources).remote(sent)
     try:
         text, x, constants = ray.get(ref, timeout=JOIN_S)
     except ray.exceptions.GetTimeoutError:

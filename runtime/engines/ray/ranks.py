@@ -36,7 +36,6 @@ from offbeat.runtime.engines.ray.start import last_line, load
 from offbeat.runtime.engines.torch.group import Failure, RankGroup, RankLost
 from offbeat.runtime.engines.torch.rank import RankNode, choose_backend
 from offbeat.runtime.gossip.recovery import MAX_ROLLBACKS, NodeLost
-from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -58,7 +57,7 @@ class RankActor(SupervisedActor):
 
     def __init__(self, experiment: Experiment, rank: int, device: str) -> None:
         super().__init__()
-        devices.adopt_task(experiment.task, device)
+        self._adopt_task(experiment.task, device)
         self._experiment = experiment
         self._rank = rank
         self._host = load().util.get_node_ip_address()
@@ -128,6 +127,7 @@ class RayRanks(RankGroup):
         self._device = choose_actor_device(ray, experiment.task, options)
         self._watchdog = Watchdog("node {}".format, notes, options.job_timeout_s)
         self._actors = ActorSupervisor(RankActor, experiment.fleet.workers, options)
+        self._actors.notes = notes
         try:
             self._stored = store_experiment(ray, experiment, self._device)
         except BaseException:

@@ -39,7 +39,6 @@ from offbeat.runtime.engines.ray.gpus import choose_actor_device
 from offbeat.runtime.engines.ray.loops import LoopRunner, adopt_initial_model, finish_loops
 from offbeat.runtime.engines.ray.start import copy_if_mutable, load
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop, Work, WorkerState
 
 if TYPE_CHECKING:
@@ -85,7 +84,7 @@ class ServerActor(SupervisedActor):
     def __init__(self, parts: tuple[Task, Work], device: str) -> None:
         super().__init__()
         task, work = parts
-        task = devices.adopt_task(task, device)
+        task = self._adopt_task(task, device)
         self._runner = LoopRunner(task, work) if isinstance(work, OwnLoop) else Runner(task, work)
 
     def end(self) -> None:
@@ -183,12 +182,14 @@ class RayBackend(ComputeBackend):
         device = choose_actor_device(self._ray, experiment.task, options)
         self._loops = experiment.own_loops
         self._actors = self.supervisor_class(ServerActor, count, options)
+        self._actors.notes = self._notes
         try:
             options = self._actors.options
             self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
             try:
                 parts = experiment.task, experiment.work
-                self._parts = self._ray.put(copy_if_mutable(parts, *parts, device=device)), device
+                sent = copy_if_mutable(parts, *parts, device=device, experiment=experiment)
+                self._parts = self._ray.put(sent), device
             except (TypeError, AttributeError) as error:  # Ray's own message is very long
                 raise ConfigError(
                     'engine = "ray": the task or its work cannot be sent to an actor '

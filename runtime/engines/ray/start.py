@@ -11,6 +11,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
@@ -22,12 +23,15 @@ from offbeat.core import system
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.imports import USER_MODULE_PREFIX
 from offbeat.core.install import describe_install_command
-from offbeat.core.torch_settings import call_with_torch_settings, capture_torch_settings
-from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
+from offbeat.core.mapped_files import MappedFile
+from offbeat.core.script_state import Transfer
+from offbeat.core.user_pickle import has_helper_modules
+from offbeat.runtime.compute.shipment import Shipment, names_own_code
 from offbeat.runtime.engines.ray.loopback import loopback_only
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.signals import defer_interrupts, is_main_thread
 from offbeat.workers.tasks.isolation import is_builtin
-from offbeat.workers.tasks.torch.device import get_task_device, load_pickle
+from offbeat.workers.tasks.torch.device import get_task_device
 
 MIN_VERSION = 2, 40
 # Ray's own log lines about events that the run reports itself.
@@ -35,6 +39,7 @@ NOISE = "A worker died or was killed|PYTHON worker processes have been|Raylet is
 PROCESSES = {"gcs_server", "raylet"}
 CONNECT_TIMEOUT_S = 5.0  # timeout for connecting to a cluster
 CHECK_INTERVAL_S = 1.0  # interval between checks of Ray's processes
+FILE_CHECK_S = 30.0  # for the cluster's machines to say whether they have a file
 FOLDER = "offbeat-ray-"  # prefix of the temporary folders
 OWNER = "owner"  # the file in each folder that its process keeps locked
 log = logging.getLogger("offbeat")
@@ -142,7 +147,7 @@ def _warn_of_upload(ray: ModuleType) -> None:
 
 
 class PrivateCopy:
-    """Unpickles as a private copy of its contents, under the sender's torch settings.
+    """Unpickles as a private copy of its contents, in the state of the sender's script.
 
     Arrays in Ray's object store are shared by all processes on a machine, and torch would write
     into them.
@@ -151,27 +156,77 @@ class PrivateCopy:
         held: The contents.
         source: The device of the task among them.
         target: The device on which the tensors of ``source`` are unpickled; None for the same.
+        experiment: The run, whose task the receiver checks.
     """
 
-    def __init__(self, held: Any, source: str = "cpu", target: str | None = None) -> None:
+    def __init__(
+        self,
+        held: Any,
+        source: str = "cpu",
+        target: str | None = None,
+        experiment: Experiment | None = None,
+    ) -> None:
         self._held = held
-        self._devices = source, target
+        self._source = source
+        self._target = target
+        self._experiment = experiment
 
     def __reduce__(self) -> tuple[Any, ...]:
-        data = dump_with_folders(self._held, load().cloudpickle)
-        arguments = capture_torch_settings(), load_pickle, data, *self._devices
-        return call_with_torch_settings, arguments
+        ray = load()
+        environment = ray.get_runtime_context().runtime_env if ray.is_initialized() else {}
+        transfer = Transfer("ray.cloudpickle", _is_on_all_nodes, "working_dir" in environment)
+        shipment = Shipment(self._held, self._source, self._experiment, transfer)
+        return Shipment.load, (shipment, self._target)
 
 
-def copy_if_mutable(held: Held, *parts: Any, device: str | None = None) -> Held | PrivateCopy:
+def _is_on_all_nodes(file: MappedFile) -> bool:
+    """Return whether every machine of the cluster can map a file."""
+    # Ray is pickling on this thread, and a call would disturb its count of references.
+    with ThreadPoolExecutor(1) as thread:
+        is_shared = thread.submit(_ask_nodes_for_file, file).result()
+    if not is_shared:
+        log.warning(
+            f'engine = "ray": not every machine has the memory-mapped file {file.path}, so each '
+            "actor gets a copy in memory. Put it on a file system that they share."
+        )
+    return is_shared
+
+
+def _ask_nodes_for_file(file: MappedFile) -> bool:
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
+
+    ray = load()
+    if not ray.is_initialized():
+        return False
+    nodes = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
+    ask = ray.remote(num_cpus=0)(lambda file: file.is_present())
+    calls = [
+        ask.options(scheduling_strategy=On(node, soft=False)).remote(file)
+        for node in nodes - {ray.get_runtime_context().get_node_id()}
+    ]
+    try:
+        return all(ray.get(calls, timeout=FILE_CHECK_S))
+    except ray.exceptions.RayError as error:
+        log.warning("a machine did not look for %s: %s", file.path, last_line(error))
+        return False
+
+
+def copy_if_mutable(
+    held: Held, *parts: Any, device: str | None = None, experiment: Experiment | None = None
+) -> Held | PrivateCopy:
     """Wrap ``held`` in ``PrivateCopy`` if any of ``parts`` uses torch or user code.
 
-    The first part is the task, which the receiver moves to ``device``.
+    The first part is the task, which the receiver moves to ``device``, and checks if it is that of
+    ``experiment``.
     """
     shared = all(is_builtin(part) and not hasattr(part, "to") for part in parts)
-    if shared and not has_helper_modules():
+    if (
+        shared
+        and not has_helper_modules()
+        and not (experiment and names_own_code(held, experiment))
+    ):
         return held
-    return PrivateCopy(held, get_task_device(parts[0]), device)
+    return PrivateCopy(held, get_task_device(parts[0]), device, experiment)
 
 
 def _check_reachable(address: str) -> None:

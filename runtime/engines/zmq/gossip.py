@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,10 +23,12 @@ from offbeat.core import defaults, system
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
 from offbeat.core.state import load_state
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
+from offbeat.runtime.compute.shipment import report_warning
 from offbeat.runtime.engines.zmq.local_objects import (
     PEER_PARTS,
     choose_devices,
-    dump_objects,
+    compare_with_parent,
+    dump_for_processes,
     get_device_of,
     has_python_objects,
     load_objects,
@@ -71,7 +74,7 @@ def choose_endpoint(folder: Path, name: str) -> str:
 def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[str], object]]:
     """Return the names of the peers in ``folder``'s plan, and a function that runs one.
 
-    ``objects`` is the pickled experiment, if it cannot be read from the folder.
+    ``objects`` is the pickled experiment, unless all its parts are built in.
     """
     from offbeat.runtime.engines.zmq.peer import PeerProcess
     from offbeat.runtime.engines.zmq.peer_config import PeerAddress
@@ -90,8 +93,10 @@ def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[
         index = names.index(name)
         device = get_device_of(index, plan["devices"])
         with devices.make_current(device):
-            (experiment,) = [load_objects(objects, device)] if objects else shared or read(file)
+            sent = load_objects(objects, device) if objects else None
+            (experiment,) = [sent] if sent else shared or read(file)
             devices.adopt_task(experiment.task, device)
+            compare_with_parent(experiment.task)
             PeerProcess(
                 experiment,
                 peers,
@@ -156,6 +161,7 @@ class ZmqGossip(GossipBackend):
         self.job_timeout_s = options.job_timeout_s
         self.silence_limit_s = 2 * self._liveness.down_after_s
         self._launcher: ProcessLauncher | None = None
+        self.notes = self._notes = list[str]()
         self._slots: dict[int, PeerSlot] = {}
         links = experiment.fleet.links
         self._report_interval_s = (
@@ -170,8 +176,7 @@ class ZmqGossip(GossipBackend):
             names = [f"node-{i}" for i in range(n)]
             peers = [PeerAddress(name, choose_endpoint(self._folder, name)) for name in names]
             needs_objects = has_python_objects(experiment, PEER_PARTS)
-            task_device = devices.get_task_device(experiment.task)
-            self._objects = dump_objects(experiment, task_device) if needs_objects else b""
+            self._objects = dump_for_processes(experiment, experiment, needs_objects)
             self._preload = needs_objects or may_need_slow_imports(experiment)
             plan = {
                 "peers": peers,
@@ -212,7 +217,11 @@ class ZmqGossip(GossipBackend):
             self._start_peer(i, first, None if states is None else states[i])
         if self._launcher is None:
             self._launcher = ProcessLauncher(
-                "peer", str(self._folder), objects=self._objects, preload=self._preload
+                "peer",
+                str(self._folder),
+                objects=self._objects,
+                preload=self._preload,
+                on_warning=partial(report_warning, self._notes),
             )
             self._objects = b""  # the supervisor keeps them for restarts
         failures: Counter[int] = Counter()

@@ -1,13 +1,14 @@
 """Runs workers or peers on this machine: one process imports what they need and forks them.
 
-    python -m offbeat.runtime.engines.zmq.local PIPE MODULES TORCH ROLE
+    python -m offbeat.runtime.engines.zmq.local PIPE,WARNINGS MODULES TORCH ROLE
 
 ROLE is "worker ENDPOINT COUNT KEYS [DEVICE...]" or "peer FOLDER". MODULES is a comma-separated list
 of slow imports to do before forking, and TORCH is the caller's torch settings as JSON. PIPE is the
 descriptor of a connection to a ``ProcessLauncher``. It carries the pickled objects of
 ``local_objects``, then commands, and back each child's exit. This process and all its children exit
 when it closes, so none is left behind whatever happens to the caller. Where forking is unsafe, as
-on macOS, each child is a new interpreter that prepares its work itself.
+on macOS, each child is a new interpreter that prepares its work itself. WARNINGS is the
+descriptor on which the children send their warnings.
 """
 
 import gc
@@ -27,12 +28,12 @@ from offbeat.core.errors import OffbeatError
 from offbeat.core.torch_settings import apply_torch_settings, call_with_torch_settings
 from offbeat.runtime.compute.supervisor import ProcessSupervisor
 from offbeat.runtime.engines.zmq.replacement import allow_replacement
-from offbeat.runtime.engines.zmq.transport.launcher import END_S, KILL, START
+from offbeat.runtime.engines.zmq.transport.launcher import END_S, KILL, START, set_warning_pipe
 
 POLL_S = 0.1
 
 
-def _run_child(run: Callable[[str], object], name: str, parent: int) -> None:
+def _run_child(run: Callable[[str], object], warnings: Connection, parent: int, name: str) -> None:
     """Call ``run(name)``, report its error, and exit with the error's code."""
     code = 1
     try:
@@ -41,6 +42,7 @@ def _run_child(run: Callable[[str], object], name: str, parent: int) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # the supervisor's request to stop
         allow_replacement(is_supervised=True)
         logs.set_log_identity(node=name)
+        set_warning_pipe(warnings)
         run(name)
         code = 0
     except OffbeatError as error:
@@ -109,11 +111,11 @@ def _preload(modules: str) -> None:
 
 def main() -> None:
     """Start the children, and carry out the caller's commands until it says stop or is gone."""
-    descriptor, modules, torch_settings, role, *arguments = sys.argv[1:]
+    descriptors, modules, torch_settings, role, *arguments = sys.argv[1:]
     system.exit_with_parent(os.getppid())
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    caller = Connection(int(descriptor))
+    caller, warnings = (Connection(int(number)) for number in descriptors.split(","))
     objects = caller.recv_bytes()  # unpickled after the fork, which CUDA requires
     _preload(modules)
     settings = json.loads(torch_settings)
@@ -124,9 +126,10 @@ def main() -> None:
         run = partial(
             call_with_torch_settings, settings, _prepare_and_run, role, objects, arguments
         )
+    run = partial(_run_child, run, warnings, os.getpid())
     supervisor = ProcessSupervisor(system.get_child_context())
     for name in names:
-        supervisor.start(name, _run_child, run, name, os.getpid())
+        supervisor.start(name, run, name)
     with suppress(EOFError, ConnectionError):  # the caller is gone
         _serve(caller, supervisor, run)
     supervisor.stop(END_S)
@@ -139,7 +142,7 @@ def _serve(caller: Connection, supervisor: ProcessSupervisor, run: Callable[[str
         while caller.poll():
             command, name = caller.recv()
             if command == START:
-                supervisor.start(name, _run_child, run, name, os.getpid())
+                supervisor.start(name, run, name)
             elif command != KILL:
                 return
             elif name in supervisor:

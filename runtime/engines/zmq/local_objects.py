@@ -11,12 +11,12 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-import cloudpickle
-
 from offbeat.core.errors import ConfigError
-from offbeat.core.torch_settings import call_with_torch_settings, capture_torch_settings
-from offbeat.core.user_pickle import dump_with_folders
-from offbeat.runtime.experiment.code_files import WORKER_PARTS, list_worker_code
+from offbeat.core.logs import log
+from offbeat.core.own_modules import refers_to_user_code
+from offbeat.runtime.compute.shipment import Shipment, check_task
+from offbeat.runtime.engines.zmq.transport.launcher import send_warning
+from offbeat.runtime.experiment.code_files import WORKER_PARTS, list_code_files, list_worker_code
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch import device as devices
 
@@ -69,36 +69,67 @@ def get_device_of(process: int, names: Sequence[str]) -> str | None:
     return names[process % len(names)] if names else None
 
 
-def dump_objects(value: object, device: str = "cpu") -> bytes:
+def dump_for_processes(value: object, experiment: "Experiment", is_required: bool) -> bytes:
+    """Return ``dump_objects`` of a run's parts; nothing if they are all built in and have specs.
+
+    Args:
+        value: The parts.
+        experiment: The run.
+        is_required: Whether the processes cannot build them from the settings. If they can, and
+            pickling fails, they get None in place of the parts.
+
+    Raises:
+        ConfigError: They are required, and cannot be pickled.
+    """
+    if not (is_required or list_code_files(experiment.table()) or refers_to_user_code(value)):
+        return b""
+    device = devices.get_task_device(experiment.task)
+    try:
+        return dump_objects(value, device, experiment)
+    except ConfigError as error:
+        if is_required:
+            raise
+        log.info("the processes build the experiment from its settings: %s", error)
+        return dump_objects(None, device, experiment)
+
+
+def dump_objects(
+    value: object, device: str = "cpu", experiment: "Experiment | None" = None
+) -> bytes:
     """Pickle ``value``, whose task is on ``device``, for ``load_objects`` in a child process.
 
     Raises:
         ConfigError: It cannot be pickled.
     """
     try:
-        pickled = dump_with_folders(value, cloudpickle)
+        return pickle.dumps(Shipment(value, device, experiment))
     except (TypeError, AttributeError, RuntimeError, pickle.PicklingError) as error:
         raise ConfigError(
             f'engine = "zmq": the experiment cannot be sent to a worker process ({error}). Make '
             "the model, the data and the method picklable: open files and locks on first use."
         ) from None
-    return pickle.dumps((sys.path, capture_torch_settings(), pickled, device))
 
 
 def load_objects(data: bytes, device: str | None = None) -> Any:
-    """Unpickle the result of ``dump_objects``, importing modules from where the parent does.
+    """Unpickle the result of ``dump_objects``, in the state of the parent's script.
 
     Tensors that were on the task's device are put on ``device``, if that is given.
 
     Raises:
         ConfigError: It cannot be unpickled.
     """
-    paths, settings, pickled, source = pickle.loads(data)
-    sys.path[:] = paths
     try:
-        return call_with_torch_settings(settings, devices.load_pickle, pickled, source, device)
+        return pickle.loads(data).load(device)
     except Exception as error:  # unpickling runs the user's code, which may raise anything
         raise ConfigError(
             f'engine = "zmq": a worker process cannot unpickle the experiment '
             f"({type(error).__name__}: {error}). Make its classes importable."
         ) from error
+
+
+def compare_with_parent(task: Task) -> None:
+    """After ``load_objects``, warn the parent if this process's task differs from the parent's."""
+    if "torch" in sys.modules:
+        sys.modules["torch"].set_num_threads(1)  # as in its jobs
+    for warning in check_task(task):
+        send_warning(warning)

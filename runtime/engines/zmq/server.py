@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from importlib.metadata import version
 from itertools import takewhile
 from logging import WARNING, getLogger
@@ -39,6 +40,7 @@ from offbeat.runtime.compute.backend import (
     ProcessReady,
 )
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.shipment import report_warning
 from offbeat.runtime.compute.watchdog import (
     CHECK_INTERVAL_S,
     MIN_REPORT_S,
@@ -47,7 +49,7 @@ from offbeat.runtime.compute.watchdog import (
 )
 from offbeat.runtime.engines.zmq.local_objects import (
     choose_devices,
-    dump_objects,
+    dump_for_processes,
     may_need_slow_imports,
     workers_need_objects,
 )
@@ -140,8 +142,9 @@ class ZmqBackend(ComputeBackend):
             devices.check(self._task, options.server_device, here=True)
         if experiment.own_loops or not options.starts_all(experiment.fleet.workers):
             check_portable(experiment, "workers")
-        if not experiment.own_loops and options.processes != 0 and workers_need_objects(experiment):
-            self._objects = dump_objects((experiment.task, experiment.work), self._task_device)
+        if not experiment.own_loops and options.processes != 0:
+            parts = experiment.task, experiment.work
+            self._objects = dump_for_processes(parts, experiment, workers_need_objects(experiment))
         table = experiment.worker_table()
         if not experiment.own_loops:
             table |= describe_worker_code(table, experiment.task)
@@ -220,7 +223,10 @@ class ZmqBackend(ComputeBackend):
             address = keys.make_local_address(self.endpoint)
             arguments = "worker", address, str(count), options.keys, *self._devices
             launcher = ProcessLauncher(
-                *arguments, objects=self._objects, preload=may_need_slow_imports(experiment)
+                *arguments,
+                objects=self._objects,
+                preload=may_need_slow_imports(experiment),
+                on_warning=partial(report_warning, self._notes),
             )
             needs_all = self._waits_for_all and count == slots
             self._local = LocalWorkers(launcher, count, needs_all, self._notes)

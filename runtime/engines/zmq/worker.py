@@ -477,10 +477,16 @@ def build_from_objects(
     text: str, objects: bytes, device: str | None = None
 ) -> tuple[Runner, dict[str, Kind]]:
     """Like ``build_from_welcome``, with the task and the work that the parent process pickled."""
-    from offbeat.runtime.engines.zmq.local_objects import load_objects
+    from offbeat.runtime.engines.zmq.local_objects import compare_with_parent, load_objects
 
-    task, work = load_objects(objects, device)
-    return _make_runner(tomllib.loads(text), devices.adopt_task(task, device), work)
+    parts = load_objects(objects, device)
+    if parts is None:
+        runner, kinds = build_from_welcome(text, device)
+        compare_with_parent(runner.task)
+        return runner, kinds
+    task = devices.adopt_task(parts[0], device)
+    compare_with_parent(task)
+    return _make_runner(tomllib.loads(text), task, parts[1])
 
 
 def _make_runner(table: dict[str, Any], task: Task, work: Work) -> tuple[Runner, dict[str, Kind]]:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_state import ScriptState
 from offbeat.core.user_pickle import dump_with_folders
 from offbeat.workers.tasks.torch.samples import GeneratorStates, Samples, drawn, generators, mapped
 
@@ -115,7 +116,7 @@ class LoaderProcesses:
 def _pickle_sources(sources: Sources) -> bytes:
     in_background = {name: samples for name, samples in sources.items() if not samples.direct}
     try:
-        return dump_with_folders(in_background, cloudpickle)
+        return pickle.dumps(ScriptState(in_background))
     except (TypeError, AttributeError, RuntimeError, pickle.PicklingError) as error:
         raise ConfigError(
             f"TorchTask: num_workers needs data that can be pickled on this system ({error}). "
@@ -131,7 +132,7 @@ def _serve(connection: Connection, given: Sources | bytes) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     torch.set_num_threads(1)  # OpenMP's threads do not survive a fork
     if isinstance(given, bytes):
-        sources: Sources = pickle.loads(given)
+        sources: Sources = pickle.loads(given).restore().value
     else:
         sources = given
         gc.freeze()  # the parent's objects are not ours to finalise

@@ -516,6 +516,11 @@ class TorchTask(Task):
         return build_splits(self.task_data, self.data_division)
 
     @property
+    def is_trusted(self) -> bool:
+        """Whether model, loss and data are built in, and so stateless and deterministic."""
+        return self._is_trusted
+
+    @property
     def is_customised(self) -> bool:
         """Whether it is an instance of a user's subclass, or has had a method replaced."""
         return not is_builtin(self) or "evaluate" in vars(self) or "gradient" in vars(self)

@@ -4,11 +4,14 @@ import json
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing import Pipe
+from multiprocessing.connection import Connection
 
 from offbeat.core import errors, system
 from offbeat.core.errors import ComputeError
+from offbeat.core.logs import log
 from offbeat.core.torch_settings import capture_torch_settings
 from offbeat.runtime.compute.supervisor import KILL_WAIT_S, Exit
 
@@ -22,6 +25,23 @@ FINAL_CODES = {
     error.exit_code
     for error in (errors.ConfigError, errors.Fenced, errors.Refused, errors.Diverged)
 }
+MAX_WARNING_BYTES = 2000  # so short a write is not interleaved with those of other processes
+
+_warning_pipe: Connection | None = None  # in a child
+
+
+def set_warning_pipe(pipe: Connection) -> None:
+    """Declare that this process is a launcher's child, and where its warnings go."""
+    global _warning_pipe
+    _warning_pipe = pipe
+
+
+def send_warning(text: str) -> None:
+    """Pass a warning to the launcher of this process, or log it if there is none."""
+    if _warning_pipe is None:
+        log.warning("%s", text)
+    else:
+        _warning_pipe.send_bytes(text.encode(errors="replace")[:MAX_WARNING_BYTES])
 
 
 class ProcessLauncher:
@@ -36,9 +56,16 @@ class ProcessLauncher:
             their plan.
         objects: Pickled objects for the children; see ``local_objects``.
         preload: Whether the children may need ``SLOW_IMPORTS``.
+        on_warning: Receives what they pass to ``send_warning``.
     """
 
-    def __init__(self, *arguments: str, objects: bytes = b"", preload: bool = True) -> None:
+    def __init__(
+        self,
+        *arguments: str,
+        objects: bytes = b"",
+        preload: bool = True,
+        on_warning: Callable[[str], object] = log.warning,
+    ) -> None:
         wanted = SLOW_IMPORTS if preload and system.can_fork() else ()
         heavy = [name for name in wanted if name in sys.modules]
         self._role = arguments[0]
@@ -46,11 +73,20 @@ class ProcessLauncher:
         self._starts: Counter[str] = Counter()  # commands, by name
         self._ends: Counter[str] = Counter()  # exits that were received
         self._pipe, theirs = Pipe()
-        with theirs:
-            program = [sys.executable, "-m", PROGRAM, str(theirs.fileno()), ",".join(heavy)]
+        self._on_warning = on_warning
+        self._warnings, their_warnings = Pipe()
+        with theirs, their_warnings:
+            descriptors = [theirs.fileno(), their_warnings.fileno()]
+            program = [
+                sys.executable,
+                "-m",
+                PROGRAM,
+                ",".join(map(str, descriptors)),
+                ",".join(heavy),
+            ]
             program.append(json.dumps(capture_torch_settings()))
             self._process = subprocess.Popen(
-                [*program, *arguments], stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
+                [*program, *arguments], stdin=subprocess.DEVNULL, pass_fds=descriptors
             )
         with suppress(ConnectionError):  # it has exited, which ``collect_exits`` reports
             self._pipe.send_bytes(objects)
@@ -61,6 +97,7 @@ class ProcessLauncher:
         Raises:
             ComputeError: The supervisor has exited.
         """
+        self._receive_warnings()
         while self._receive_exit(0.0):
             pass
         if (code := self._process.poll()) is not None:
@@ -91,6 +128,11 @@ class ProcessLauncher:
         with suppress(ConnectionError):  # it has exited, which ``collect_exits`` reports
             self._pipe.send((command, name))
 
+    def _receive_warnings(self) -> None:
+        with suppress(EOFError, ConnectionError):  # it has exited, which ``collect_exits`` reports
+            while self._warnings.poll():
+                self._on_warning(self._warnings.recv_bytes().decode(errors="replace"))
+
     def _receive_exit(self, timeout_s: float) -> bool:
         try:
             if not self._pipe.poll(timeout_s):
@@ -113,3 +155,5 @@ class ProcessLauncher:
         except subprocess.TimeoutExpired:
             self._process.kill()  # its children die with it
             self._process.wait()
+        self._receive_warnings()
+        self._warnings.close()
