@@ -14,7 +14,8 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.compute.shipment import check_task, report_warning
-from offbeat.runtime.engines.ray.gpus import count_fitting_actors, reserve_gpus
+from offbeat.runtime.engines.ray.gpus import count_room, list_needs, reserve_gpus
+from offbeat.runtime.engines.ray.reservation import place_in_reservation
 from offbeat.runtime.engines.ray.start import last_line, load, start
 from offbeat.runtime.run import signals
 from offbeat.workers.tasks.contract import Task
@@ -112,12 +113,21 @@ class ActorSupervisor:
         self._next_check_s = 0.0
         self._session = start(options.address)
         try:
-            self.options = reserve_gpus(self.ray, count, options)
-            self._placements = place_actors(self.ray, count, self.options)
+            reserved = place_in_reservation(self.ray, count, options)
+            self._is_reserved = reserved is not None
+            if reserved is not None:
+                self.options, self._placements = reserved
+            else:
+                self.options = reserve_gpus(self.ray, count, options)
+                self._placements = place_actors(self.ray, count, self.options)
             self._actor_class = self.ray.remote(concurrency_groups=CONCURRENCY_GROUPS)(actor_class)
         except BaseException:
             self.close()
             raise
+
+    def get_task_options(self) -> dict[str, Any]:
+        """Return the Ray options of a task that runs in the place of the first actor."""
+        return {name: one for name, one in self._placements[0].items() if name != "max_restarts"}
 
     def start(self, index: int, *arguments: Any, **options: Any) -> None:
         """Start the actor of a slot with these arguments. ``wait`` reports when it is ready."""
@@ -231,6 +241,8 @@ class ActorSupervisor:
         """Return whether a slot has restarts left, and all actors fit on the remaining machines."""
         if self.slots[index].replaced >= self.options.restarts:
             return False
+        if self._is_reserved:  # Ray moves the bundles of a lost machine
+            return True
         try:
             self._placements = place_actors(self.ray, len(self.slots), self.options)
         except ConfigError:
@@ -273,16 +285,9 @@ def place_actors(ray: ModuleType, count: int, options: Ray) -> list[dict[str, An
     Raises:
         ConfigError: The actors do not fit on the cluster.
     """
-    needs = {"CPU": options.num_cpus, "GPU": options.num_gpus, **(options.resources or {})}
-    needs = {name: amount for name, amount in needs.items() if amount}
+    needs = list_needs(options)
     nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
-    capacities = {
-        node: min(
-            (count_fitting_actors(name, has.get(name, 0.0), need) for name, need in needs.items()),
-            default=count,
-        )
-        for node, has in nodes.items()
-    }
+    capacities = {node: count_room(has, needs, count) for node, has in nodes.items()}
     if (capacity := sum(capacities.values())) < count:
         need = ", ".join(f"{amount:g} {name}" for name, amount in needs.items())
         raise ConfigError(

@@ -201,7 +201,9 @@ class RayGossip(GossipBackend):
         self._slots = self._actors.slots
         try:
             options = self._actors.options
-            self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
+            self.loop_model = adopt_initial_model(
+                self._ray, experiment, options, folder, self._actors.get_task_options()
+            )
             self._parts = store_experiment(self._ray, experiment, self._device)
         except BaseException:
             self.close()

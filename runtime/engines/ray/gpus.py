@@ -83,9 +83,26 @@ def reserve_gpus(ray: ModuleType, count: int, options: "Ray") -> "Ray":
             'engine = "ray": device="cuda" needs GPUs that Ray can reserve, but it knows of none. '
             'Start Ray with --num-gpus, or use device="cuda:0" to put all actors on that GPU.'
         )
+    return share_gpus(gpus, count, options)
+
+
+def share_gpus(gpus: int, count: int, options: "Ray") -> "Ray":
+    """Return ``options`` with the largest share of a GPU that ``count`` actors can each have."""
     reserved = copy.copy(options)
     reserved.num_gpus = RESOLUTION // math.ceil(count / gpus) / RESOLUTION
     return reserved
+
+
+def list_needs(options: "Ray") -> dict[str, float]:
+    """Return the resources that each actor reserves."""
+    needs = {"CPU": options.num_cpus, "GPU": options.num_gpus, **(options.resources or {})}
+    return {name: amount for name, amount in needs.items() if amount}
+
+
+def count_room(resources: dict[str, float], needs: dict[str, float], unlimited: int) -> int:
+    """Return how many actors fit in a machine or a bundle; ``unlimited`` if they need nothing."""
+    counts = (count_fitting_actors(name, resources.get(name, 0.0), needs[name]) for name in needs)
+    return min(counts, default=unlimited)
 
 
 def count_fitting_actors(resource: str, available: float, needed: float) -> int:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -172,7 +172,11 @@ def finish_loops(actors: ActorSupervisor) -> None:
 
 
 def adopt_initial_model(
-    ray: ModuleType, experiment: "Experiment", options: "Ray", folder: Path | None = None
+    ray: ModuleType,
+    experiment: "Experiment",
+    options: "Ray",
+    folder: Path | None = None,
+    placement: dict[str, Any] | None = None,
 ) -> LoopModel | None:
     """Run one training loop on the cluster until it joins, and adopt its model as the initial one.
 
@@ -181,6 +185,7 @@ def adopt_initial_model(
         experiment: The experiment, which need not use training loops.
         options: The Ray engine's options.
         folder: The run's folder.
+        placement: The Ray options with which the loop runs; None for the resources in ``options``.
 
     Returns:
         The record of the loops' constants and buffers, or None if the run has no training loops.
@@ -198,9 +203,13 @@ def adopt_initial_model(
             'engine = "ray": the actors need the name of the loop function; set work = '
             "\"own-loop(loop='module:function')\""
         )
-    needs = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
+    needs = {
+        "num_cpus": options.num_cpus,
+        "num_gpus": options.num_gpus,
+        "resources": options.resources,
+    }
     sent = PrivateCopy(work, experiment=experiment)
-    ref = ray.remote(probe_model).options(**needs, resources=options.resources).remote(sent)
+    ref = ray.remote(probe_model).options(**(placement or needs)).remote(sent)
     try:
         text, x, constants = ray.get(ref, timeout=JOIN_S)
     except ray.exceptions.GetTimeoutError:

@@ -185,7 +185,9 @@ class RayBackend(ComputeBackend):
         self._actors.notes = self._notes
         try:
             options = self._actors.options
-            self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
+            self.loop_model = adopt_initial_model(
+                self._ray, experiment, options, folder, self._actors.get_task_options()
+            )
             try:
                 parts = experiment.task, experiment.work
                 sent = copy_if_mutable(parts, *parts, device=device, experiment=experiment)
