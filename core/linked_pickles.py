@@ -20,7 +20,7 @@ import numpy as np
 
 from offbeat.core.logs import log
 from offbeat.core.mapped_files import MappedFiles
-from offbeat.core.own_modules import OwnModules, get_namespace, is_library
+from offbeat.core.own_modules import OwnModules, get_namespace, is_from_library, is_library
 from offbeat.core.user_code import CodeFolder
 from offbeat.core.user_pickle import is_pickled_by_name, make_pickler_class
 
@@ -193,7 +193,9 @@ class PieceWriter:
                 for key, value in list(get_namespace(module).items()):
                     kind = type(value)
                     if id(kind) not in is_shared:
-                        is_shared[id(kind)] = not issubclass(kind, UNSHARED)
+                        is_shared[id(kind)] = not issubclass(kind, UNSHARED) and is_from_library(
+                            kind
+                        )
                     if is_shared[id(kind)]:
                         found.setdefault(id(value), (name, key, value))
         return found
@@ -273,7 +275,11 @@ class PieceReader:
             def persistent_load(self, reference: tuple[Any, Any]) -> object:
                 """Return an object of a library or of an earlier piece."""
                 owner, key = reference
-                return _look_up(owner, key) if isinstance(owner, str) else self.memos[owner][key]
+                if not isinstance(owner, str):
+                    return self.memos[owner][key]
+                if (found := _look_up(owner, key)) is None:
+                    raise pickle.UnpicklingError(f"it is {owner}.{key}, which is not set here")
+                return found
 
         self._unpickler_class = PieceUnpickler
 

@@ -51,7 +51,7 @@ def is_library(module: ModuleType) -> bool:
 
 def is_from_library(part: type | FunctionType) -> bool:
     """Return whether a library defines a class or a function."""
-    return any(map(is_library, _list_modules(part.__module__)))
+    return any(map(is_library, _list_modules(str(getattr(part, "__module__", "")))))
 
 
 def refers_to_user_code(value: object) -> bool:

@@ -7,6 +7,7 @@ result, and on equal machines even a random loss is the same everywhere.
 import math
 import platform
 import sys
+import time
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import NamedTuple
@@ -25,6 +26,7 @@ NUDGE = 1e-6  # a relative change of the model that stands for rounding,
 NUDGE_FACTOR = 10  # and how many times its effect on the loss is tolerated
 CPU_TOLERANCE = 1e-4  # relative, for float32 and float64 on the same kind of CPU
 TOLERANCE = 2e-2  # for TF32, 16 bits and other kernels
+MAX_LOSS_S = 15.0  # a slower batch could make a worker miss the deadline for its start
 MIN_SCALE = 1e-3  # a smaller loss may be a difference of larger terms
 
 
@@ -55,7 +57,11 @@ def measure_references(task: Task, seed: int) -> list[Reference]:
         for is_training in (True, False) if isinstance(task, TorchTask) else (True,):
             compute = partial(_compute_loss, task, is_training=is_training)
             x = _choose_model(task, seed)
+            started_s = time.monotonic()
             loss = compute(x.copy())
+            if time.monotonic() - started_s > MAX_LOSS_S:
+                log.info("a batch takes too long for the workers to compare its loss")
+                break
             margin = NUDGE_FACTOR * abs(compute(x * (1 + NUDGE)) - loss)
             is_random = not isinstance(task, TorchTask) or (
                 not math.isclose(compute(x, number=2), loss, rel_tol=NUDGE)

@@ -141,8 +141,10 @@ def test_a_task_that_is_named_by_its_file_has_them_too(engine, method, load):
 
 
 @wide
-def test_peers_build_a_task_from_its_file_if_it_cannot_be_pickled(load, tmp_path):
-    source = BOWL.replace("    workers,", "    lock = __import__('threading').Lock()\n    workers,")
+@pytest.mark.parametrize("reduced", ["1 / 0", "(int, (None,))"], ids=["pickling", "unpickling"])
+def test_peers_build_a_task_from_its_file_if_it_cannot_be_sent(reduced, load, tmp_path):
+    handle = f"type('Handle', (), dict(__reduce__=lambda self: {reduced}))()"
+    source = BOWL.replace("    workers,", f"    handle = {handle}\n    workers,")
     (tmp_path / "src" / "locked.py").write_text(source)
     np.testing.assert_allclose(run("src/locked.py:Bowl", "zmq", GOSSIP).x, 7, rtol=1e-6)
 
@@ -166,7 +168,7 @@ def test_a_random_model_on_mapped_data_trains_as_in_the_simulator(engine, method
     task = offbeat.TorchTask(network.Network(3, 1), torch.nn.L1Loss(), data, batch=4)
     real, simulated = (run(task, one, method, steps=5) for one in (engine, "virtual"))
     np.testing.assert_allclose(real.x, simulated.x, atol=1e-5)
-    assert not any("worker" in note for note in real.notes)
+    assert [note for note in real.notes if "worker" in note] == []
 
 
 @wide

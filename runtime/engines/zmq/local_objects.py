@@ -76,7 +76,7 @@ def dump_for_processes(value: object, experiment: "Experiment", is_required: boo
         value: The parts.
         experiment: The run.
         is_required: Whether the processes cannot build them from the settings. If they can, and
-            pickling fails, they get None in place of the parts.
+            pickling or unpickling fails, they get None in place of the parts.
 
     Raises:
         ConfigError: They are required, and cannot be pickled.
@@ -84,26 +84,32 @@ def dump_for_processes(value: object, experiment: "Experiment", is_required: boo
     if not (is_required or list_code_files(experiment.table()) or refers_to_user_code(value)):
         return b""
     device = devices.get_task_device(experiment.task)
-    try:
+    if is_required:
         return dump_objects(value, device, experiment)
+    without_parts = Shipment(None, device, experiment)
+    try:
+        return dump_objects(value, device, experiment, fallback=without_parts)
     except ConfigError as error:
-        if is_required:
-            raise
         log.info("the processes build the experiment from its settings: %s", error)
-        return dump_objects(None, device, experiment)
+        return pickle.dumps((without_parts, None))
 
 
 def dump_objects(
-    value: object, device: str = "cpu", experiment: "Experiment | None" = None
+    value: object,
+    device: str = "cpu",
+    experiment: "Experiment | None" = None,
+    fallback: Shipment | None = None,
 ) -> bytes:
     """Pickle ``value``, whose task is on ``device``, for ``load_objects`` in a child process.
+
+    The child checks the task of ``experiment``, and loads ``fallback`` if unpickling fails.
 
     Raises:
         ConfigError: It cannot be pickled.
     """
     try:
-        return pickle.dumps(Shipment(value, device, experiment))
-    except (TypeError, AttributeError, RuntimeError, pickle.PicklingError) as error:
+        return pickle.dumps((Shipment(value, device, experiment), fallback))
+    except Exception as error:  # pickling runs the user's code, which may raise anything
         raise ConfigError(
             f'engine = "zmq": the experiment cannot be sent to a worker process ({error}). Make '
             "the model, the data and the method picklable: open files and locks on first use."
@@ -118,9 +124,13 @@ def load_objects(data: bytes, device: str | None = None) -> Any:
     Raises:
         ConfigError: It cannot be unpickled.
     """
+    shipment, fallback = pickle.loads(data)
     try:
-        return pickle.loads(data).load(device)
+        return shipment.load(device)
     except Exception as error:  # unpickling runs the user's code, which may raise anything
+        if fallback is not None:
+            log.info("this process builds the experiment from its settings: %r", error)
+            return fallback.load(device)
         raise ConfigError(
             f'engine = "zmq": a worker process cannot unpickle the experiment '
             f"({type(error).__name__}: {error}). Make its classes importable."
