@@ -166,7 +166,8 @@ def test_a_random_model_on_mapped_data_trains_as_in_the_simulator(engine, method
     network = load("bowl_network")
     data = network.Rows(np.load("rows.npy", "r"))
     task = offbeat.TorchTask(network.Network(3, 1), torch.nn.L1Loss(), data, batch=4)
-    real, simulated = (run(task, one, method, steps=5) for one in (engine, "virtual"))
+    # Whole rounds, since either worker may be the first of a round.
+    real, simulated = (run(task, one, method, steps=4) for one in (engine, "virtual"))
     np.testing.assert_allclose(real.x, simulated.x, atol=1e-5)
     assert [note for note in real.notes if "worker" in note] == []
 
