@@ -13,9 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.runtime.engines.ray.gpus import count_fitting_actors, reserve_gpus
+from offbeat.runtime.compute.shipment import check_task, report_warning
+from offbeat.runtime.engines.ray.gpus import count_room, list_needs, reserve_gpus
+from offbeat.runtime.engines.ray.reservation import place_in_reservation
 from offbeat.runtime.engines.ray.start import last_line, load, start
 from offbeat.runtime.run import signals
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -38,10 +42,22 @@ CONCURRENCY_GROUPS = {HEARTBEAT: 1, WATCH: 1}
 class SupervisedActor:
     """The base class of a run's actors. Each computes on one core."""
 
+    _warnings: Sequence[str] = ()
+
     def __init__(self) -> None:
         threadpool_limits(1)  # there may be more actors than cores
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)
+
+    def _adopt_task(self, task: Task, device: str) -> Task:
+        """Move the task to this actor's device, check it against the driver's, and return it."""
+        task = devices.adopt_task(task, device)
+        self._warnings = check_task(task)
+        return task
+
+    def list_warnings(self) -> Sequence[str]:
+        """Return how this actor was found to differ from the driver."""
+        return self._warnings
 
     def heartbeat(self) -> Hashable:
         """Show that the process responds. A subclass may return what it is working on."""
@@ -83,6 +99,7 @@ class ActorSupervisor:
 
     Attributes:
         options: The same, with the GPUs that each actor reserves.
+        notes: Receives the actors' warnings.
 
     Raises:
         ConfigError: Ray is unavailable, or the actors do not fit on the cluster.
@@ -90,17 +107,27 @@ class ActorSupervisor:
 
     def __init__(self, actor_class: type[SupervisedActor], count: int, options: Ray) -> None:
         self.ray = load()
+        self.notes: list[str] = []
         self.slots = [ActorSlot() for _ in range(count)]
         self._heartbeat_s = max(HEARTBEAT_S, count / HEARTBEATS_PER_S)
         self._next_check_s = 0.0
         self._session = start(options.address)
         try:
-            self.options = reserve_gpus(self.ray, count, options)
-            self._placements = place_actors(self.ray, count, self.options)
+            reserved = place_in_reservation(self.ray, count, options)
+            self._is_reserved = reserved is not None
+            if reserved is not None:
+                self.options, self._placements = reserved
+            else:
+                self.options = reserve_gpus(self.ray, count, options)
+                self._placements = place_actors(self.ray, count, self.options)
             self._actor_class = self.ray.remote(concurrency_groups=CONCURRENCY_GROUPS)(actor_class)
         except BaseException:
             self.close()
             raise
+
+    def get_task_options(self) -> dict[str, Any]:
+        """Return the Ray options of a task that runs in the place of the first actor."""
+        return {name: one for name, one in self._placements[0].items() if name != "max_restarts"}
 
     def start(self, index: int, *arguments: Any, **options: Any) -> None:
         """Start the actor of a slot with these arguments. ``wait`` reports when it is ready."""
@@ -111,9 +138,9 @@ class ActorSupervisor:
     def _create_actor(
         self, index: int, *arguments: Any, **options: Any
     ) -> tuple[ActorHandle, ObjectRef]:
-        """Return a new actor, and a call that ends once it has started."""
+        """Return a new actor, and a call that returns its warnings once it has started."""
         actor = self._actor_class.options(**self._placements[index]).remote(*arguments, **options)
-        return actor, actor.heartbeat.remote()
+        return actor, actor.list_warnings.remote()
 
     def await_all(self, on_lost: Callable[[int, str], None] | None = None) -> None:
         """Wait until no actor is starting. ``on_lost`` may replace one that dies meanwhile.
@@ -183,14 +210,19 @@ class ActorSupervisor:
         slot = self.slots[index]
         was_starting = slot.ready is not None
         try:
-            slot.activity = self.ray.get(slot.ready if was_starting else slot.heartbeat)
+            reply = self.ray.get(slot.ready if was_starting else slot.heartbeat)
         except self.ray.exceptions.RayError as error:
             if getattr(error, "actor_init_failed", False):
                 raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
             self.kill(index)
             return ActorEvent(index, describe_death(error))
         slot.ready = slot.heartbeat = None
-        return ActorEvent(index) if was_starting else None
+        if not was_starting:
+            slot.activity = reply
+            return None
+        for warning in reply or ():
+            report_warning(self.notes, warning)
+        return ActorEvent(index)
 
     def _find_late_starts(self) -> list[ActorEvent]:
         starting = [index for index, slot in enumerate(self.slots) if slot.ready is not None]
@@ -209,6 +241,8 @@ class ActorSupervisor:
         """Return whether a slot has restarts left, and all actors fit on the remaining machines."""
         if self.slots[index].replaced >= self.options.restarts:
             return False
+        if self._is_reserved:  # Ray moves the bundles of a lost machine
+            return True
         try:
             self._placements = place_actors(self.ray, len(self.slots), self.options)
         except ConfigError:
@@ -251,16 +285,9 @@ def place_actors(ray: ModuleType, count: int, options: Ray) -> list[dict[str, An
     Raises:
         ConfigError: The actors do not fit on the cluster.
     """
-    needs = {"CPU": options.num_cpus, "GPU": options.num_gpus, **(options.resources or {})}
-    needs = {name: amount for name, amount in needs.items() if amount}
+    needs = list_needs(options)
     nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
-    capacities = {
-        node: min(
-            (count_fitting_actors(name, has.get(name, 0.0), need) for name, need in needs.items()),
-            default=count,
-        )
-        for node, has in nodes.items()
-    }
+    capacities = {node: count_room(has, needs, count) for node, has in nodes.items()}
     if (capacity := sum(capacities.values())) < count:
         need = ", ".join(f"{amount:g} {name}" for name, amount in needs.items())
         raise ConfigError(
