@@ -1,10 +1,13 @@
 """A large node that compresses during its next gradient, against one that does so in its step."""
 
 from copy import deepcopy
+from pathlib import Path
 from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
+from gossip_ranks import flatten, make_problem
 
 import offbeat
 from offbeat.runtime.distributed.steppers import gossip
@@ -47,3 +50,23 @@ def compare_nodes(rank, method, graph):
 @pytest.mark.parametrize("method", ["motef-auto", "motef-auto(compressor=int1)", "motef"])
 def test_overlapping_changes_no_bit_also_across_checkpoints(method, graph, pool):
     pool.run(compare_nodes, method, graph)
+
+
+def train_tiny_model(rank, steps, states=None):
+    model, inputs, targets = make_problem()
+    adamw = torch.optim.AdamW(model.parameters(), 0.01)
+    with offbeat.DistributedOptimizer(model, adamw, "motef-auto", "ring") as optimizer:
+        if states is not None:
+            optimizer.load_state_dict(torch.load(states, weights_only=True)[rank])
+        for _ in range(optimizer.run_step, steps):
+            optimizer.zero_grad()
+            torch.nn.functional.mse_loss(model(inputs[rank]), targets[rank]).backward()
+            optimizer.step()
+        return flatten(model)
+
+
+def test_a_stored_state_of_format_5_continues(pool):
+    """It is of this model after four steps of a node that overlaps."""
+    states = Path(__file__).parents[2] / "compat/optimizer_states/format-5-overlap.pt"
+    resumed = pool.run(train_tiny_model, 8, states)
+    np.testing.assert_allclose(resumed, pool.run(train_tiny_model, 8), atol=1e-9)
