@@ -33,6 +33,8 @@ class MachineRecord:
     totals: Machine = field(default_factory=Machine)
     lane: Lane = field(default_factory=Lane)
     statuses: dict[int, journal.Counted] = field(default_factory=dict)  # by process
+    counters: Mapping[str, int] = field(default_factory=dict)  # of its current optimiser
+    stage: int = 0  # the optimisers that its current script has created
     has_begun: bool = False
     step: int = 0
 
@@ -60,6 +62,7 @@ class FleetRecords:
         self._numbers = itertools.count()
         self._entered_s: dict[str, float] = {}  # when each round got its last member
         self._settings = self._graph = ""
+        self._step_offsets: dict[int, int] = {}  # by stage
         self._row_s = self._published_s = -math.inf
         folder.append(loop_folder.EVENTS, "")
 
@@ -86,13 +89,18 @@ class FleetRecords:
         match entry:
             case journal.Opened():
                 self._settings = entry.settings
-                machine.statuses, machine.has_begun = {}, False
+                machine.counters, machine.has_begun = {}, False
+                if not machine.stage:  # its values from before a restart are stale
+                    machine.statuses = {}
+                machine.stage += 1
             case journal.Began():
                 machine.has_begun = True
             case journal.Joined() if not machine.totals.is_training:
                 self._change_state(machine, TRAINING, "", time_s)
-            case journal.Died() if machine.totals.is_training:
-                self._change_state(machine, LEFT, entry.why, time_s)
+            case journal.Died():
+                machine.stage = 0
+                if machine.totals.is_training:
+                    self._change_state(machine, LEFT, entry.why, time_s)
             case journal.Blocked() if machine.totals.state != LEFT:
                 machine.lane.add_wait(time_s - (entry.time_s - entry.since_s), time_s)
             case journal.RoundEntered():
@@ -108,7 +116,8 @@ class FleetRecords:
             case journal.Counted():
                 if not entry.rank:
                     self._count_progress(index, entry, time_s)
-                machine.statuses[entry.rank] = entry
+                if machine.has_begun:  # else the last stage's values stay
+                    machine.statuses[entry.rank] = entry
 
     def _change_state(self, machine: MachineRecord, state: str, why: str, time_s: float) -> None:
         self._write_row_if_due()  # with the machines that have taken that step
@@ -120,18 +129,21 @@ class FleetRecords:
 
     def _count_progress(self, index: int, status: journal.Counted, time_s: float) -> None:
         machine = self._machines[index]
-        has_stepped = machine.has_begun and status.step > machine.step
-        machine.step = status.step
+        # An optimiser that follows a closed one counts from 0, but the records go on.
+        offset = max(self._step_offsets.values(), default=0) if status.step else self.step
+        own_step = status.step + self._step_offsets.setdefault(machine.stage, offset)
+        has_stepped = machine.has_begun and own_step > machine.step
+        machine.step = own_step
         if has_stepped:
             present = (one.step for one in self._machines if one.totals.is_training)
-            step = max(present, default=status.step)
+            step = max(present, default=own_step)
             if not self.step:
                 self._folder.write_settings(self._settings)
             elif step != self.step:
                 self._write_row_if_due()  # only now have all machines reported that step
             self.step, self.time_s = step, max(self.time_s, time_s)
             self._write_intervals(index, machine.activity, time_s)
-        before = machine.statuses[0].counters if 0 in machine.statuses else {}
+        before, machine.counters = machine.counters, status.counters
         for key, count in status.counters.items() if machine.has_begun else ():
             growth = max(count - before.get(key, 0), 0)
             setattr(machine.totals, key, getattr(machine.totals, key) + growth)

@@ -256,8 +256,8 @@ class PeerTeam:
     def place_log(self, folder: Path | None, metrics: str) -> tuple[Path | None, str]:
         launch = self._session.launch
         folder = Path(launch.folder) if launch.folder else folder and folder / launch.name
-        history.folder = folder
-        return folder, launch.metrics or metrics
+        history.folder = folder  # for its state; a driver writes the records itself
+        return None if launch.has_driver else folder, launch.metrics or metrics
 
     def read_statuses(self) -> list[RankStatus]:
         session = self._session

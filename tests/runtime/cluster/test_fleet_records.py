@@ -66,6 +66,25 @@ def test_the_curve_goes_on_without_the_first_machine(tmp_path):
     assert [row["loss"] for row in rows] == pytest.approx([2.5, 2, 2.5 / 3])
 
 
+@pytest.mark.parametrize("first_step", [0, 2])
+def test_a_second_optimizer_continues_the_curve(tmp_path, first_step):
+    plan = FleetPlan(parse_fleet("1"), "1", None, Path("train.py"), [], tmp_path)
+    with closing(FleetFolder(plan)) as folder:
+        records = FleetRecords(folder, plan.names)
+        for start_s, step in (0, 0), (3, first_step):
+            joined, *steps = (
+                entries.Counted(start_s + k, 0, step + k, {"steps": k}, {"loss": (k, k)})
+                for k in range(3)
+            )
+            opened = entries.Opened(start_s, SETTINGS, 0), entries.Joined(start_s)
+            for entry in *opened, joined, entries.Began(start_s), *steps:
+                records.add(0, entry, entry.time_s)
+        records.finish("finished")
+    rows = read_rows(tmp_path / "metrics.jsonl")
+    assert [(row["step"], row["gradients"]) for row in rows] == [(k, k) for k in range(1, 5)]
+    assert all(row["loss"] == 1 for row in rows)
+
+
 def test_a_report_tells_the_runs_apart(tmp_path, monkeypatch):
     a, b, c = (tmp_path / name for name in "abc")
     record_run(a)
