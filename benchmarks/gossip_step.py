@@ -41,7 +41,7 @@ def main(method: str = "motef-auto") -> None:
             stop={"steps": STEPS},
             evaluate={"steps": STEPS},
             record={"trace": True},
-            out=folder,
+            folder=folder,
         )
         trace = np.concatenate([*read_trace_chunks(Path(folder, "trace.jsonl"))])
     starts_s = get_column(trace, "start_s")[get_column(trace, "worker") == 0]

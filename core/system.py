@@ -554,15 +554,18 @@ def retain_freed_memory() -> bool:
     return bool(mallopt(TRIM_THRESHOLD, MAX_THRESHOLD) and mallopt(MMAP_THRESHOLD, MAX_THRESHOLD))
 
 
-def retain_memory_of_threads() -> None:
+def retain_memory_of_threads(share_heaps: bool = True) -> None:
     """Like ``retain_freed_memory``, for a process that allocates its models on other threads.
 
     glibc gives those threads heaps of 64 MiB, and returns each to the system once it is empty.
+    Short-lived threads should not ``share_heaps``: each would fill another existing heap, instead
+    of inheriting that of the thread before.
     """
     if retain_freed_memory():
         mallopt = _find_c_function("mallopt")
         assert mallopt is not None
-        mallopt(ARENA_MAX, 1)  # new threads share the main heap, unless others exist already
+        if share_heaps:
+            mallopt(ARENA_MAX, 1)  # new threads share the main heap, unless others exist already
         mallopt(TOP_PAD, THREAD_HEAP_BYTES)  # with this much to spare, no heap counts as surplus
 
 

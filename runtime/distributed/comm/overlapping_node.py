@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from offbeat.core.array_types import Array
+from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.distributed.comm.node import DistributedNode, NodeTransport
 from offbeat.runtime.gossip.node.effects import Effect
 from offbeat.runtime.gossip.node.formulas import SLICE_SIZE
@@ -32,6 +33,8 @@ class OverlappingNode(DistributedNode):
         self.postpones = postpones
         self._queued: list[tuple[int, LocalView, Sequence[MessagePart]]] = []
         self._has_early_mix = False  # of the next round
+        if postpones:
+            retain_memory_of_threads(share_heaps=False)
 
     def _create_node(self, x: Array, *, common: bool) -> None:
         super()._create_node(x, common=common)
