@@ -300,8 +300,8 @@ class LinkCopyChannel(ChannelEnd):
         if self.value is None:
             return items
         for j in view.shares:
+            self._private.discard(("out", j))  # that copy must not change before the arrival
             if j in reopened:
-                self._private.discard(("out", j))
                 self.sent[j] = items[j] = self.value
                 continue
             h = self.out.get(j)
