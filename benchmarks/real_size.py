@@ -11,7 +11,7 @@ so that an all-reduce can overlap the backward pass. A step computes for 1.5 s. 
     both                  the straggler and the slow links
     two sites             equal, but the two pairs of ranks share one link of 200 Mbit/s
 
-It needs an idle Linux machine with `unshare`, `ip` and `tc`. `--quick` takes under ten minutes.
+It needs an idle Linux machine with `unshare`, `ip` and `tc`.
 """
 
 import json
@@ -38,10 +38,17 @@ DILOCO = "async-diloco, int4"
 MOTEF, ONE_BIT = "motef-auto", "motef-auto, int1"
 LAUNCHED_INT4 = ["launch, int4", "launch, allreduce, int4"]
 QUICK_FIELDS = {  # the contenders that run after DDP
-    "equal": ["allreduce", "async-allreduce", "launch"],
+    "equal": ["allreduce", "async-allreduce", "launch", MOTEF, f"launch, {MOTEF}"],
     "equal, micro-batches": [BALANCED],
-    "straggler": [BALANCED],
-    "slow links": [POWER_SGD, "allreduce, int4", "async-allreduce, int4", *LAUNCHED_INT4],
+    "straggler": [BALANCED, f"{MOTEF}, balance"],
+    "slow links": [
+        POWER_SGD,
+        "allreduce, int4",
+        "async-allreduce, int4",
+        *LAUNCHED_INT4,
+        ONE_BIT,
+        f"launch, {ONE_BIT}",
+    ],
     "both": ["allreduce, int4, balance"],
     "two sites": [ONE_BIT],
 }
@@ -53,8 +60,6 @@ FURTHER_FIELDS = {  # those that a full race adds
         "async-allreduce, int4",
         DILOCO,
         "dsgd",
-        MOTEF,
-        f"launch, {MOTEF}",
     ],
     "equal, micro-batches": ["async-allreduce, balance", "launch"],
     "straggler": [
@@ -64,10 +69,9 @@ FURTHER_FIELDS = {  # those that a full race adds
         "async-allreduce, balance",
         DILOCO,
         "dsgd",
-        f"{MOTEF}, balance",
         "launch",
     ],
-    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF, ONE_BIT, f"launch, {ONE_BIT}"],
+    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF],
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
     "two sites": [POWER_SGD, "allreduce, int4", MOTEF],
 }

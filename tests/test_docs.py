@@ -178,7 +178,7 @@ def get_root_command():
 
 def find_command_error(words):
     """Return what is wrong with a command's name or flags, or None."""
-    program, *arguments = words
+    program, *arguments = words[: words.index("--")] if "--" in words else words  # then a script's
     flags = {word for word in arguments if word.startswith("--")}
     if program == "make":
         targets = re.findall(r"^(\w+):", (ROOT / "Makefile").read_text(), re.MULTILINE)

@@ -50,6 +50,7 @@ TABLE = {
     "absmax": ["absmax(block=7)", "absmax(4, 5)"],
     "int8": ["int8"],
     "int4": ["int4"],
+    "int1": ["int1"],
     "bf16": ["bf16"],
     "fp16": ["fp16"],
     "contractive": ["contractive(qsgd(2))", "contractive(natural)"],
@@ -135,7 +136,7 @@ def test_device_tensors_compress_to_the_same_frames_as_arrays(text, name, dtype)
             top = np.abs(rows).max(-1, keepdims=True)
             tolerance = 100 * np.finfo(dtype).eps
             np.testing.assert_allclose(there.dense() / top, here.dense() / top, atol=tolerance)
-        elif re.search(r"scaled-sign|qsgd\(\d+\)|natural-dithering", text):  # so are their norms
+        elif re.search(r"scaled-sign|int1|qsgd\(\d+\)|natural-dithering", text):  # and their norms
             np.testing.assert_allclose(there.dense(), here.dense(), rtol=8 * np.finfo(dtype).eps)
         else:
             assert there.encode() == here.encode()

@@ -140,7 +140,7 @@ def test_resume_and_replay_are_exact(task, algorithm, fleet, tmp_path):
     [
         ({"algorithm": "minibatch"}, "minibatch has none"),
         ({"algorithm": "diloco"}, "diloco has none"),
-        ({"algorithm": "dsgd", "topology": "ring"}, "dsgd has none"),
+        ({"algorithm": "ad-psgd", "topology": "ring"}, "ad-psgd has none"),
         ({"work": "local-steps(steps=3)"}, "do other work"),
         ({"engine": "zmq"}, "only simulates"),
         ({"balance": "batch + micro-batches"}, "cannot be combined"),
