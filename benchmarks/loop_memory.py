@@ -67,6 +67,7 @@ ROWS = [
     ("async-diloco(compressor='topk(0.01)')", {}),
     ("local-sgd(allreduce=ring)", {}),
     *((name, {}) for name in ("dsgd", "noloco", "slowmo", "choco", "dsgt", "motef")),
+    ("motef-auto", {}),
 ]
 
 

@@ -53,7 +53,7 @@ def install_lightning_loop(trainer: Trainer, patches: ExitStack) -> FitProgress 
 
     Every rank must call it.
     """
-    if not can_share_steps(OWNER, trainer.optimizers[0], _find_obstacle(trainer)):
+    if not can_share_steps(OWNER, _find_obstacle(trainer)):
         return None
     loop = LightningLoop(trainer)
     patches.enter_context(patch.object(trainer.fit_loop.epoch_loop, "run", loop.run_epoch))

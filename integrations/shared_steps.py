@@ -15,6 +15,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.integrations.mean_model import gather_objects
 from offbeat.runtime.distributed.comm import collectives, groups
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
+from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 
@@ -39,7 +40,14 @@ LOADER_OPTIONS = (
 )
 
 
-def can_share_steps(owner: str, optimizer: DistributedOptimizer, obstacle: str | None) -> bool:
+def warn_of_lock_step(owner: str, reason: str) -> None:
+    """Log on the first rank why all take the same number of batches."""
+    if dist.get_rank() == 0:
+        text = "%s: fast ranks wait for slow ones, because %s. Pass lock_step=True to accept that."
+        log.warning(text, owner, reason)
+
+
+def can_share_steps(owner: str, obstacle: str | None) -> bool:
     """Return whether no rank has an ``obstacle``, and warn if one has. Every rank must call it.
 
     Raises:
@@ -47,7 +55,8 @@ def can_share_steps(owner: str, optimizer: DistributedOptimizer, obstacle: str |
     """
     reason = next(filter(None, gather_objects(obstacle)), None)
     if reason:
-        optimizer._replica.loop.team.fall_back_to_lock_step(owner, reason)
+        find_backend().check_lock_step(owner, reason)
+        warn_of_lock_step(owner, reason)
     return not reason
 
 
@@ -219,7 +228,7 @@ class SharedSteps:
         if reasons := granted & {COMMUNICATES, SETS_RATE}:
             self.is_lock_step = True
             self._pending -= {COMMUNICATES, SETS_RATE}
-            optimizer._replica.loop.team.fall_back_to_lock_step(self._owner, min(reasons))
+            warn_of_lock_step(self._owner, min(reasons))
         return granted
 
     def read_values(self) -> list[dict[str, float]]:

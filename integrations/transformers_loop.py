@@ -50,7 +50,7 @@ def open_trainer_loop(trainer: Trainer, wrapper: DistributedOptimizer) -> Traine
             "the training data is a stream, or has a custom sampler or loader. The ranks can share "
             "a dataset with a length, in random or sequential order"
         )
-    if not can_share_steps(OWNER, wrapper, obstacle):
+    if not can_share_steps(OWNER, obstacle):
         return None
     assert loader is not None
     return TrainerLoop(trainer, wrapper, loader)

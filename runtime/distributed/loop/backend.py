@@ -144,9 +144,6 @@ class Team(Protocol):
     def needs_shared_steps(self, owner: str, is_unequal: bool, lock_step: bool) -> bool:
         """Return whether the dealer must drive the loop of the trainer that is called ``owner``."""
 
-    def fall_back_to_lock_step(self, owner: str, reason: str) -> None:
-        """Warn that all ranks take equal steps for a ``reason``, or raise ConfigError."""
-
     def select_copied(self, objects: dict[str, object]) -> dict[str, object]:
         """Return those of a trainer's ``objects`` that another replica may have to copy."""
 
@@ -172,6 +169,10 @@ class Backend(Protocol):
     @staticmethod
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
         """Call the function if a trainer must not take its process group for the whole run."""
+
+    @staticmethod
+    def check_lock_step(owner: str, reason: str) -> None:
+        """Raise ConfigError if a trainer cannot fall back to its own loop, for that ``reason``."""
 
     def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
         """Return the stepper of the method, on the user's optimiser. Every rank must call it."""

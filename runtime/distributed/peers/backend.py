@@ -77,6 +77,13 @@ class PeerBackend:
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
         confine_to_machine()
 
+    @staticmethod
+    def check_lock_step(owner: str, reason: str) -> None:
+        raise ConfigError(
+            f"{owner}: it cannot follow machines that come and go, because {reason}. Change that, "
+            "or start the script with torchrun."
+        )
+
     def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
         setup, connection, optimizers = self._setup, self._connection, self._optimizers
         launch, position, parameters = self._launch, self._position, setup.parameters

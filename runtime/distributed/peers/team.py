@@ -225,12 +225,6 @@ class PeerTeam:
             )
         return True
 
-    def fall_back_to_lock_step(self, owner: str, reason: str) -> None:
-        raise ConfigError(
-            f"{owner}: it cannot follow machines that come and go, because {reason}. Change that, "
-            "or start the script with torchrun."
-        )
-
     def select_copied(self, objects: dict[str, object]) -> dict[str, object]:
         return {name: one for name, one in objects.items() if one is not None}
 

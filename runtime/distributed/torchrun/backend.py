@@ -61,6 +61,10 @@ class StoreBackend:
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
         """Leave it as it is, since trainers are made for a process group of the whole run."""
 
+    @staticmethod
+    def check_lock_step(owner: str, reason: str) -> None:
+        """Allow it, since no rank comes or goes."""
+
     def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
         setup, connection, optimizers = self._setup, self._connection, self._optimizers
         position, device, divider = self._position, setup.parameters.device, None

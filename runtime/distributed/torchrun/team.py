@@ -10,7 +10,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from offbeat.core.errors import ComputeError
-from offbeat.core.logs import log
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -103,11 +102,6 @@ class StoreTeam:
 
     def needs_shared_steps(self, owner: str, is_unequal: bool, lock_step: bool) -> bool:
         return is_unequal and dist.get_world_size() > 1 and not lock_step
-
-    def fall_back_to_lock_step(self, owner: str, reason: str) -> None:
-        text = "%s: fast ranks wait for slow ones, because %s. Pass lock_step=True to accept that."
-        if dist.get_rank() == 0:
-            log.warning(text, owner, reason)
 
     def select_copied(self, objects: dict[str, object]) -> dict[str, object]:
         return {}
