@@ -2,6 +2,7 @@
 
 import logging
 import math
+import os
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -66,6 +67,8 @@ class RayMachines(Machines):
         self._states = [ActorState() for _ in plan.names]
         self._sites = [0] * len(plan.names)  # how many each machine has had
         self._calls: dict[ObjectRef, tuple[int, float]] = {}  # to whom, and when
+        # Scripts inherit their actor's priority. At Ray's 15, any busy program would starve them.
+        os.environ.setdefault("RAY_worker_niceness", "0")
         self._actors = ActorSupervisor(MachineActor, len(plan.names), plan.engine)
         self._ray = self._actors.ray
         try:

@@ -108,6 +108,7 @@ class ActorSupervisor:
     def __init__(self, actor_class: type[SupervisedActor], count: int, options: Ray) -> None:
         self.ray = load()
         self.notes: list[str] = []
+        self._most_starting = 0  # at once, since none was starting
         self.slots = [ActorSlot() for _ in range(count)]
         self._heartbeat_s = max(HEARTBEAT_S, count / HEARTBEATS_PER_S)
         self._next_check_s = 0.0
@@ -226,7 +227,9 @@ class ActorSupervisor:
 
     def _find_late_starts(self) -> list[ActorEvent]:
         starting = [index for index, slot in enumerate(self.slots) if slot.ready is not None]
-        started_before_s = time.monotonic() - START_EACH_S * len(starting)
+        # The last of a group keeps the time that the others' starts have taken from it.
+        self._most_starting = max(self._most_starting, len(starting)) if starting else 0
+        started_before_s = time.monotonic() - START_EACH_S * self._most_starting
         late = [index for index in starting if self.slots[index].limit_s < started_before_s]
         for index in late:
             self.kill(index)
