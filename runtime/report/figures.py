@@ -263,5 +263,6 @@ def _draw_graphs(data: ReportData) -> "Figure | None":
         if losses is not None:
             label = f"log10 of the {data['columns']['loss']['label']}"
             figure.colorbar(nodes, ax=axes, shrink=0.5, label=label)
-        axes.set_title(f"{scene['name']}\ngap {scene['gap']:.3g}", fontsize=8)
+        detail = f"gap {scene['gap']:.3g}" if "gap" in scene else "all edges that it has had"
+        axes.set_title(f"{scene['name']}\n{detail}", fontsize=8)
     return figure

@@ -167,6 +167,8 @@ def test_the_graph_heals_around_a_machine_that_is_lost_and_returns(stage, tmp_pa
     assert during.keys() == {"w0", "w2", "w3"}
     assert "w2" in during["w0"]
     assert [len(one["active"]) for one in describe_healing(run.out)["frames"]] == [4, 3, 4]
+    subprocess.run([sys.executable, "-m", "offbeat", "report", run.out], check=True, cwd=tmp_path)
+    assert list(tmp_path.rglob("graphs.*"))
     assert "the graph is: " in run.output
     if "motef" in stage["method"]:
         assert set(check_tracking(tmp_path)) == {3, 4}
