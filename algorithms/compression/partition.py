@@ -4,13 +4,15 @@
     owner of a part   m = mean_i q_i ;  r = Q(m + f) ;  f <- m + f - r ;  send r to all nodes
 
 A value is rounded twice at any number of nodes, where a ring would round it at every hop. All nodes
-decode the same bytes, so their results are bitwise identical. Three rules are added:
+decode the same bytes, so their results are bitwise identical. Four rules are added:
 
 - No block spans two tensors. Otherwise a large gradient would round its small neighbour to zero,
   which Adam trains at the same rate. ``entry_scales`` does as much for entries within a block.
 - A zero is sent as zero, and its error waits. So unused and frozen parameters do not move.
 - A result that is not finite clears the errors. Its step is skipped, and ``GradScaler`` continues
   with a smaller scale, to which they would not fit.
+- If the mean may be clipped, a block drops its errors when they exceed all its new values. They are
+  left over from a spike, which clipping has scaled down, and would repeat it at their full size.
 """
 
 import copy
@@ -34,7 +36,12 @@ from offbeat.algorithms.compression.entry_scales import (
 )
 from offbeat.algorithms.compression.halves import BF16
 from offbeat.algorithms.compression.integers import Integers
-from offbeat.algorithms.compression.row_formats import BFloat16Rows, IntegerRows, RowFormat
+from offbeat.algorithms.compression.row_formats import (
+    BFloat16Rows,
+    IntegerRows,
+    RowFormat,
+    measure_rows,
+)
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError, StorageError
 from offbeat.core.state import Stateful
@@ -83,6 +90,15 @@ def _scale_into(target: Any, values: Any, factor: float) -> None:
         target[...] = values * factor
 
 
+def _drop_spike_errors(errors: Any, values: Any, out: Any, scratch: Any) -> Any:
+    """Return ``errors`` without the blocks in which they exceed ``values``, perhaps in ``out``."""
+    largest = measure_rows(values, scratch)
+    is_kept = (measure_rows(errors, scratch) <= largest) | (largest == 0)
+    if not is_tensor(is_kept) and is_kept.all():
+        return errors
+    return get_namespace(errors).multiply(errors, is_kept[:, None], out=out)
+
+
 def _select_piece(scales: EntryScales | None, piece: slice) -> EntryScales | None:
     return None if scales is None else scales.select_blocks(piece)
 
@@ -105,6 +121,7 @@ class Partition:
         longest: The longest tensor of the model, if the vector is only one of its buckets.
         scales_entries: Whether entries that the earlier means have rounded to zero get finer steps;
             see ``entry_scales``. It changes the meaning of the bytes, so all nodes must agree.
+        may_be_clipped: Whether the mean is a gradient that may be clipped before it is applied.
 
     Attributes:
         nbytes: The size of an encoded vector.
@@ -120,10 +137,12 @@ class Partition:
         n: int,
         longest: int = 0,
         scales_entries: bool = False,
+        may_be_clipped: bool = False,
     ) -> None:
         longest = longest or max(sizes, default=0)
         self.format = _choose_format(compressor, dtype, longest, scales_entries)
         self.scales_entries = isinstance(self.format, ScaledRows)
+        self.may_be_clipped = may_be_clipped
         self.n = n
         self.sizes = sizes
         self.d = sum(sizes)
@@ -418,6 +437,8 @@ class PartReducer(Stateful):
             piece_scales = _select_piece(scales, piece)
             is_sent = values != 0
             carried = drop_stale_errors(old[piece], piece_scales, masked)
+            if self.partition.may_be_clipped:
+                carried = _drop_spike_errors(carried, values, masked, spare)
             sent = owed = lib.add(carried, values, out=new[piece])
             is_active = None
             if is_tensor(is_sent) or not is_sent.all():

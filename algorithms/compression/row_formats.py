@@ -43,6 +43,16 @@ def find_row_maxima(blocks: Any) -> Any:
     return np.maximum.reduceat(blocks.reshape(-1), starts)  # a third faster than max(1)
 
 
+def measure_rows(blocks: Any, scratch: Any) -> Any:
+    """Return the largest magnitude in each row of ``blocks``. ``scratch`` is like them."""
+    if blocks.shape[1] == 1:
+        return abs(blocks[:, 0])
+    if is_tensor(blocks):
+        return get_namespace(blocks).linalg.vector_norm(blocks, np.inf, 1)
+    bits = np.abs(blocks, out=scratch).view(f"i{scratch.itemsize}")  # they have the same order
+    return find_row_maxima(bits).view(scratch.dtype)
+
+
 def spread_rows(numbers: Any, scratch: Any) -> Any:
     """Return ``numbers [m]`` as an operand for ``[m, block]``, which may use such a ``scratch``.
 

@@ -109,6 +109,7 @@ class Setup(NamedTuple):
             None if device.type == "cpu" or self.offloads_gradients else device,
             self.is_adaptive,
             reuses_memory=self.holds_one_model,
+            may_be_clipped=True,
         )
 
     @property

@@ -30,12 +30,22 @@ def round_tensor(values, compressor):
 
 
 class PlainMean:
-    def __init__(self, compressor, sizes):
+    def __init__(self, compressor, sizes, may_be_clipped=False):
+        self.may_be_clipped = may_be_clipped
         self.compressor = compressor
         self.sizes = sizes
         self.errors = {}
 
+    def split_blocks(self, vector):
+        size = 1 if self.compressor == "bf16" else 128
+        return [block for one in vector.split(self.sizes) if len(one) for block in one.split(size)]
+
     def send(self, sender, values):
+        if self.may_be_clipped and sender in self.errors:
+            blocks = map(self.split_blocks, (self.errors[sender], values))
+            for error, new in zip(*blocks, strict=True):
+                if error.abs().max() > new.abs().max() > 0:
+                    error.zero_()
         wanted = values + self.errors.get(sender, 0)
         tensors = torch.where(values == 0, 0, wanted).split(self.sizes)
         sent = torch.cat([round_tensor(tensor, self.compressor) for tensor in tensors])
@@ -65,11 +75,11 @@ def run_round(nodes, values, factor=1.0, device=None):
     return outs
 
 
-def train_allreduce(compressor, steps):
+def train_allreduce(compressor, steps, may_be_clipped=False):
     model, inputs, targets = make_problem()
     parameters = list(model.parameters())
     optimizer = torch.optim.AdamW(parameters, lr=LR)
-    average = PlainMean(compressor, [p.numel() for p in parameters])
+    average = PlainMean(compressor, [p.numel() for p in parameters], may_be_clipped)
     for _ in range(steps):
         losses = [nn.functional.mse_loss(model(inputs[i]), targets[i]) for i in range(N)]
         mean = average([parameters_to_vector(torch.autograd.grad(f, parameters)) for f in losses])

@@ -62,6 +62,7 @@ class Layout(NamedTuple):
         scales_entries: Whether small entries get finer steps, as an adaptive optimiser needs.
         reuses_memory: Whether rounds are so frequent that a mean's memory should stay allocated.
         is_addressed: Whether the values are bytes for single members, and have no mean.
+        may_be_clipped: Whether the mean is a gradient that may be clipped before it is applied.
     """
 
     compressor: Compressor | None
@@ -70,6 +71,7 @@ class Layout(NamedTuple):
     scales_entries: bool = False
     reuses_memory: bool = False
     is_addressed: bool = False
+    may_be_clipped: bool = False
 
     @property
     def is_scaled(self) -> bool:
@@ -97,7 +99,9 @@ class Layout(NamedTuple):
         from offbeat.algorithms.compression.partition import Partition
 
         longest = max(self.sizes, default=0)
-        return Partition(self.compressor, sizes, dtype, owners, longest, self.scales_entries)
+        return Partition(
+            self.compressor, sizes, dtype, owners, longest, self.scales_entries, self.may_be_clipped
+        )
 
 
 class WeightedSum:

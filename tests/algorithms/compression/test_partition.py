@@ -116,6 +116,23 @@ def test_an_overflow_reaches_the_mean_and_leaves_no_error(compressor, dtype, bad
     np.testing.assert_array_equal(reducer.average_all(second), PlainMean(compressor, SIZES)(second))
 
 
+@EACH_COMPRESSOR
+@pytest.mark.parametrize("name", [None, *DEVICES])
+@pytest.mark.parametrize("spike", [1e4, 1e9])
+def test_a_spike_leaves_nothing_in_later_means_that_may_be_clipped(compressor, name, spike):
+    form = COMPRESSORS.parse(compressor), SIZES, np.dtype("f4"), 3
+    nodes = [PartReducer(Partition(*form, may_be_clipped=True), i) for i in range(3)]
+    plain = PlainMean(compressor, SIZES, may_be_clipped=True)
+    steps = draw(4, 3, sum(SIZES))
+    steps[1, 2] *= spike
+    steps[2, :, :386] = 0  # as for rare tokens, whose errors wait
+    for values in steps:
+        rows = values if name is None else torch.tensor(values).to(name)
+        mean = to_numpy(run_round(nodes, rows)[0])
+        np.testing.assert_array_equal(mean, plain(values))
+        assert measure_error(mean, values.mean(0)) < 0.5
+
+
 @pytest.mark.parametrize(("n", "node"), [(3, 0), (3, 1), (2, 0)])
 def test_only_the_same_node_takes_over_saved_errors(n, node):
     values = draw(500)

@@ -124,12 +124,12 @@ def train_and_resume(rank, method, place, scales_entries=False):
 
 
 LOOPS = {
-    "allreduce(compressor=int4)": lambda: train_allreduce("int4", 16),
+    "allreduce(compressor=int4)": lambda: train_allreduce("int4", 16, may_be_clipped=True),
     "diloco(allreduce=ring, momentum=0.5, compressor=int8, warmup_steps=4)": lambda: train_diloco(
         "int8", 7, [[4, 0]] * N, 4
     ),
     OVERLAPPED: lambda: train_diloco("int4", 4, [[2, 2]] * N),
-    "allreduce(compressor=bf16)": lambda: train_allreduce("bf16", 16),
+    "allreduce(compressor=bf16)": lambda: train_allreduce("bf16", 16, may_be_clipped=True),
 }
 
 
@@ -220,8 +220,31 @@ def overflow_once(rank):
 
 
 def test_an_overflow_in_one_bucket_of_one_rank_leaves_no_trace(pool):
-    expected = [train_allreduce("int4", 3)] * N
+    expected = [train_allreduce("int4", 3, may_be_clipped=True)] * N
     np.testing.assert_allclose(pool.run(overflow_once), expected, rtol=0, atol=1e-10)
+
+
+def list_large_means(rank, method):
+    """Return the steps whose mean gradient is large. One rank has an outlier in step 5."""
+    loop, norms = Loop(rank, method), []
+
+    def clip(*_):
+        norms.append(nn.utils.clip_grad_norm_(loop.model.parameters(), 10.0))
+
+    loop.optimizer.optimizer.register_step_pre_hook(clip)
+    for step in range(12):
+        (loop.compute_loss() * (1e8 if (rank, step) == (1, 5) else 1)).backward()
+        loop.optimizer.step()
+    loop.optimizer.close()
+    return [step for step, norm in enumerate(norms) if norm > 10]
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("compressor", ["int4", "int8", "bf16"])
+@pytest.mark.parametrize("method", ["allreduce", "async-allreduce"])
+def test_a_clipped_spike_spoils_one_step(method, compressor, pool):
+    by_rank = pool.run(list_large_means, f"{method}(compressor={compressor})")
+    assert list(map(len, by_rank)) == [1] * N
 
 
 def freeze_a_layer(rank, method, dtype):
