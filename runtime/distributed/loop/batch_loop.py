@@ -281,7 +281,10 @@ class BatchLoop:
                 "used. If you accumulate, call it once, with the count of all micro-batches."
             )
         weight = self._connection.ranks.find_island_mean(float(max(count, 1)))
-        self._stepper.current.weigh_gradient(weight)
+        # A rank with its own data stands for the tokens that it would have had without balance.
+        divider = self._stepper.divider
+        scale = 1.0 if divider is None else divider.count_scale
+        self._stepper.current.weigh_gradient(max(weight * scale, 1.0))
         return weight
 
     def after_step(self) -> None:

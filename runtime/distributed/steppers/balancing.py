@@ -33,6 +33,7 @@ class MicroBatchDivider:
         nominal: Those that would be in it under DDP.
         has_sent: Whether that gradient has left.
         scale: The factor by which this rank's gradient has the weight that it has under DDP.
+        count_scale: The same factor for a count of the share's tokens, which the script gives.
         is_dividing: Whether the script is in a step in which the ranks may have unequal counts.
         is_accumulating: Whether its last backward pass was inside ``no_sync``.
         own_speed: This rank's estimate.
@@ -57,7 +58,7 @@ class MicroBatchDivider:
         self.nominal = self.taken = 0
         self.has_sent = False
         self.counts: list[int] = []
-        self.scale = 1.0
+        self.scale = self.count_scale = 1.0
         self.is_dividing = self.is_accumulating = False
         self.own_speed: Speed = 0.0, 0.0
 
@@ -113,7 +114,7 @@ class MicroBatchDivider:
             self.nominal = self.taken = 0
         self.nominal += accumulate
         self.taken += count
-        self.scale = self.nominal / self.taken if keeps_weight else 1.0
+        self.scale = self.count_scale = self.nominal / self.taken if keeps_weight else 1.0
         self.has_sent = self.is_accumulating = False
         self.is_dividing = True
         self._timer.start(count)
@@ -144,7 +145,7 @@ class MicroBatchDivider:
         """Note that the script has left the share's loop body."""
         self._timer.cancel()
         self.is_dividing = self.is_accumulating = False
-        self.scale = 1.0
+        self.scale = self.count_scale = 1.0
 
     # -- The speeds of all nodes -----------------------------------------------------------------
 

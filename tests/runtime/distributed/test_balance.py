@@ -286,6 +286,36 @@ def test_a_rank_with_its_own_data_keeps_its_full_weight(pool):
     assert pool.run(train_on_own_data) == [5, 5, 5, 1]
 
 
+def weigh_own_tokens(rank, method, options):
+    """Each rank repeats one batch of another size, so its share must not change the model."""
+
+    def train(micro_batches, step):
+        optimizer = script.optimizer
+        optimizer.zero_grad()
+        tokens = optimizer.weigh_batch(sum(len(batch[0]) for batch in micro_batches))
+        for index, (inputs, targets, _) in enumerate(micro_batches):
+            with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
+                script.spend(slow_last(rank, step))
+                ((script.model(inputs) - targets).square().sum() / tokens).backward()
+        optimizer.step()
+
+    loader, models = [make_data()[list(range(10 * rank, 11 * rank + 2))]], []
+    for balance in None, "micro-batches":
+        script = Script(method, loader=loader, balance=balance, **options)
+        script.train = train
+        script.run_until(8, without_deadlines).optimizer.close()
+        models.append(flatten(script.model))
+    np.testing.assert_allclose(*models, rtol=0, atol=1e-12)
+    return script.counts[-1]
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("method", ["allreduce", "async-allreduce", "dsgd"])
+def test_a_rank_with_its_own_data_keeps_the_weight_of_its_tokens(method, pool):
+    options = {"topology": "ring"} if method == "dsgd" else {}
+    assert pool.run(weigh_own_tokens, method, options) == [5, 5, 5, 1]
+
+
 def resume_own_data(rank, stored):
     def start():
         data = make_data(20 + 3 * rank)
