@@ -95,6 +95,15 @@ def _run_loader_worker(function: Callable[[], None], *arguments: Any) -> None:
     _worker_loop(*arguments)
 
 
+def raise_prefetch_factor(batches: Any, factor: int) -> None:
+    """Have each worker of a DataLoader's iterator load at least ``factor`` batches ahead."""
+    if hasattr(batches, "_try_put_index") and factor > batches._prefetch_factor:
+        added = (factor - batches._prefetch_factor) * batches._num_workers
+        batches._prefetch_factor = factor
+        for _ in range(added):
+            batches._try_put_index()
+
+
 def map_leaves(kind: type, function: Callable[[Any], object], tree: T) -> T:
     """Return a copy of nested containers, with ``function`` applied to the values of a ``kind``."""
     return tree_map_only(kind, function, tree)

@@ -11,6 +11,7 @@ from torch.utils.data import BatchSampler, IterableDataset
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.data.dealers import Dealer
+from offbeat.runtime.distributed.data.prefetching import prefetching
 from offbeat.runtime.distributed.data.sampler import (
     BatchPlan,
     Ranges,
@@ -36,12 +37,14 @@ class LoaderFeed:
     Attributes:
         name: Identifies it in a state dict.
         is_restored: Whether a loader with ``load_state_dict`` is at the position of this feed.
+        depth: How many batches the loader's workers must at least be ahead.
         sets_epoch: Whether a new pass calls ``set_epoch`` of its sampler and its batch sampler.
     """
 
     def __init__(self, loader: Iterable[Any]) -> None:
         self.loader: Any = loader
         self.name = "a loader"
+        self.depth = 1
         self.sets_epoch = self.is_restored = True
         outer = getattr(loader, "batch_sampler", None)
         self.sampler: Any = getattr(loader if outer is None else outer, "sampler", None)
@@ -128,7 +131,7 @@ class LoaderFeed:
 
     def fetch(self, slot: int) -> list[Any]:
         """Return a list of the next batch, which is empty if the loader has no more."""
-        with self._without_broadcast():
+        with self._without_broadcast(), prefetching(self.loader, self._batches, self.depth):
             if self._batches is None:
                 self._batches = self._resume_pass()
             batch = list(islice(self._batches, 1))
@@ -265,6 +268,7 @@ class SamplerFeed:
         dealer: None until ``deal`` is called.
         slots: How many the run has used since then.
         batch_size: The size of a whole batch.
+        depth: How many batches the loader's workers must at least be ahead.
         last_samples: The size of the last batch.
     """
 
@@ -279,6 +283,7 @@ class SamplerFeed:
         order = f"seed {sampler.seed}" if sampler.shuffle else "no shuffling"
         self.name = f"a SharedBatchSampler of {sampler.num_samples} samples with {order}"
         self.batch_size = sampler.batch_size
+        self.depth = 1
         self.last_samples = 0
         self.restore({"used": []})
 
@@ -329,7 +334,11 @@ class SamplerFeed:
             self._requested.append(dealer.predict(self._requested) if is_requested else wanted)
             return self.plan.list_samples(self._requested[-1])
 
-        with drawing_from(self.sampler, request_batch):
+        depth = 1 if wanted in self._loaded else self.depth  # or it would be requested again
+        with (
+            drawing_from(self.sampler, request_batch),
+            prefetching(self.loader, self._batches, depth),
+        ):
             if self._batches is None:
                 self._batches = iter(self.loader)
             while wanted not in self._loaded:

@@ -181,6 +181,7 @@ class BatchLoop:
         return batch
 
     def _fetch_group(self, feed: Feed, slots: Sequence[int]) -> list[Any]:
+        feed.depth = len(slots)
         group = [batch for slot in slots for batch in self.fetch(feed, slot)]
         if len(group) < len(slots):
             self._connection.board.fail_on_all_ranks(

@@ -293,7 +293,8 @@ class LedgerDealer:
                     )
             if (divider := self._stepper.divider) is not None:
                 count = max(count, divider.taken)
-            batches = count * LOOKAHEAD_ROUNDS * round_steps + feed.fetches_ahead
+            ahead = max(feed.fetches_ahead, count) if feed.fetches_ahead else 0
+            batches = count * LOOKAHEAD_ROUNDS * round_steps + ahead
             member.requests.wants[feed.key] = batches * session.island.size
             self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
