@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
@@ -186,7 +187,9 @@ class TrainerLoop:
 
         trainer, args = self._trainer, self._trainer.args
         group = send_to_device(group, args.device, trainer.accelerator.non_blocking)
-        batches, item_counts = self._count_items(group, size)
+        divider = self._wrapper._replica.stepper.divider
+        with nullcontext() if divider is None else divider.excluding():  # it may wait for others
+            batches, item_counts = self._count_items(group, size)
         trainer.current_gradient_accumulation_steps = size
         losses = []
         for number, (inputs, item_count) in enumerate(zip(batches, item_counts, strict=True), 1):

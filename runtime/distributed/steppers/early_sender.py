@@ -84,7 +84,9 @@ class EarlySender:
         if not self._is_enabled or self._is_accumulating or self._is_capturing():
             return
         copy = self._copy
-        with nullcontext() if self._divider is None else self._divider.excluding():
+        # On a GPU, two events for each parameter would cost more than the copies that they time.
+        divider = None if copy.device.type == "cuda" else self._divider
+        with nullcontext() if divider is None else divider.excluding():
             has_more = copy.add_gradient(index)
         if not has_more:
             return

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 
 import torch
 
@@ -87,33 +87,42 @@ class CudaSpanTimer:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._running: tuple[torch.cuda.Event, int] | None = None
-        self._last: tuple[torch.cuda.Event, int, torch.cuda.Event] | None = None
+        self._events: list[torch.cuda.Event] = []  # at which timing begins and ends, in turn
+        self._batches = 0
+        self._last: tuple[list[torch.cuda.Event], int] | None = None
 
     def start(self, batches: int) -> None:
         """Begin to time that many ``batches``."""
-        self._running = _record_event(self._device), batches
+        self._events, self._batches = [_record_event(self._device)], batches
 
-    def paused(self) -> AbstractContextManager[None]:
-        """Leave out nothing: the host's work does not hold up the GPU."""
-        return nullcontext()
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave out what the block gives the stream to do, such as waiting for other ranks."""
+        if not self._events:
+            yield
+            return
+        began = _record_event(self._device)
+        yield
+        self._events += began, _record_event(self._device)
 
     def stop(self) -> float | None:
         """End the span, and return the seconds per batch of the one before, if there are both."""
-        if self._running is None:
+        if not self._events:
             return None
-        before, self._last = self._last, (*self._running, _record_event(self._device))
-        self._running = None
+        self._events.append(_record_event(self._device))
+        before, self._last, self._events = self._last, (self._events, self._batches), []
         if before is None:
             return None
-        start, batches, end = before
-        start.synchronize()  # the script may have changed its stream
-        end.synchronize()
-        return max(start.elapsed_time(end) / 1000, MIN_STEP_S) / batches
+        events, batches = before
+        for event in events:  # the script may have changed its stream
+            event.synchronize()
+        pairs = zip(events[::2], events[1::2], strict=True)
+        seconds = sum(start.elapsed_time(end) for start, end in pairs) / 1000
+        return max(seconds, MIN_STEP_S) / batches
 
     def cancel(self) -> None:
         """Stop without a result."""
-        self._running = None
+        self._events = []
 
 
 def _record_event(device: torch.device) -> torch.cuda.Event:

@@ -17,13 +17,13 @@ import torch.distributed as dist
 import transfers
 from frameworks import collect_warnings
 from gossip_ranks import N, flatten, save_and_load
-from strict_group import open_strict_group, simulate_cuda
+from strict_group import Request, open_strict_group, simulate_cuda
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import offbeat
-from offbeat.runtime.distributed.steppers import balancing, step_timer
+from offbeat.runtime.distributed.steppers import balancing, gradients, step_timer
 from offbeat.runtime.report.machines import tabulate_machines
 
 K = 4  # micro-batches per rank
@@ -453,6 +453,29 @@ def test_on_a_gpu_only_the_speeds_go_to_the_host_which_does_not_wait(pool):
     assert (by_step[8], by_step[9]) == ([1, 5, 5, 5], [5, 1, 5, 5])  # three steps after the move
     expected = pool.run(lambda _: train_with_ddp(list_plain_samples(12), max_norm=None))
     np.testing.assert_allclose(models, expected, rtol=0, atol=1e-12)
+
+
+def wait_on_the_stream(rank, compressor):
+    """As on NCCL, a fast rank's stream stands still in each wait for the slow one."""
+
+    def wait(request, timeout=None, wait=Request.wait):
+        Clock.now_s += 0 if rank == N - 1 else 3 * K * FAST_S
+        return wait(request)
+
+    with (
+        simulate_cuda(),
+        open_strict_group("cuda") as group,
+        patch.object(Request, "wait", wait),
+        patch.object(gradients, "BUCKET_BYTES", 40),
+    ):
+        method = f"allreduce(compressor={compressor})"
+        return Script(method, model=make_model().to(GPU), group=group).run_until(7).counts[-1]
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("compressor", ["int4", "bf16"])
+def test_on_a_gpu_the_wait_for_a_compressed_bucket_does_not_count_as_work(compressor, pool):
+    assert pool.run(wait_on_the_stream, compressor) == [5, 5, 5, 1]
 
 
 def test_the_host_waits_only_for_events_that_are_a_whole_step_old():
