@@ -100,7 +100,8 @@ class EarlySender:
         if copy.device.type != "cuda":
             self._offer_buckets(self._offer, copy.ready)
             return
-        event, device = torch.cuda.Event(), copy.device
+        device = copy.device
+        event = torch.cuda.Event(blocking=True)  # or the thread that waits for it would spin
         event.record(torch.cuda.current_stream(device))
         self._waiter = self._waiter or ThreadPoolExecutor(1, "offbeat buckets")
         job = self._offer, copy.ready, event, device
