@@ -191,6 +191,7 @@ class PendingMean:
         self._out = out
         self._gathered: Tensor | None = None
         self._thread: PostedTransfers | None = None
+        self._has_arrived = False
         self._is_staged = transport.device.type == "cpu" and device.type != "cpu"
         self.headers = [b""] * len(mean.part_bytes)
         if header:
@@ -248,12 +249,19 @@ class PendingMean:
         """Return whether its thread has received the mean."""
         return self._thread is not None and self._thread.requests[0].is_completed()
 
-    def __call__(self) -> Tensor:
+    def wait(self) -> None:
+        """Wait for this rank's share of the mean, without using the island's group."""
+        if self._has_arrived:
+            return
         if self._thread is None:
             with self._transport.waiting_for(None, stops_host=False):
                 self._receive()
         else:
             self._transport.finish_collective(self._thread)
+        self._has_arrived = True
+
+    def __call__(self) -> Tensor:
+        self.wait()
         mean, gathered = self._mean, self._gathered
         assert gathered is not None
         if mean.island is not None:
@@ -303,4 +311,27 @@ class BucketPipeline:
 
     def _finish_all_but(self, count: int) -> None:
         while len(self._pending) > count:
+            self._pending.popleft()()
+
+
+class IslandPipeline:
+    """Like ``BucketPipeline``, but an island joins its shares only after all have arrived.
+
+    NCCL forbids using the island's group while that between the islands has work in flight.
+    """
+
+    def __init__(self) -> None:
+        self._pending: deque[PendingMean] = deque()
+
+    def add(self, bucket: PendingMean) -> None:
+        """Take the next bucket, whose first half has just started."""
+        if self._pending:
+            self._pending[-1].start_gathering()
+        self._pending.append(bucket)
+
+    def finish(self) -> None:
+        """Wait for the results of all buckets."""
+        for bucket in self._pending:
+            bucket.wait()
+        while self._pending:
             self._pending.popleft()()

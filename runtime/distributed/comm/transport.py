@@ -322,7 +322,7 @@ class Transport:
         """Overwrite each of the ``slices`` of a flat tensor with that of the node of its index."""
         for source, entries in enumerate(slices):
             if entries.stop > entries.start:
-                self.broadcast(tensor[entries], source)
+                self.broadcast(tensor[entries], source, stops_host=False)
 
     def start_collective(
         self, collective: Callable[..., dist.Work], *tensors: Any
@@ -409,10 +409,10 @@ class Transport:
         self.add_over_nodes(share if is_tensor(share) else torch.from_numpy(share))
         return cast(ArrayT, share)
 
-    def broadcast(self, tensor: Tensor, source: int = 0) -> None:
+    def broadcast(self, tensor: Tensor, source: int = 0, stops_host: bool = True) -> None:
         """Overwrite ``tensor`` with that of the node ``source``."""
         on_wire = tensor.to(self.device).contiguous()
-        with self.waiting_for(None):
+        with self.waiting_for(None, stops_host):
             if self._has_host_backend:
                 self.group.broadcast(on_wire, source).wait()
             else:
@@ -518,13 +518,20 @@ class PendingSum:
         self._share = tensor if island is None else tensor[find_share(len(tensor), island)]
         self._on_wire = self._share.to(transport.device)
         self._exchange = transport.start_collective(dist.all_reduce, self._on_wire)
+        self._has_arrived = False
 
     def is_complete(self) -> bool:
         """Return whether calling it would not wait."""
         return bool(self._exchange.requests[0].is_completed())
 
+    def wait(self) -> None:
+        """Wait for this rank's share of the sum, without using the island's group."""
+        if not self._has_arrived:
+            self._transport.finish_collective(self._exchange)
+            self._has_arrived = True
+
     def __call__(self) -> Tensor:
-        self._transport.finish_collective(self._exchange)
+        self.wait()
         if self._on_wire is not self._share:
             self._share.copy_(self._on_wire)
         if self._island is not None:

@@ -13,6 +13,7 @@ from torch import Tensor
 from offbeat.core.tensors import dtype_of
 from offbeat.runtime.distributed.comm.partitioned import (
     BucketPipeline,
+    IslandPipeline,
     PartitionedMean,
     count_owners,
     drop_unequal_scales,
@@ -42,6 +43,7 @@ class CompressedBuckets:
         dtype: torch.dtype,
     ) -> None:
         self._transport = transport
+        self._is_in_island = island is not None
         self._dtype = dtype
         self._is_scaled = layout.is_scaled
         layouts = {at: layout._replace(sizes=one) for at, one in enumerate(sizes) if any(one)}
@@ -54,9 +56,12 @@ class CompressedBuckets:
             for number, one in layouts.items()
         }
         # The averaging in progress:
-        self._pipeline = BucketPipeline(len(layouts))
+        self._pipeline = self._make_pipeline()
         self._jobs: list[PostedTransfers] = []
         self._widened: list[tuple[Tensor, Tensor]] = []  # buckets of other types, and their means
+
+    def _make_pipeline(self) -> BucketPipeline | IslandPipeline:
+        return IslandPipeline() if self._is_in_island else BucketPipeline(len(self._means))
 
     def start(self, number: int, bucket: Tensor) -> None:
         """Start the all-reduce of the next ``bucket``, which has this ``number``."""
@@ -91,7 +96,7 @@ class CompressedBuckets:
                 self._wire.finish_collective(job)
         for bucket, values in self._widened:
             bucket.copy_(values)
-        self._pipeline, self._widened = BucketPipeline(len(self._means)), []
+        self._pipeline, self._widened = self._make_pipeline(), []
         return sum(mean.last_bytes for mean in self._means.values())
 
     def dump_errors(self) -> list[dict[str, Tensor]]:

@@ -274,10 +274,14 @@ class GradientAverager:
         sums = self._sums
         self._sums = []
         self._ready.clear()
+        pending = [one for _, of_bucket in sums for one in of_bucket]
+        if self._island is not None:  # NCCL forbids using its group while these are in flight
+            for one in pending:
+                one.wait()
         if self.compressed is not None:
             self._counts["bytes"] += self.compressed.finish()
-        for wait in (wait for _, pending in sums for wait in pending):
-            wait()
+        for finish in pending:
+            finish()
         buckets = [bucket for bucket, _ in sums]
         if self._divider is not None and self._table_size:
             self._divider.read_speeds(self._speeds)
