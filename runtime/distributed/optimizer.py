@@ -428,9 +428,11 @@ class DistributedOptimizer(Optimizer):
     def no_sync(self) -> Iterator[None]:
         """Within the block, "allreduce" accumulates gradients without communicating, as in DDP.
 
-        Other methods communicate only in ``step``, so for them it changes nothing.
+        Other methods communicate only in ``step``. With all, it also enters ``no_sync`` of a
+        DistributedDataParallel wrapper inside the machine, so the forward pass belongs in it too.
         """
-        with self._replica.stepper.current.no_sync():
+        replica = self._replica
+        with replica.stepper.current.no_sync(), replica.connection.inner_ddp.no_sync():
             yield
 
     def zero_grad(self, set_to_none: bool = True) -> None:

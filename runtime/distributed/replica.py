@@ -128,6 +128,10 @@ class Replica:
             optimizers.add(number, optimizer)
         optimizers.update_frozen(optimizer)
         communicating = self.connection.communicating
+        if closure is None:
+            self.connection.inner_ddp.finish()
+        else:
+            closure = partial(self._evaluate_closure, closure)
         if (pacer := self.connection.pacer) is not None:
             closure = pacer.finish_before_step(closure)
         if not self._is_in_step:
@@ -148,6 +152,11 @@ class Replica:
         self.loop.after_step()
         for function in list(optimizers.after_step.values()):
             function()
+        return loss
+
+    def _evaluate_closure(self, closure: Closure) -> Any:
+        loss = closure()
+        self.connection.inner_ddp.finish()
         return loss
 
     def restore(self, entry: Entry) -> None:

@@ -14,6 +14,7 @@ from offbeat.core.errors import ComputeError, ConfigError, Diverged
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.exchange_tracker import ExchangeTracker
 from offbeat.runtime.distributed.comm.groups import open_store
+from offbeat.runtime.distributed.comm.inner_ddp import InnerDDP
 from offbeat.runtime.distributed.comm.ranks import Ranks, find_island, find_replicating_group
 from offbeat.runtime.distributed.comm.status import StatusBoard
 from offbeat.runtime.distributed.comm.transport import Transport
@@ -31,6 +32,7 @@ class GroupConnection:
         all_ranks: The ranks of all nodes.
         island: Those that hold this rank's model with it.
         island_transport: Connects those, if they all have the whole model and the same gradient.
+        inner_ddp: The wrappers that average their gradients.
         store: Keys that ``all_ranks`` share.
         thread_store: The same keys, for requests that are made beside the script.
         counts: The "bytes" that this rank has sent in training, among the node's other counters.
@@ -47,6 +49,7 @@ class GroupConnection:
         self.island_transport = None
         if (group := find_replicating_group(parameters.module)) is not None:
             self.island_transport = Transport(group, parameters.device, parameters.dtype)
+        self.inner_ddp = InnerDDP(parameters.module)
         prefix = f"offbeat/{names[self.all_ranks[0]]}"
         self.store = open_store(prefix)
         self.thread_store = open_store(prefix, for_threads=True)

@@ -99,6 +99,7 @@ class AllReduceStepper(Stepper):
 
     def _start_averaging(self) -> float | None:
         connection = self._connection
+        connection.inner_ddp.finish()
         if connection.pacer is not None:
             connection.pacer.finish_work()
         connection.exchanges.count_exchange()

@@ -1,6 +1,7 @@
 """Two ranks that hold one model by DDP or ``fully_shard`` equal one node with both batches."""
 
 import time
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import numpy as np
@@ -117,6 +118,35 @@ def test_an_island_is_one_node(kind, name, names_group, scales, pool):
         tolerance = 1e-5 if scales else 1e-12
         np.testing.assert_allclose(found, expected, rtol=0, atol=tolerance, equal_nan=False)
         np.testing.assert_array_equal(found, results[rank ^ 1][0])
+
+
+def accumulate_in_island(rank, name):
+    """Return DDP's all-reduces in two steps of three passes, by the passes inside ``no_sync``."""
+    from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+
+    def count_all_reduce(group, bucket):
+        counts[local_passes] += 1
+        return allreduce_hook(group, bucket)
+
+    inputs, counts, models = make_problem()[1], {0: 0, 2: 0, 3: 0}, []
+    for local_passes in counts:
+        model, optimizer = build(rank, "ddp", name, False)
+        model.register_comm_hook(model.process_group, count_all_reduce)
+        for _ in range(2):
+            optimizer.zero_grad()
+            for index in range(3):
+                with optimizer.no_sync() if index < local_passes else nullcontext():
+                    model(inputs[rank] + index).square().mean().backward()
+            optimizer.step()
+        optimizer.close()
+        models.append(read(model))
+    np.testing.assert_allclose(models[1:], [models[0]] * 2, rtol=0, atol=1e-12)
+    return counts
+
+
+@pytest.mark.parametrize("name", ["allreduce", "diloco", "motef"])
+def test_no_sync_reaches_ddp_and_does_not_change_the_model(name, pool):
+    assert pool.run(accumulate_in_island, name) == [{0: 6, 2: 2, 3: 0}] * 4
 
 
 def mix_up_shards(rank):
