@@ -28,6 +28,11 @@ T = TypeVar("T")
 NORM_STEPS = 100  # between two measurements of the norm
 
 
+def _convert_to_tensor(values: Array) -> Tensor:
+    is_writable = is_tensor(values) or values.flags.writeable
+    return torch.as_tensor(values if is_writable else np.array(values))
+
+
 class MachineProcesses:
     """Converts between this process's part of the ``parameters`` and the whole.
 
@@ -111,7 +116,7 @@ class MachineProcesses:
 
     def distribute(self, whole: Array) -> Tensor:
         """Invert ``collect``, with a copy."""
-        return self.scatter_vector(np.array(whole), len(whole))
+        return self.scatter_vector(None if self.rank else np.array(whole), len(whole))
 
     def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
         """Return this process's part of the first one's vector of that ``size``, maybe as a view.
@@ -120,25 +125,46 @@ class MachineProcesses:
         """
         parameters = self._parameters
         device = parameters.device if to_device else torch.device("cpu")
+        if self.is_sharded:
+            return self._scatter_shards(whole, device)
         if whole is None:
             vector = torch.empty(size, dtype=parameters.dtype, device=device)
         elif is_tensor(whole) and whole.is_cuda:
             vector = whole.clone()  # the memory of the thread's stream must not outlive this call
             wait_for_stream(whole.device)
         else:
-            is_writable = is_tensor(whole) or whole.flags.writeable
-            vector = torch.as_tensor(whole if is_writable else np.array(whole)).to(device)
+            vector = _convert_to_tensor(whole).to(device)
         if self._transport is not None and device.type != "cpu":
             with unobserved():
                 self._transport.broadcast(vector)
         elif self._group is not None:
             vector = vector.cpu()
             dist.broadcast(vector, 0, self._group)
-        if not self.is_sharded:
-            return vector
-        pairs = zip(vector.split(self.sizes), self._tensors, strict=True)
-        shards = (get_local(shard_like(piece.view(p.shape), p)) for piece, p in pairs)
-        return torch.cat([shard.to(device).reshape(-1) for shard in shards])
+        return vector
+
+    def _scatter_shards(self, whole: Array | None, device: torch.device) -> Tensor:
+        """Send one tensor at a time, between the devices, so that no other process holds all."""
+        parameters, end = self._parameters, 0
+        local = torch.empty(sum(parameters.sizes), dtype=parameters.dtype, device=device)
+        for p, shard in zip(self._tensors, local.split(parameters.sizes), strict=True):
+            start, end = end, end + p.numel()
+            if whole is None:
+                piece = local.new_empty(p.shape, device=parameters.device)
+            else:
+                piece = _convert_to_tensor(whole[start:end]).view(p.shape)
+            if self._group is not None and not self._is_scattered_from_first(p):
+                piece = piece.cpu()
+                dist.broadcast(piece, 0, self._group)
+            with unobserved():
+                shard.copy_(get_local(shard_like(piece, p)).reshape(-1))
+        if is_tensor(whole):  # the memory of the thread's stream must not outlive this call
+            wait_for_stream(whole.device)
+        return local
+
+    def _is_scattered_from_first(self, p: Any) -> bool:
+        """Return whether ``shard_like`` gives all processes their part of the first's values."""
+        ranks = p.device_mesh.mesh.flatten().tolist() if is_sharded(p) else []
+        return len(ranks) == self.size and ranks[0] == 0
 
     def _add_by_tensor(self, numbers: Sequence[Tensor]) -> NDArray:
         own = torch.stack(list(numbers)).cpu().double().numpy()

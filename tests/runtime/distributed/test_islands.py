@@ -14,6 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.rounds import outer_updates
 from offbeat.runtime.distributed.steppers import gradients
 from offbeat.runtime.gossip.node import buckets, deadlines
@@ -147,6 +149,30 @@ def accumulate_in_island(rank, name):
 @pytest.mark.parametrize("name", ["allreduce", "diloco", "motef"])
 def test_no_sync_reaches_ddp_and_does_not_change_the_model(name, pool):
     assert pool.run(accumulate_in_island, name) == [{0: 6, 2: 2, 3: 0}] * 4
+
+
+def scatter_to_shards(rank, layout):
+    """Return the largest allocation, in models. The first layer has fewer rows than ranks."""
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(31, 3), *(nn.Linear(31, 31) for _ in range(8)))
+    whole = read(model)
+    meshes = {"hybrid": get_mesh(), "half": get_mesh()["island"]}
+    for layer in model[:-1]:
+        fully_shard(layer, mesh=meshes.get(layout) or init_device_mesh("cpu", (4,)))
+    parameters = LoopParameters(model)
+    processes = MachineProcesses(parameters)
+    with torch.autograd.profiler.profile(profile_memory=True) as profile:
+        local = processes.scatter_vector(None if rank else whole, len(whole), to_device=True)
+    assert torch.equal(local, parameters.read_parameters())
+    return max(one.nbytes() for one in profile.kineto_results.events()) / whole.nbytes
+
+
+@pytest.mark.parametrize("layout", ["flat", "hybrid", "half"])
+def test_under_launch_a_process_gets_only_its_shard_of_the_mean(layout, pool):
+    assert all(0.25 < models < 0.6 for models in pool.run(scatter_to_shards, layout))
 
 
 def mix_up_shards(rank):
