@@ -31,6 +31,7 @@ from offbeat.runtime.distributed.peers.ledger import GATHER_BYTES, Gathered
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.session import INTERRUPTED, PAUSE_S, PeerSession
 from offbeat.runtime.distributed.peers.shared_folder import WriteClaim
+from offbeat.runtime.distributed.peers.sigterm import watch_sigterm
 from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.reporting.journal import Joined, journal
 from offbeat.runtime.distributed.reporting.progress import Progress
@@ -65,6 +66,7 @@ class PeerTeam:
             history.folder = Path(launch.folder)
         self.on_leave = session.on_leave
         self._script_handler: Any = None  # of SIGTERM
+        self._has_handled_sigterm = False
         self._late_writes: Counter[Path] = Counter()  # by folder, those after the machine has left
 
     def get_place(self) -> tuple[int, int]:
@@ -111,14 +113,24 @@ class PeerTeam:
             earlier = getattr(handler, "__self__", None)  # the team of an earlier stage
             is_own = isinstance(earlier, PeerTeam)
             self._script_handler = earlier._script_handler if earlier and is_own else handler
+            watch_sigterm(self._note_sigterm)
+
+    def _note_sigterm(self) -> None:
+        """End the machine's waits soon. Any thread may call it."""
+        session = self._session
+        if not session.is_over:
+            session.terminated_s = min(session.terminated_s, clock.read_s())
 
     def _on_sigterm(self, number: int, frame: FrameType | None) -> None:
+        if self._has_handled_sigterm:  # a scheduler and the launcher both send it
+            return
+        self._has_handled_sigterm = True
         session = self._session
-        is_first = session.terminated_s == math.inf  # a scheduler and the launcher both send it
+        is_after_training = session.is_over and session.terminated_s == math.inf
         session.terminated_s = min(session.terminated_s, clock.read_s())
-        if is_first and callable(self._script_handler):
+        if callable(self._script_handler):
             self._script_handler(number, frame)
-        elif is_first and session.is_over:
+        elif is_after_training:
             raise SystemExit(INTERRUPTED)
 
     # -- Waiting for each other ------------------------------------------------------------------
