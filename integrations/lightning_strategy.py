@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -11,6 +12,7 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
@@ -62,6 +64,8 @@ class DistributedStrategy(DDPStrategy):
         balance: With "micro-batches", the ranks divide each step's ``accumulate_grad_batches``
             among them by their speeds. That equals passing it to ``DistributedOptimizer``.
         options: Arguments of ``DDPStrategy``, such as ``timeout`` and ``process_group_backend``.
+            Those of DistributedDataParallel, such as ``find_unused_parameters``, apply under
+            ``offbeat launch`` within a machine of several processes. Elsewhere none is needed.
     """
 
     def __init__(
@@ -76,10 +80,11 @@ class DistributedStrategy(DDPStrategy):
 
         find_backend().prepare_trainer(confine_to_machine)
         super().__init__(**options)
-        if self._ddp_kwargs:
+        known = inspect.signature(DistributedDataParallel).parameters
+        if unknown := [name for name in self._ddp_kwargs if name not in known]:
             raise ConfigError(
-                f"DistributedStrategy: {', '.join(self._ddp_kwargs)} would configure "
-                "DistributedDataParallel, which it does not use. Leave that out."
+                f"DistributedStrategy: {', '.join(unknown)} is not an option of DDPStrategy or "
+                "DistributedDataParallel. Pass the method's settings to DistributedOptimizer."
             )
         self._lock_step = lock_step
         self._balance = balance

@@ -199,9 +199,11 @@ def test_a_checkpoint_of_release_0_3_0_resumes(pool, tmp_path):
     torch.testing.assert_close(resumed[0], whole[0], rtol=0, atol=1e-12)
 
 
-def test_options_of_the_ddp_wrapper_are_refused():
+def test_options_of_the_ddp_wrapper_are_kept_and_unknown_ones_are_refused():
     pytest.importorskip("lightning")
     from offbeat.integrations.lightning import DistributedStrategy
 
-    with pytest.raises(offbeat.ConfigError, match="static_graph would configure"):
-        DistributedStrategy(static_graph=True)
+    options = {"find_unused_parameters": True}
+    assert DistributedStrategy(**options)._ddp_kwargs == options
+    with pytest.raises(offbeat.ConfigError, match="local_steps is not an option"):
+        DistributedStrategy(local_steps=4)

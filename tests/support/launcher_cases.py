@@ -198,6 +198,7 @@ def run_lightning(folder, has_norm=False, accumulate=1, epochs=EPOCHS, balance=N
         def __init__(self):
             super().__init__()
             self.network = make_network(has_norm)
+            self.unused = nn.Linear(2, 2)
 
         def training_step(self, batch, _):
             rate = self.trainer.optimizers[0].param_groups[0]["lr"]
@@ -238,7 +239,7 @@ def run_lightning(folder, has_norm=False, accumulate=1, epochs=EPOCHS, balance=N
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=dist.get_world_size(),
-        strategy=GossipStrategy(balance=balance),
+        strategy=GossipStrategy(balance=balance, find_unused_parameters=True),
         max_epochs=epochs,
         accumulate_grad_batches=accumulate,
         gradient_clip_val=CLIP,
