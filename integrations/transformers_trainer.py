@@ -192,6 +192,11 @@ class DistributedTrainer(Trainer):
 
     def _span_machines(self) -> None:
         """Count steps and epochs for all machines, of which Accelerate sees only this one."""
+        if not hasattr(Trainer, "_run_epoch"):
+            raise ConfigError(
+                "DistributedTrainer: offbeat launch needs transformers 5.3 or newer. Run "
+                "\"pip install 'transformers>=5.3'\", or start the script with torchrun."
+            )
         if not dist.is_initialized():  # Accelerate makes no group of one process
             dist.init_process_group("gloo")
         get_loader, get_size = self.get_train_dataloader, self.get_total_train_batch_size
