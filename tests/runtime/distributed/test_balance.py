@@ -381,7 +381,7 @@ def test_async_allreduce_with_nobody_late_takes_the_same_steps(is_shared, pool):
     assert (by_step[5], by_step[11]) == ([1, 5, 5, 5], [5, 1, 5, 5])
 
 
-def run_with_surprises(rank, balance, workers):
+def run_with_surprises(rank, workers):
     data = make_data(N * K * 3 * 10)
     multiprocessing.current_process().daemon = False
     options = {"num_workers": workers, "multiprocessing_context": "fork"} if workers else {}
@@ -390,28 +390,46 @@ def run_with_surprises(rank, balance, workers):
     def slowdown(rank, step):
         return 12 if (rank, step) == (0, 10) else slow_last(rank, step)
 
-    script = Script("async-allreduce", slowdown, loader, balance=balance)
+    script = Script("async-allreduce", slowdown, loader)
     script.spend = lambda slowdown: time.sleep(0.025 * slowdown)
     script.run_until(20, nullcontext).optimizer.synchronize()
     by_step = Counter()
     for step, count in zip(script.steps, script.counts, strict=True):
         by_step[step] += count
     used = Counter(row for group in script.samples for rows in group for row in rows)
-    return by_step, used, script.optimizer.stats(), flatten(script.model)
+    return by_step, used, flatten(script.model)
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize("workers", [0, 1])
-def test_with_async_allreduce_a_slow_rank_gets_less_and_is_in_time(workers, pool):
-    by_step, used, stats, models = zip(
-        *pool.run(run_with_surprises, "micro-batches", workers), strict=True
-    )
+def test_with_async_allreduce_a_stall_loses_no_sample(workers, pool):
+    by_step, used, models = zip(*pool.run(run_with_surprises, workers), strict=True)
     assert sum(by_step, Counter()) == dict.fromkeys(range(20), N * K)
     assert sum(used, Counter()) == dict.fromkeys(range(N * K * 3 * 10), 2)
     np.testing.assert_array_equal(models, [models[0]] * N)
-    plain = pool.run(run_with_surprises, None, workers)[0][2]
-    assert stats[0].steps[-1] > 1.5 * plain.steps[-1]
-    assert stats[0].late[-1] / stats[0].steps[-1] < plain.late[-1] / plain.steps[-1] / 2
+
+
+def run_on_skipping_clock(rank):
+    """A micro-batch moves the rank's clock so far ahead that the machine's delays do not count."""
+
+    def spend(slowdown):
+        Clock.now_s += 20 * slowdown
+        time.sleep(0.01 * slowdown)  # a round that would not wait for it can now end
+
+    with patch.object(time, "monotonic", lambda read_s=time.monotonic: read_s() + Clock.now_s):
+        script = Script("async-allreduce")
+        script.spend = spend
+        script.run_until(16, nullcontext).optimizer.synchronize()
+        stats = script.optimizer.stats()
+        script.optimizer.close()
+    return script.counts, stats.late
+
+
+@pytest.mark.wide
+def test_with_async_allreduce_a_slow_rank_gets_less_and_is_in_time(pool):
+    counts, late = zip(*pool.run(run_on_skipping_clock), strict=True)
+    assert np.transpose(counts).tolist() == [[K] * N] * 2 + [[5, 5, 5, 1]] * 14
+    assert late[0] == [0] * N
 
 
 # -- On a GPU --------------------------------------------------------------------------------------
