@@ -14,7 +14,7 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.compute.shipment import check_task, report_warning
-from offbeat.runtime.engines.ray.gpus import count_room, list_needs, reserve_gpus
+from offbeat.runtime.engines.ray.gpus import count_room, keep_gpus_visible, list_needs, reserve_gpus
 from offbeat.runtime.engines.ray.reservation import place_in_reservation
 from offbeat.runtime.engines.ray.start import last_line, load, start
 from offbeat.runtime.run import signals
@@ -99,6 +99,7 @@ class ActorSupervisor:
 
     Attributes:
         options: The same, with the GPUs that each actor reserves.
+        device: That on which the actors compute. Set it before the first starts.
         notes: Receives the actors' warnings.
 
     Raises:
@@ -108,6 +109,7 @@ class ActorSupervisor:
     def __init__(self, actor_class: type[SupervisedActor], count: int, options: Ray) -> None:
         self.ray = load()
         self.notes: list[str] = []
+        self.device = "cpu"
         self._most_starting = 0  # at once, since none was starting
         self.slots = [ActorSlot() for _ in range(count)]
         self._heartbeat_s = max(HEARTBEAT_S, count / HEARTBEATS_PER_S)
@@ -126,9 +128,12 @@ class ActorSupervisor:
             self.close()
             raise
 
+    def _find_options(self, index: int) -> dict[str, Any]:
+        return self._placements[index] | keep_gpus_visible(self.device, self.options)
+
     def get_task_options(self) -> dict[str, Any]:
         """Return the Ray options of a task that runs in the place of the first actor."""
-        return {name: one for name, one in self._placements[0].items() if name != "max_restarts"}
+        return {name: one for name, one in self._find_options(0).items() if name != "max_restarts"}
 
     def start(self, index: int, *arguments: Any, **options: Any) -> None:
         """Start the actor of a slot with these arguments. ``wait`` reports when it is ready."""
@@ -140,7 +145,7 @@ class ActorSupervisor:
         self, index: int, *arguments: Any, **options: Any
     ) -> tuple[ActorHandle, ObjectRef]:
         """Return a new actor, and a call that returns its warnings once it has started."""
-        actor = self._actor_class.options(**self._placements[index]).remote(*arguments, **options)
+        actor = self._actor_class.options(**self._find_options(index)).remote(*arguments, **options)
         return actor, actor.list_warnings.remote()
 
     def await_all(self, on_lost: Callable[[int, str], None] | None = None) -> None:

@@ -197,6 +197,7 @@ class RayGossip(GossipBackend):
         self._report_interval_s = min(max_s, max(min_s, count / REPORTS_PER_S))
         self._loops = experiment.own_loops
         self._actors = self.supervisor_class(GossipActor, count, options)
+        self._actors.device = self._device
         self.notes = self._actors.notes
         self._slots = self._actors.slots
         try:

@@ -93,6 +93,16 @@ def share_gpus(gpus: int, count: int, options: "Ray") -> "Ray":
     return reserved
 
 
+def keep_gpus_visible(device: str, options: "Ray") -> dict[str, object]:
+    """Return the Ray options with which an actor sees a ``device`` that it does not reserve.
+
+    Older versions of Ray hide all GPUs from an actor that reserves none.
+    """
+    if options.num_gpus or not device.startswith("cuda"):
+        return {}
+    return {"runtime_env": {"env_vars": {"RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES": "1"}}}
+
+
 def list_needs(options: "Ray") -> dict[str, float]:
     """Return the resources that each actor reserves."""
     needs = {"CPU": options.num_cpus, "GPU": options.num_gpus, **(options.resources or {})}

@@ -127,6 +127,7 @@ class RayRanks(RankGroup):
         self._device = choose_actor_device(ray, experiment.task, options)
         self._watchdog = Watchdog("node {}".format, notes, options.job_timeout_s)
         self._actors = ActorSupervisor(RankActor, experiment.fleet.workers, options)
+        self._actors.device = self._device
         self._actors.notes = notes
         try:
             self._stored = store_experiment(ray, experiment, self._device)

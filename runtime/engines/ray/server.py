@@ -182,6 +182,7 @@ class RayBackend(ComputeBackend):
         device = choose_actor_device(self._ray, experiment.task, options)
         self._loops = experiment.own_loops
         self._actors = self.supervisor_class(ServerActor, count, options)
+        self._actors.device = device
         self._actors.notes = self._notes
         try:
             options = self._actors.options
