@@ -40,6 +40,10 @@ UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 MAX_TITLE_LINES = 50  # above a header
 EMPTY_ROW = re.compile(r'(?:[,;\s]|"")*')
 DELIMITER_ADVICE = "use one delimiter between columns, and a decimal point in numbers"
+# The headings of columns that are ignored. Any other, such as "unit", might change the meaning.
+REMARKS = re.compile(
+    r"((my|extra)[ _])?(notes?|remarks?|comments?|description|memo)", re.IGNORECASE
+)
 MAX_DIGITS = 60  # of an integer
 
 Roles = Mapping[str, Sequence[str]]  # the role of a column -> the header names that mean it
@@ -201,7 +205,10 @@ class Table:
         header: list[str] = []
         for word in words:
             if word not in known:
-                raise ConfigError(f'{self.path}: unknown column "{word}"; {expected}')
+                raise ConfigError(
+                    f'{self.path}: unknown column "{word}"; {expected}. A column is ignored if you '
+                    'call it "notes".'
+                )
             if known[word] in header:
                 raise ConfigError(f"{self.path}: two columns are the {known[word]}; {expected}")
             header.append(known[word])
@@ -249,7 +256,8 @@ def read_table(path: str | Path, content: str | None = None, roles: Roles | None
     Args:
         path: The file.
         content: Its text, if it has been read already.
-        roles: If given, title lines above a header with these names are skipped.
+        roles: If given, title lines above a header with these names are skipped, and so are its
+            columns of remarks.
 
     Raises:
         ConfigError: The file cannot be read, or its lines differ in delimiter or field count.
@@ -271,6 +279,7 @@ def read_table(path: str | Path, content: str | None = None, roles: Roles | None
         elif not EMPTY_ROW.fullmatch(bare := COMMENT.sub("", line).strip(" \r\n")):
             lines.append((number, bare))
     if roles is not None and not is_legacy():
+        lines = _drop_remarks(lines, roles)
         lines = lines[_count_titles([line for _, line in lines], roles) :]
     for number, line in lines:
         if re.search(r"[,;]#", QUOTED.sub("x", line)):
@@ -289,6 +298,30 @@ def read_table(path: str | Path, content: str | None = None, roles: Roles | None
                 f"{table.columns}"
             )
     return _replace_decimal_commas(table)
+
+
+def _drop_remarks(lines: list[tuple[int, str]], roles: Roles) -> list[tuple[int, str]]:
+    """Return the numbered lines without the columns that their header calls notes or the like."""
+    known = {name for names in roles.values() for name in names}
+    for at, (_, line) in enumerate(lines[:MAX_TITLE_LINES]):
+        delimiter = next((delimiter for delimiter in ";\t," if delimiter in line), " ")
+        header = [word.casefold() for word in _split_fields(line, delimiter)]
+        dropped = {place for place, word in enumerate(header) if REMARKS.fullmatch(word)}
+        if not dropped or len(known.intersection(header)) < 2:
+            continue
+        ends_with_words = delimiter == " " and len(header) - 1 in dropped
+        shortened = lines[:at]
+        for number, text in lines[at:]:
+            row = _split_fields(text, delimiter)[: len(header) if ends_with_words else None]
+            cells = [cell for place, cell in enumerate(row) if place not in dropped]
+            if any(cells):
+                shortened.append((number, delimiter.join(map(_quote_field, cells))))
+        return shortened
+    return lines
+
+
+def _quote_field(word: str) -> str:
+    return '"' + word.replace('"', '""') + '"' if re.search(r'[\s,;#"]', word) else word
 
 
 def _count_titles(lines: list[str], roles: Roles) -> int:

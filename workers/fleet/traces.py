@@ -2,7 +2,7 @@
 
 The format is detected from the contents. Besides a run folder, these are accepted:
 
-    tables        with a header that names the columns, in any order, and no other columns
+    tables        with a header that names the columns, in any order; remarks are ignored
     Slurm         ``TZ=UTC sacct --parsable2 --format=JobID,NodeList,Start,End,State``
     SWF           the Standard Workload Format of the Parallel Workloads Archive, version 2.2
     Ray           ``ray.timeline(filename)``: each task is one job
