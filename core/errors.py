@@ -11,6 +11,20 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
+MAX_LINE_LENGTH = 2000  # characters of a message; the names of all methods fit
+MAX_VALUE_LENGTH = 200
+MAX_PROBLEMS = 8  # in one message; each entry of a long list may have one
+
+
+def shorten_text(text: str, length: int) -> str:
+    """Return at most ``length`` characters of a text, without its middle.
+
+    >>> shorten_text("abcdefghijklmnop", 11)
+    'abc ... nop'
+    """
+    half = (length - 5) // 2
+    return text if len(text) <= length else f"{text[:half]} ... {text[-half:]}"
+
 
 def is_raised_by_script(error: BaseException) -> bool:
     """Return whether other code than offbeat's or torch's has raised an error in a collective.
@@ -34,6 +48,11 @@ class ConfigError(OffbeatError, ValueError):
     """A setting, file or model is invalid. Raised before the run starts wherever possible."""
 
     exit_code = 2
+
+    def __str__(self) -> str:
+        """Return the message. It may quote a value of any size, so long lines are shortened."""
+        lines = super().__str__().split("\n")
+        return "\n".join(shorten_text(line, MAX_LINE_LENGTH) for line in lines)
 
 
 class CodeForbidden(ConfigError):
@@ -193,13 +212,15 @@ def format_validation_error(
     """
     problems: dict[str, list[str]] = {}  # option -> its problems
     for item in error.errors():
+        if len(problems) == MAX_PROBLEMS:
+            break
         first, *rest = item["loc"] or ("",)
         if isinstance(first, int) and first < len(known):  # a positional argument
             first = list(known)[first]
         # A union gives one error per alternative. Leave out pydantic's labels for those.
         option = ".".join(map(str, (first, *(part for part in rest if isinstance(part, int)))))
         kind = item["type"]
-        given = item["input"]
+        given = shorten_text(repr(item["input"]), MAX_VALUE_LENGTH)
         reason = item.get("ctx", {}).get("error")
         if kind in ("unexpected_keyword_argument", "extra_forbidden"):
             text = f'unknown key "{option}"{suggest_name(option, known)}'
@@ -210,10 +231,10 @@ def format_validation_error(
         elif isinstance(reason, ValueError):
             text = str(reason)
         else:
-            text = f'"{option}" {item["msg"].removeprefix("Input ")}, not {given!r}'
+            text = f'"{option}" {item["msg"].removeprefix("Input ")}, not {given}'
             if option in problems:  # another alternative of the same union
                 text = text.removeprefix(f'"{option}" ')
-                last = problems[option].pop().removesuffix(f", not {given!r}")
+                last = problems[option].pop().removesuffix(f", not {given}")
                 text = f"{last}, or {text}"
         problems.setdefault(option, []).append(text)
     sentences = [text for option in problems.values() for text in option]

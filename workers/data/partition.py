@@ -31,6 +31,7 @@ __all__ = [
 
 PARTITIONS = Registry("partition")
 Parts = list[NDArray[np.int64]]
+PartitionLike = str | list[list[int]]  # a spec string, or the indices of each worker's samples
 MAX_DIRICHLET_TRIES = 1000
 MIN_PROPORTION = 1e-12  # lets a worker continue after all of its own classes have run out
 TURNS_PER_BLOCK = 1024
@@ -108,6 +109,42 @@ def held_out(count: int, fraction: float, seed: int) -> tuple[NDArray, NDArray]:
         raise ConfigError(f"holdout={fraction} of {count} samples leaves a side empty")
     order = rng(seed, "holdout").permutation(count) if fraction else np.arange(count)
     return np.sort(order[size:]), np.sort(order[:size])
+
+
+def select_listed(lists: list[list[int]], count: int, train_rows: NDArray, workers: int) -> Parts:
+    """Return each worker's listed indices among ``count`` samples, if they are in ``train_rows``.
+
+    Raises:
+        ConfigError: The lists do not give each worker samples of its own.
+    """
+    if len(lists) != workers:
+        raise ConfigError(
+            f"partition has {len(lists)} lists of indices, but there are {workers} workers. Pass "
+            "one list for each worker."
+        )
+    is_trained = np.zeros(count, bool)
+    is_trained[train_rows] = True
+    parts = []
+    for worker, indices in enumerate(lists):
+        if outside := [index for index in indices if not 0 <= index < count]:
+            raise ConfigError(
+                f"partition: worker {worker} has the index {outside[0]}. Use indices from 0 to "
+                f"{count - 1}, since the data set has {count:,} samples."
+            )
+        rows = np.array(indices, np.int64)
+        parts.append(rows[is_trained[rows]])
+        if not len(parts[-1]):
+            raise ConfigError(
+                f"partition leaves worker {worker} without samples. List some that are not held "
+                "out, or remove that worker."
+            )
+    uses = np.bincount(np.concatenate(lists))
+    if uses.max() > 1:
+        raise ConfigError(
+            f"partition lists the index {uses.argmax()} more than once. List each once, or give a "
+            "TorchTask one data set per worker if they share samples."
+        )
+    return parts
 
 
 def divided(

@@ -6,6 +6,7 @@ from scipy.special import expit, softmax
 
 from offbeat.core.registry import Finite, Fraction, NonNegative, PositiveInt, Seed
 from offbeat.workers.data.datasets import Data
+from offbeat.workers.data.partition import PartitionLike
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Features, Inputs, Mean, Sampling, Shards
@@ -144,7 +145,7 @@ def logistic(
     *,
     target: str | None = None,
     workers: PositiveInt = 10,
-    partition: str = "iid",
+    partition: PartitionLike = "iid",
     mean: Mean = "workers",
     batch: BatchSize = 32,
     sampling: Sampling = "replacement",

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Fraction, NonNegative, PositiveInt, Seed
 from offbeat.workers.data.datasets import Data
+from offbeat.workers.data.partition import PartitionLike
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Mean, Sampling, Shards
@@ -157,7 +158,7 @@ def mlp(
     workers: PositiveInt = 10,
     hidden: list[PositiveInt] = [64],  # noqa: B006 - never changed
     activation: Literal["relu", "tanh"] = "relu",
-    partition: str = "iid",
+    partition: PartitionLike = "iid",
     mean: Mean = "workers",
     batch: BatchSize = 32,
     sampling: Sampling = "replacement",

@@ -26,6 +26,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Positive, PositiveInt, Seed
 from offbeat.workers.data.datasets import Data
+from offbeat.workers.data.partition import PartitionLike
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import Shards
 
@@ -184,7 +185,7 @@ def relu_convex(
     workers: PositiveInt = 4,
     gates: PositiveInt = 4,
     beta: Positive = 1e-2,
-    partition: str = "iid",
+    partition: PartitionLike = "iid",
     seed: Seed = 0,
 ) -> ReLUConvex:
     """A one-hidden-layer ReLU network as a convex problem, for ``consensus-admm(rho=0.1)``.

@@ -15,7 +15,7 @@ from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import PositiveInt
 from offbeat.workers.data import plays
 from offbeat.workers.data.datasets import read
-from offbeat.workers.data.partition import PARTITIONS, Parts, held_out
+from offbeat.workers.data.partition import PARTITIONS, PartitionLike, Parts, held_out, select_listed
 from offbeat.workers.tasks.batch_window import select_window
 
 __all__ = ["Draws", "Shards", "SparseRows", "factors", "nbytes", "scaled", "stretch"]
@@ -248,7 +248,7 @@ class Shards:
         data: str,
         workers: int,
         *,
-        partition: str,
+        partition: PartitionLike,
         batch: BatchSize,
         sampling: Sampling,
         holdout: float,
@@ -271,9 +271,10 @@ class Shards:
                 'data="shakespeare" would take about 100 GiB as dense features. Use the sequence '
                 'model lm("shakespeare", tokens="characters").'
             )
-        partitioner = PARTITIONS.parse(partition)
+        partitioner = PARTITIONS.parse(partition) if isinstance(partition, str) else None
+        column = None if partitioner is None else partitioner.column
         features, labels, column_values = read(
-            data, dtype, target=target, column=partitioner.column, sparse=sparse
+            data, dtype, target=target, column=column, sparse=sparse
         )
         classes = int(labels.max()) + 1
         if intercept:
@@ -281,17 +282,22 @@ class Shards:
             dense = isinstance(features, np.ndarray)
             features = np.hstack([features, ones]) if dense else hstack([features, ones], "csr")
         test = None
+        count = len(labels)
+        train_rows, test_rows = held_out(count, holdout, seed)
         if holdout:
-            train_rows, test_rows = held_out(len(labels), holdout, seed)
             test = features[test_rows], labels[test_rows]
             features = features[train_rows]
             labels = labels[train_rows]
             column_values = None if column_values is None else column_values[train_rows]
             if len(np.unique(labels)) < 2:
                 raise ConfigError(f"holdout={holdout} leaves one class only; hold out less")
-        parts = partitioner(
-            labels, workers, seed, features if partitioner.inputs else column_values
-        )
+        if isinstance(partition, list):
+            listed = select_listed(partition, count, train_rows, workers)
+            parts = [train_rows.searchsorted(rows) for rows in listed]
+        else:
+            assert partitioner is not None
+            by = features if partitioner.inputs else column_values
+            parts = partitioner(labels, workers, seed, by)
         shards = cls(
             features,
             labels,
@@ -303,7 +309,7 @@ class Shards:
             classes=classes,
             mean=mean,
         )
-        if partitioner.column is not None and column_values is not None:
+        if column is not None and column_values is not None:
             shards.site_names = [str(name) for name in np.unique(column_values).tolist()]
         return shards
 

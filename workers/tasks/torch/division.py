@@ -8,7 +8,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams
-from offbeat.workers.data.partition import divided, held, held_out
+from offbeat.workers.data.partition import PartitionLike, divided, held, held_out, select_listed
 from offbeat.workers.tasks.batch_window import get_window_start
 from offbeat.workers.tasks.contract import TRAIN
 from offbeat.workers.tasks.shards import BatchSize, Draws, Mean, Sampling, factors
@@ -23,7 +23,7 @@ __all__: list[str] = []
 class DivisionOptions:
     """The arguments of ``TorchTask`` of the same names."""
 
-    partition: str
+    partition: PartitionLike
     mean: Mean
     sampling: Sampling
     holdout: float
@@ -50,7 +50,9 @@ class Division:
         self.options = options
         self.seed = seed
         train_rows, self.holdout_rows = held_out(len(data.train), options.holdout, seed)
-        if data.clients is None:
+        if isinstance(options.partition, list):
+            self.shards = select_listed(options.partition, len(data.train), train_rows, workers)
+        elif data.clients is None:
             samples = data.evaluated[TRAIN]
             assert samples.device is not None
             features = partial(read_features, samples.batch, device=samples.device)

@@ -4,6 +4,7 @@ from typing import Annotated, Literal, TypedDict
 
 from offbeat.core.registry import Fraction, PositiveInt, Seed
 from offbeat.core.shared_options import Default
+from offbeat.workers.data.partition import PartitionLike
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 
 __all__: list[str] = []
@@ -14,7 +15,7 @@ class DataOptions(TypedDict, total=False):
 
     workers: Annotated[PositiveInt, Default(10, "Number of workers.")]
     partition: Annotated[
-        str,
+        PartitionLike,
         Default(
             "iid", 'How the samples are divided among workers, such as "iid" or "dirichlet(0.1)".'
         ),

@@ -25,7 +25,7 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, PositiveInt, Seed, validated
 from offbeat.core.tensors import allocate_host, dtype_of, to_device, to_numpy
-from offbeat.workers.data.partition import PARTITIONS
+from offbeat.workers.data.partition import PARTITIONS, PartitionLike
 from offbeat.workers.tasks.contract import HELD_OUT, TEST, TRAIN, VALIDATION, Task
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.locking import synchronized
@@ -113,7 +113,8 @@ class TorchTask(Task):
         augment: ``augment(inputs, generator)`` changes each training batch, drawing from the
             given ``torch.Generator``. Evaluation does not use it.
         workers: The number of workers. By default that of the run's fleet, or else 10.
-        partition: How the samples are divided, such as "iid" or "dirichlet(0.1)".
+        partition: How the samples are divided, such as "iid" or "dirichlet(0.1)"; or a list
+            with the indices of each worker's samples.
         mean: "workers" counts all workers alike. "samples" weights each by its number of
             samples, as FedAvg does.
         batch: Samples per forward pass, or "full" for all of a worker's.
@@ -178,7 +179,7 @@ class TorchTask(Task):
         better: Mapping[str, Literal["lower", "higher"]] | None = None,
         augment: Callable[[Any, Generator], Any] | None = None,
         workers: PositiveInt | None = None,
-        partition: str = "iid",
+        partition: PartitionLike = "iid",
         mean: Mean = "workers",
         batch: BatchSize = 32,
         accumulate: PositiveInt | None = None,
@@ -201,7 +202,8 @@ class TorchTask(Task):
         from offbeat.workers.tasks.torch.model import TorchModel
 
         trials.check_module(module)
-        PARTITIONS.parse(partition)
+        if isinstance(partition, str):
+            PARTITIONS.parse(partition)
         if batch == "full" and (accumulate or 1) > 1:
             raise ConfigError('TorchTask: accumulate needs a batch size, not batch="full".')
         others = {VALIDATION: validation, TEST: test}
@@ -218,9 +220,11 @@ class TorchTask(Task):
             num_workers=num_workers or 0,
         )
         if (clients := self.task_data.clients) is not None:
-            clients.check_options(workers, partition)
+            clients.check_options(workers, _name_partition(partition))
             workers = len(clients.sizes)
             self.site_names = clients.names
+        elif isinstance(partition, list):
+            workers = workers or len(partition)
         self.module = module
         self.batch = batch
         self.num_workers = num_workers or 0
@@ -848,19 +852,24 @@ class TorchTask(Task):
         """Return a short description of the model and the data, as a report shows it."""
         sets = self.task_data.evaluated
         counts = {f"{name}_samples": len(sets[name]) for name in sets if name != TRAIN}
+        partition = _name_partition(self._division_options.partition)
         return {
             "model": type(self.module).__name__,
             "trainable_parameters": int(self.dim),
             "train_samples": int(self.sizes.sum()),
             "test_samples": 0,
             **counts,
-            "partition": "clients" if self.task_data.clients else self._division_options.partition,
+            "partition": "clients" if self.task_data.clients else partition,
             "batch": self.batch if isinstance(self.batch, str) else int(self.batch),
         }
 
     def copy_trained(self, x: NDArray, buffers: NDArray | None, part: str = "") -> "nn.Module":
         """Return a copy of the module, or of the loss ("<loss>."), with the trained tensors."""
         return self._torch_model.copy_with(self.name_tensors(x, buffers), part)
+
+
+def _name_partition(partition: PartitionLike) -> str:
+    return partition if isinstance(partition, str) else "lists of indices"
 
 
 def chunks(rows: NDArray) -> list[NDArray]:
