@@ -23,11 +23,12 @@ from offbeat.topologies.weights import (
     Edges,
     Parallel,
     Weights,
-    balance_directed,
     check,
     check_connected,
+    has_unit_rows,
     remove_rounding,
     weigh,
+    weigh_directed,
 )
 
 __all__ = ["from_matrix", "from_networkx"]
@@ -246,7 +247,10 @@ def _from_graph(
     if weights is not None and not isinstance(weights, str):
         weights = _order_matrix(weights, [number[node] for node in graph], edges)
     if weights is None and edges.directed:
-        weights = balance_directed(edges)
+        if not allow_disconnected:
+            check_connected(edges)
+        matrix = finished(weigh_directed(edges))
+        return Topology(edges.n, lambda k: matrix, graph=get_graph, directed=True, names=names)
     return build("metropolis" if weights is None else weights, names=names)
 
 
@@ -391,18 +395,23 @@ def _from_list(
         raise ConfigError("topology: the list of graphs is empty.")
     topology = alternate(convert_rounds(rounds, weights))
     if topology.period is not None and not allow_disconnected:
-        pairs = [topology.matrix(k).nonzero() for k in range(topology.period)]
-        dst, src = np.concatenate(pairs, axis=1)
-        union = Edges(topology.n, src, dst, directed=topology.directed, names=topology.names)
         try:
-            check_connected(union)
+            check_connected(unite_rounds(topology, topology.period))
         except ConfigError as error:
             raise ConfigError(f"topology: in all of its rounds together, {error}") from None
     return topology
 
 
+def unite_rounds(topology: Topology, rounds: int) -> Edges:
+    """Return all edges that a topology has in its first ``rounds`` rounds."""
+    dst, src = np.concatenate([topology.matrix(k).nonzero() for k in range(rounds)], axis=1)
+    return Edges(topology.n, src, dst, directed=topology.directed, names=topology.names)
+
+
 class _Rounds:
     """The rounds of a user's function, converted when they are asked for."""
+
+    _has_unit_rows = False  # in the first rounds, by which a run has accepted its method
 
     def __init__(
         self, function: Callable[[int], object], weights: Weights | None, workers: int | None
@@ -417,6 +426,7 @@ class _Rounds:
         self.n = rounds[0].n
         self.names = rounds[0].names
         self.directed = any(one.directed for one in rounds)
+        self._has_unit_rows = all(has_unit_rows(one.matrix(k)) for k, one in enumerate(rounds))
         for k, one in enumerate(rounds):
             matrix = self._check(one, k).matrix(k)
             if k < REPEATED_ROUNDS and (matrix != self.matrix(k)).nnz:
@@ -450,6 +460,11 @@ class _Rounds:
             raise ConfigError(
                 f"topology: round {k} is directed, but the first {WINDOW} rounds are not. Return "
                 "a directed graph in round 0 too."
+            )
+        if topology.directed and self._has_unit_rows and not has_unit_rows(topology.matrix(k)):
+            raise ConfigError(
+                f"topology: round {k} has an edge that lies on no cycle, unlike the first {WINDOW} "
+                "rounds. Add a way back, or use gradient-push and such a graph in round 0 too."
             )
         return _align(topology, self.names, k)
 

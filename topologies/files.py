@@ -81,7 +81,7 @@ def file(path: File, weights: Weights | None = None, allow_disconnected: bool = 
         if weights is None and _has_weights(graph):
             weights = "attribute"
             advice = f"; {IGNORE_WEIGHTS}"
-        rule = "metropolis" if weights is None else weights
+        rule = "metropolis" if weights is None and not graph.is_directed() else weights
         return from_networkx(graph, rule, allow_disconnected=allow_disconnected)
     except ConfigError as error:
         reason = str(error).removeprefix(f"{path}: ")

@@ -346,6 +346,25 @@ def balance_directed(edges: Edges) -> sparse.csr_array:
     )
 
 
+def weigh_directed(edges: Edges) -> sparse.csr_array:
+    """Return doubly stochastic weights if the graph has any, and otherwise those of push-sum.
+
+    It has some if every edge lies on a cycle. In push-sum, each node divides its value equally
+    between itself and its receivers, so only the columns sum to 1.
+    """
+    _, components = edges.pieces()
+    receivers, senders = edges.hears.nonzero()
+    if (components[receivers] == components[senders]).all():
+        return balance_directed(edges)
+    pattern = sparse.csr_array(edges.hears + sparse.eye_array(edges.n))
+    return sparse.csr_array(pattern / pattern.sum(axis=0))
+
+
+def has_unit_rows(matrix: sparse.csr_array) -> bool:
+    """Return whether every row sums to 1, as all methods but push-sum require."""
+    return bool(np.abs(matrix.sum(axis=1) - 1).max() <= TOLERANCE)
+
+
 @WEIGHTS.register("attribute")
 def attribute(name: str = "weight") -> Rule:
     """Weights from an edge attribute; a node without a self-loop keeps the remainder to 1."""

@@ -28,7 +28,8 @@ from offbeat.runtime.experiment.training import (
 )
 from offbeat.topologies import Topology
 from offbeat.topologies.all_reduce import AllReduceSchedule
-from offbeat.topologies.weights import TOLERANCE
+from offbeat.topologies.spectral import WINDOW
+from offbeat.topologies.weights import TOLERANCE, has_unit_rows
 from offbeat.workers.fleet.fixed_cost import MIN_SAMPLES
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.fleet_file import LINK_SETTINGS
@@ -560,10 +561,13 @@ def find_weight_errors(method: Gossip, topology: Topology, trouble: str = "") ->
             f"{name} may diverge if weights are not symmetric, and this graph is directed; "
             "use an undirected one, or dsgd, dsgt or gradient-push"
         )
-    columns, rows = (np.abs(topology.matrix(0).sum(axis=axis) - 1).max() for axis in (0, 1))
-    if not method.pushes and rows > TOLERANCE:
-        yield f"{name} needs weights whose rows sum to 1; these suit gradient-push only"
-    if columns > TOLERANCE:
+    rounds = range(topology.period or WINDOW) if topology.directed else [0]
+    if not method.pushes and not all(has_unit_rows(topology.matrix(k)) for k in rounds):
+        yield (
+            f"{name} needs weights whose rows sum to 1; these suit gradient-push only. Use that "
+            "method, or graphs in which every edge lies on a cycle."
+        )
+    if np.abs(topology.matrix(0).sum(axis=0) - 1).max() > TOLERANCE:
         yield (
             f"{name} needs weights whose columns sum to 1: with these the sum over the nodes "
             "would not be preserved"

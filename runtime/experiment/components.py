@@ -15,8 +15,8 @@ from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Registry, Spec
 from offbeat.runtime.experiment import training
 from offbeat.runtime.experiment.sizes import check_task_size
 from offbeat.topologies import TOPOLOGIES, Topology
-from offbeat.topologies.convert import as_topology
-from offbeat.topologies.saved import SavedTopology
+from offbeat.topologies.convert import as_topology, unite_rounds
+from offbeat.topologies.saved import SavedTopology, count_rounds, own
 from offbeat.workers.fleet.fleet import Fleet, build_fleet, expand_file_spec
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import TASKS
@@ -107,7 +107,7 @@ def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[
 def complete_topology(
     given: Topology | None, method: Algorithm | Gossip, nodes: int
 ) -> tuple[Topology | None, list[str]]:
-    """Return the graph of a run on ``nodes`` nodes, and a note if the given one has no effect.
+    """Return the graph of a run on ``nodes`` nodes, and notes on what is odd about it.
 
     A method that only all-reduces gets the complete graph by default, whose mixing it computes.
 
@@ -126,7 +126,25 @@ def complete_topology(
     topology = None if chosen is None else make_part(TOPOLOGIES, chosen, n=nodes)
     if isinstance(topology, SavedTopology) and not topology.is_complete:
         topology.matrix(topology.stored_rounds)  # fails now, not in mid-run
+    if isinstance(topology, Topology) and not notes:
+        notes += _describe_disconnection(topology)
     return topology, notes
+
+
+def _describe_disconnection(topology: Topology) -> list[str]:
+    """Return a note if a user's sequence of graphs leaves some nodes cut off from the others."""
+    is_custom = own(topology) or ".py:" in str(topology.spec)
+    if topology.period == 1 or not is_custom:
+        return []
+    rounds = count_rounds(topology)
+    groups, _ = unite_rounds(topology, rounds).pieces()
+    if groups == 1:
+        return []
+    which = "all its rounds" if rounds == topology.period else f"its first {rounds} rounds"
+    return [
+        f"The topology does not connect its nodes: {which} together leave {groups} groups. "
+        "Their models cannot agree until edges join the groups."
+    ]
 
 
 def make_work(
