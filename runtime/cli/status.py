@@ -182,7 +182,7 @@ def build_status_table(status: dict[str, Any]) -> Table:
         return _build_peer_table(status)
     title = (
         f"{status['jobs']:,} jobs done, step {status['step']:,}, {status['out']} out; workers: "
-        f"{status['alive']} of {status['slots']} alive, {status['taking_part']} taking part; "
+        f"{status['alive']} of {status['slots']} alive, {status['taking_part']} with a job; "
         f"server {status['incarnation']}"
     )
     rows = [

@@ -200,10 +200,10 @@ def plan(
         has_gpus=gpus,
     )
     best = planning.choose_setting(predictions, within)
-    headings = ["method", "local steps", "compressor", "busy", "GB per day"]
-    headings.append(f"days to {steps:,} steps")
+    headings = ["method", "local\nsteps", "compressor", "limited by", "busy", "GB\nper day"]
+    headings.append(f"days to\n{steps:,} steps")
     rows = [planning.format_row(prediction, prediction is best) for prediction in predictions]
-    console.print(build_table(headings, rows, text_columns=3))
+    console.print(build_table(headings, rows, text_columns=4))
     for name in dict.fromkeys(prediction.algorithm for prediction in predictions):
         print_plain(planning.describe_memory(name, int(parameters), cluster.workers))
     planning.write_experiment(best, cluster, measure, out / "chosen.toml", topology, balance)

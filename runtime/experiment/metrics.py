@@ -93,12 +93,12 @@ QUALITIES = (
     "bad_majorities",
     *OUTAGE_METRICS,
     "alive",  # of real workers
-    "taking_part",
 )
 # Reported only at the end of a run.
 LOADS = ("staleness_mean", "staleness_max", "busy")
 TAIL = 0.2  # the last share of the evaluations, whose mean is a run's final level
-HIDDEN = ("outstanding", "bytes_down", "bytes_edge")  # recorded, but not shown in tables
+# Recorded, but not shown in tables.
+HIDDEN = ("outstanding", "bytes_down", "bytes_edge", "taking_part")
 
 
 def parse_name(name: str) -> tuple[str, str, str]:

@@ -28,6 +28,7 @@ from offbeat.runtime.experiment.memory import ADAM_STATES, LOOP_MODELS, estimate
 from offbeat.runtime.experiment.method_costs import describe_calibration_gaps
 from offbeat.runtime.experiment.training import find_optimizer_use
 from offbeat.runtime.run.checkpoint import write_atomically
+from offbeat.runtime.studies.bottleneck import find_bottleneck
 from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate
@@ -70,6 +71,7 @@ class Planned(NamedTuple):
         day: The bytes that all workers send and receive per day.
         seconds: The time until the workers have made the planned steps, on average.
         error: The relative uncertainty of ``seconds``, at 95% confidence.
+        bottleneck: What limits its speed, such as "bandwidth" or "stragglers".
     """
 
     algorithm: str
@@ -79,6 +81,7 @@ class Planned(NamedTuple):
     day: float
     seconds: float
     error: float = 0.0
+    bottleneck: str = ""
 
 
 def measure_task(given: Task | str) -> tuple[int, float]:
@@ -168,6 +171,9 @@ def plan(
                 growth = min(MAX_GROWTH, max(MIN_GROWTH, 1.2 * excess**2))
                 pending[setting] = min(longest, ceil(length * growth))
         stage += 1
+    for setting, prediction in predictions.items():
+        bottleneck = find_bottleneck(stand_ins[setting].table, setting.steps, prediction.busy)
+        predictions[setting] = prediction._replace(bottleneck=bottleneck)
     return [predictions[setting] for setting in settings]
 
 
@@ -282,20 +288,27 @@ def format_gigabytes(count: float) -> str:
     >>> format_gigabytes(1.0754e15), format_gigabytes(2.5e9)
     ('1,075,400', '2.5')
     """
-    return f"{count / 1e9:,.0f}" if count >= 1e11 else f"{count / 1e9:.3g}"
+    return _format_number(count / 1e9)
+
+
+def _format_number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def format_row(prediction: Planned, best: bool) -> list[str]:
     """Return a prediction as a row of the printed table, with a star if it is the best."""
     percent = ceil(round(100 * prediction.error, 6))
     days = (
-        f"{prediction.seconds / DAY_S:,.3g} ± {percent}%" if prediction.seconds < inf else "never"
+        f"{_format_number(prediction.seconds / DAY_S)} ± {percent}%"
+        if prediction.seconds < inf
+        else "never"
     )
     numbers = [f"{prediction.busy:.1%}", format_gigabytes(prediction.day), days]
     return [
         f"{prediction.algorithm} *" if best else prediction.algorithm,
         f"{prediction.steps:,}",
         prediction.compressor,
+        prediction.bottleneck,
         *numbers,
     ]
 

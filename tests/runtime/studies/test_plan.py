@@ -139,3 +139,21 @@ def test_a_plan_charges_the_hosts_path_and_predicts_balance(tmp_path):
     assert hosted.seconds == pytest.approx(1000 * (first_bucket_s + 3), rel=0.04)
     with pytest.raises(ConfigError, match="none of the methods"):
         plan(fleet, 10**8, tmp_path, ["fedavg"], balance="micro-batches")
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("fleet", "bottleneck"),
+    [
+        ("4 1s latency_s=1ms", "computing"),
+        ("4 1s stragglers=1x10 bandwidth=1e4", "stragglers"),
+        ("4 1s stragglers=1x2 bandwidth=500 latency_s=0.1", "bandwidth"),
+        ("4 1s bandwidth=1e4 latency_s=5", "latency"),
+        ("4 1s latency_s=0.1 availability=diurnal(0.3, period_s=50)", "outages"),
+        ("4 0.000001", "copying"),
+    ],
+)
+def test_a_plan_names_its_bottleneck(fleet, bottleneck, tmp_path):
+    found = plan_rounds(Fleet.parse(fleet), tmp_path, wanted=50)
+    assert found.bottleneck == bottleneck
+    assert format_row(found._replace(seconds=1280 * 86400), False)[-1].startswith("1,280 ±")
