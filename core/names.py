@@ -1,13 +1,21 @@
 """Names of sites, nodes and classes: when two are the same, and how two lists of them match."""
 
+import re
 import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from offbeat.core.errors import ConfigError
+from offbeat.core.errors import ConfigError, shorten_text
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.logs import log
 
 MAX_LISTED = 5  # names in an error message
+MAX_LABEL_LENGTH = 120
+# The folders of a path in a spec string, with the innermost as a group. "Mbit/s" is no path.
+FOLDERS = re.compile(
+    r"""(?:^|(?<=['"=:]))(?:[A-Za-z]:)?(?:[^'"=:]*[/\\])?([^'"=:/\\]+)"""
+    r"""[/\\]+(?!s(?![\w.-]))(?=[\w.*])"""
+)
 
 
 def normalize_name(name: str) -> str:
@@ -23,6 +31,39 @@ def replace_unprintable(text: str) -> str:
     """Replace control characters, which terminals and file formats would interpret, with "?"."""
     controls = ("Cc", "Cs", "Zl", "Zp")
     return "".join("?" if unicodedata.category(one) in controls else one for one in text)
+
+
+def shorten_labels(texts: Sequence[str]) -> list[str]:
+    """Return labels without paths and of limited length, which differ where the texts do.
+
+    >>> shorten_labels(["torch:/home/a/net.py", "/home/mine.py:Mine(lr=1)", "4 bandwidth=1Gbit/s"])
+    ['torch:net.py', 'Mine(lr=1)', '4 bandwidth=1Gbit/s']
+    >>> shorten_labels(["trace('/logs/may/t.csv')", "trace('/logs/june/t.csv')"])
+    ["trace('may/t.csv')", "trace('june/t.csv')"]
+    """
+    distinct = list(dict.fromkeys(texts))
+    bare = [re.sub(r"^[^:(]+\.py:", "", FOLDERS.sub("", text)) for text in distinct]
+    counts = Counter(bare)
+    labels = [
+        shorten_text(label if counts[label] == 1 else FOLDERS.sub(r"\1/", text), MAX_LABEL_LENGTH)
+        for text, label in zip(distinct, bare, strict=True)
+    ]
+    by_text = dict(zip(distinct, number_repeats(labels), strict=True))
+    return [by_text[text] for text in texts]
+
+
+def number_repeats(labels: Iterable[str]) -> list[str]:
+    """Return the labels, with a number behind each that has occurred before.
+
+    >>> number_repeats(["ring", "star", "ring"])
+    ['ring', 'star', 'ring #2']
+    """
+    seen: Counter[str] = Counter()
+    numbered = []
+    for label in labels:
+        seen[label] += 1
+        numbered.append(label if seen[label] == 1 else f"{label} #{seen[label]}")
+    return numbered
 
 
 def warn_of_similar_names(source: str, names: Iterable[str]) -> None:

@@ -28,6 +28,7 @@ from offbeat.core.defaults import with_earlier_defaults
 from offbeat.core.errors import ConfigError, format_validation_error, suggest_name
 from offbeat.core.imports import load_from_file
 from offbeat.core.limits import check_nesting
+from offbeat.core.names import shorten_labels
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -138,7 +139,7 @@ class Spec:
     @property
     def called(self) -> str:
         """The name without a leading file: "Mine" for "mine.py:Mine"."""
-        return self.name.rpartition(":")[2]
+        return re.sub(r".*:(?=[A-Za-z_<])", "", self.name)
 
     def __str__(self) -> str:
         inner = ", ".join(f"{k}={v!r}" for k, v in self._list_set_options().items())
@@ -157,7 +158,8 @@ def label_specs(specs: Sequence[Spec]) -> list[str]:
         words = [spec.called]
         for key, value in spec.options.items():
             if any(other.options.get(key) != value for other in namesakes):
-                words.append(f"{key}={value}")
+                values = [str(other.options.get(key)) for other in namesakes]
+                words.append(f"{key}={shorten_labels(values)[values.index(str(value))]}")
         labels.append(" ".join(words))
     return labels
 

@@ -64,6 +64,8 @@ class Topology:
     """
 
     spec: Spec | None = None
+    title: str = ""
+    """What tables and figures call it: the name of its networkx graph, or of its function."""
     rebuild: "Callable[[], Topology] | None" = None
     """Converts its source again, if older input rules would number or weigh it otherwise."""
     trees: Sequence[NDArray] = ()
@@ -139,6 +141,7 @@ class Topology:
             names=[str(node) if self.names is None else self.names[node] for node in order],
         )
         reordered.spec = self.spec
+        reordered.title = self.title
         return reordered
 
     def seated(self, hosts: Mapping[str, T]) -> list[T]:

@@ -87,6 +87,7 @@ the largest: 1; add edges, or pass allow_disconnected=True
         )
     nodes = order_nodes(graph)
     topology = _from_graph(graph, nodes, weights, allow_disconnected)
+    topology.title = str(graph.name or "")
     if not input_rules.is_legacy() and (nodes != list(graph) or nx.number_of_selfloops(graph)):
         rebuild = partial(from_networkx, allow_disconnected=allow_disconnected)
         topology.rebuild = partial(rebuild, graph.copy(), weights)
@@ -394,6 +395,8 @@ def _from_list(
     if not rounds:
         raise ConfigError("topology: the list of graphs is empty.")
     topology = alternate(convert_rounds(rounds, weights))
+    titles = {one.name if isinstance(one, nx.Graph) else "" for one in rounds}
+    topology.title = str(titles.pop() or "") if len(titles) == 1 else ""
     if topology.period is not None and not allow_disconnected:
         try:
             check_connected(unite_rounds(topology, topology.period))
@@ -473,7 +476,7 @@ def _from_function(
     function: Callable[[int], object], weights: Weights | None, workers: int | None = None
 ) -> Topology:
     rounds = _Rounds(function, weights, workers)
-    return Topology(
+    topology = Topology(
         rounds.n,
         rounds.matrix,
         graph=rounds.graph,
@@ -481,3 +484,6 @@ def _from_function(
         directed=rounds.directed,
         names=rounds.names,
     )
+    name = getattr(function, "__name__", "")
+    topology.title = name if name.isidentifier() else ""  # that of a lambda is not
+    return topology

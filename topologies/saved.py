@@ -67,7 +67,22 @@ def text(topology: Topology) -> str:
     table = {"n": topology.n, "directed": bool(topology.directed), "names": topology.names, **first}
     if topology.period != 1:
         table |= {"period": topology.period, "later_rounds": later}
+    if topology.title:
+        table["title"] = topology.title
     return json.dumps(table) + "\n"
+
+
+def name_topology(topology: Topology) -> str:
+    """Return the title of a topology that was made in Python, or else a short description."""
+    if topology.title:
+        return topology.title
+    nodes = f"{topology.n:,} nodes"
+    if topology.period is None:
+        return f"changing graph of {nodes}"
+    if topology.period > 1:
+        return f"{topology.period:,} graphs of {nodes} in turn"
+    edges = "directed edges" if topology.directed else "edges"
+    return f"{nodes}, {topology.graph().number_of_edges():,} {edges}"
 
 
 def _describe_round(topology: Topology, k: int) -> dict[str, object]:
@@ -127,6 +142,7 @@ class SavedTopology(Topology):
             directed=directed,
             names=table.get("names"),
         )
+        self.title = str(table.get("title", ""))
 
     @property
     def is_complete(self) -> bool:

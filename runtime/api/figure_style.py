@@ -1,5 +1,6 @@
 """Colours, line styles, legends and file output shared by all matplotlib figures."""
 
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict
@@ -75,8 +76,14 @@ def escape_text(text: str) -> str:
     return "\n".join(lines).replace("$", r"\$")
 
 
+def wrap_label(text: str, width: int = MAX_INSIDE_NAME) -> str:
+    """Break a label that is longer than ``width`` characters into lines."""
+    return text if len(text) <= width else textwrap.fill(text, width)
+
+
 def label_legend(name: str) -> str:
     """Return a label that a legend shows; it leaves out those that start with an underscore."""
+    name = wrap_label(name)
     return f" {name}" if name.startswith("_") else name
 
 
@@ -111,7 +118,9 @@ def add_legend(figure: "FigureBase", axes: "Axes") -> None:
         return
     root = axes.get_figure(root=True)
     assert root is not None
-    root.set_figwidth(root.get_figwidth() + 0.4 + 0.065 * max(map(len, names)))
+    root.set_figwidth(
+        root.get_figwidth() + 0.4 + 0.065 * min(max(map(len, names)), MAX_INSIDE_NAME)
+    )
     figure.legend(handles, names, frameon=False, fontsize=8, loc="outside right upper")
 
 

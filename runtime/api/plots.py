@@ -31,6 +31,7 @@ from offbeat.runtime.api.trace_summary import (
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import LOWER, describe
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
+from offbeat.topologies import Topology, saved
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -227,6 +228,8 @@ def _label_balance(experiments: Sequence[Experiment]) -> list[str]:
 
 
 def _get_spec(part: object) -> Spec:
+    if isinstance(part, Topology) and (part.spec is None or part.spec.name == saved.SAVED):
+        return Spec(saved.name_topology(part), {})
     spec: Spec | None = getattr(part, "spec", None)
     return spec or Spec(type(part).__name__, {})
 

@@ -94,6 +94,8 @@ def describe_graph(
         caption += f", period {topology.period}" if topology.period else ", not periodic"
         if spectrum["exact_after"]:
             caption += f", exact consensus after {spectrum['exact_after']} rounds"
+    if not spectrum["connected"]:
+        caption += "; these edges do not connect all nodes"
     if max(rounds) >= stored_rounds:
         caption += f"; edges are stored for the first {stored_rounds} rounds only"
     if not evaluations:

@@ -88,7 +88,7 @@ def study(
         signal.signal(signal.SIGTERM, previous_handler)
     _print_summary(result)
     print_plain(f"table: {folder / 'results.csv'} and .parquet ({len(result.rows):,} rows)")
-    print_plain(f"report: {result.report()}")
+    print_plain(f"report: {folder / 'report.html'}")
 
 
 def _raise_interrupt(signal_number: int, frame: FrameType | None) -> None:

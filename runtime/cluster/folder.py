@@ -10,6 +10,7 @@ import tomli_w
 
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.cluster.plan import FleetPlan
+from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
@@ -82,6 +83,8 @@ class FleetFolder:
         """Write experiment.toml, from a script's part of it and the command."""
         plan, table = self._plan, tomllib.loads(of_script)
         table["fleet"]["spec"] = plan.fleet_text
+        if needs_emulation(plan.fleet):
+            table["clock"] = "emulated"
         table["launch"] = {
             "script": shlex.join([str(plan.script), *plan.arguments]),
             "machines": "processes" if plan.engine is None else "Ray actors",

@@ -13,6 +13,7 @@ from offbeat.runtime.report.prediction import describe_predictions
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.judge import Judge
+from offbeat.runtime.studies.labels import is_stored_graph, locate_graph
 from offbeat.runtime.studies.layout import Layout
 from offbeat.runtime.studies.lines import Done
 from offbeat.runtime.studies.stored import FILE, FOLDERS, describe_corrected_cells
@@ -33,6 +34,7 @@ class RunCollection:
         studies: The studies.
         notes: How each study was tuned, and how well simulated runs predicted real ones.
         warnings: Missing, failed and diverging runs, and tuning grids that were too narrow.
+        graph_keys: The axes of labels that name the graph.
     """
 
     runs: list[RecordedRun] = field(default_factory=list)
@@ -40,6 +42,7 @@ class RunCollection:
     studies: list[Study] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    graph_keys: list[str] = field(default_factory=list)
 
     def add_study(self, study: Study, done: Done, folder: Path, named: bool = False) -> None:
         """Add the finished cells of a study's table. With ``named``, its name becomes an axis."""
@@ -48,14 +51,19 @@ class RunCollection:
         failed: list[RecordedRun] = []
         tuned: list[tables.Row] = []
         hidden = study.labelled_keys
+        labels = study.read_labels(folder)
+        self.graph_keys += labels.graph_keys
         for cell in wanted:
             if cell.key not in done:
                 continue
             line = done[cell.key]
+            if is_stored_graph(graph := line["settings"].get("topology")):
+                settings = line["settings"] | {"topology": locate_graph(graph, folder)}
+                line = line | {"settings": settings}
             axes: dict[str, object] = {"study": study.name} if named else {}
             for key, value in cell.axes.items():
                 if key not in hidden:
-                    axes[key] = tables.format_axis_value(key, value)
+                    axes[key] = labels.get(key, value)
             row = tables.build_row(line, study.target)
             for key in study.tuned_keys:
                 row[key] = axes.pop(key, None)  # a tuned value is a result, not a setting
@@ -63,6 +71,11 @@ class RunCollection:
             run = RecordedRun(
                 axes, cell.seed, line, row, run_folder if run_folder.exists() else None
             )
+            run.given = {key: tables.format_axis_value(key, one) for key, one in cell.axes.items()}
+            if is_stored_graph(graph) and "topology" in axes:
+                run.graph_name = str(axes["topology"])
+            else:
+                run.graph_name = " · ".join(str(axes[key]) for key in labels.graph_keys)
             (failed if row["error"] else runs).append(run)
             if not row["error"]:
                 tuned.append({**cell.axes, **axes})
@@ -169,6 +182,9 @@ def _select(runs: Sequence[RecordedRun], key: str, wanted: object) -> list[Recor
     kept = []
     for one in wanted if isinstance(wanted, list | tuple) else [wanted]:
         matches = [value for value in present if _matches(value, one)]
+        matches += [run.axes.get(key) for run in runs if _matches(run.given.get(key, ""), one)]
+        if any(run.graph_name == one for run in runs) and one in present:
+            matches = [one]  # and not "office north" as well as "office"
         if not matches:
             values = ", ".join(map(str, present))
             raise ConfigError(f"where: no run has {key} = {one}. The values are {values}.")

@@ -3,8 +3,15 @@
 import json
 from collections.abc import Iterable, Mapping, Sequence
 
+from offbeat.algorithms.gossip import ALGORITHMS
+from offbeat.core.errors import ConfigError
+from offbeat.core.imports import forbid_code
+from offbeat.core.names import shorten_labels
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX
+from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.experiment.training import find_optimizer_use
 from offbeat.runtime.report.recorded import RecordedRun, read_task_summary
+from offbeat.runtime.studies.labels import is_stored_graph, name_stored_graph
 from offbeat.runtime.studies.lines import Table
 
 FIRST_SECTIONS = (
@@ -13,11 +20,12 @@ FIRST_SECTIONS = (
     "algorithm",
     "work",
     "optimizer",
+    "derived",
     "scheduler",
     "topology",
     "fleet",
 )
-HIDDEN_SECTIONS = ("format", "splits", "input_rules", "record")
+HIDDEN_SECTIONS = ("format", "splits", "input_rules", "record", "files")
 # The options of a task that are listed under "data".
 DATA_OPTIONS = (
     "data",
@@ -41,7 +49,7 @@ def describe_configuration(runs: Sequence[RecordedRun]) -> list[tuple[str, str]]
     # A real fleet shares few settings with its simulation, so each gets its own rows.
     fleets: dict[str, list[object]] = {}
     for run in runs:
-        for key, value in _split_off_data(run).items():
+        for key, value in _describe_settings(run).items():
             if key == "fleet":
                 title = f"{run.axes['clock']} fleet" if "clock" in run.axes else key
                 fleets.setdefault(title, []).append(value)
@@ -75,6 +83,28 @@ def _describe_section(title: str, values: Sequence[object]) -> list[tuple[str, s
     return rows
 
 
+def _describe_settings(run: RecordedRun) -> Table:
+    """Return a run's settings, with its graph's name and without a rate that it did not use."""
+    settings = _split_off_data(run)
+    if is_stored_graph(settings.get("topology")):
+        settings["topology"] = run.graph_name or name_stored_graph(settings["topology"])
+    method = settings["algorithm"]
+    if "optimizer" in settings and isinstance(method, Mapping) and _ignores_its_rate(method):
+        settings["algorithm"] = {key: value for key, value in method.items() if key != "lr"}
+    if notes := run.line.get("method_notes"):
+        settings["derived"] = " ".join(notes)
+    return settings
+
+
+@forbid_code()
+def _ignores_its_rate(method: Mapping[str, object]) -> bool:
+    """Return whether the learning rate of a run's optimiser replaces this method's ``lr``."""
+    try:
+        return find_optimizer_use(make_part(ALGORITHMS, method)) != "outer"
+    except ConfigError:  # a user's method, whose rate a run with an optimiser records as 1
+        return method.get("lr") == 1
+
+
 def _split_off_data(run: RecordedRun) -> Table:
     """Return a run's settings, with the task's data options in a section of their own."""
     settings = run.line["settings"]
@@ -94,7 +124,7 @@ def _describe_tables(name: str, tables: Sequence[Mapping[str, object]]) -> str:
     options = [f"{key} = {_join_values(t[key] for t in tables if key in t)}" for key in keys]
     if name.startswith(PYTHON_OBJECT_PREFIX):
         name = f"{name.removeprefix(PYTHON_OBJECT_PREFIX)} (made in Python)"
-    return ": ".join(filter(None, [name, ", ".join(options)]))
+    return ": ".join(filter(None, [*shorten_labels([name]), ", ".join(options)]))
 
 
 def _join_values(values: Iterable[object]) -> str:

@@ -15,6 +15,7 @@ from offbeat.runtime.api.figure_style import (
     new_figure,
     save_figure,
     use_log_scale,
+    wrap_label,
 )
 from offbeat.runtime.api.graph_plots import draw_network
 from offbeat.runtime.api.plots import MAX_TIMELINES, add_timeline_legend, draw_timeline
@@ -32,6 +33,7 @@ DPI = 90
 FORMATS = ("png", "svg", "pdf")
 MAX_LISTED_SETTINGS = 60  # along one axis
 MAX_LEGEND_ENTRIES = 14
+GRAPH_TITLE_WIDTH = 30  # characters per line
 REDUNDANT_MEASURES = {"gradients_to_target", "epochs_to_target"}  # nearly the same as steps
 LEFT_COLOUR, RETURNED_COLOUR = "#d55e00", "#009e73"  # as in report.js
 LOG_AXIS_RATIO = 5.0  # an axis is logarithmic if its values differ by more than this
@@ -148,7 +150,9 @@ def _draw_measures(data: ReportData) -> "Figure | None":
     measures = [one for one in data["measures"] if one["key"] in known - REDUNDANT_MEASURES]
     if not measures or not 2 <= len(settings) <= MAX_LISTED_SETTINGS:
         return None
-    figure = new_figure((2.5 + 2.6 * len(measures), 1.1 + 0.19 * len(settings)))
+    names = [escape_text(wrap_label(setting["short"])) for setting in settings.values()]
+    row_height = 0.19 + 0.12 * max(name.count("\n") for name in names)
+    figure = new_figure((2.5 + 2.6 * len(measures), 1.1 + row_height * len(settings)))
     panels = figure.subplots(1, len(measures), squeeze=False, sharey=True)[0]
     rows = {index: row for row, index in enumerate(settings)}
     for axes, measure in zip(panels, measures, strict=True):
@@ -165,7 +169,6 @@ def _draw_measures(data: ReportData) -> "Figure | None":
             use_log_scale(axes, "x")
         axes.set_xlabel(measure["label"].replace(", ", ",\n"), fontsize=8)
         axes.grid(alpha=0.25)
-    names = [escape_text(setting["short"]) for setting in settings.values()]
     panels[0].set_yticks(range(len(settings)), names, fontsize=7)
     panels[0].invert_yaxis()
     captions = []
@@ -225,7 +228,7 @@ def _draw_timelines(data: ReportData) -> "Figure | None":
     figure = new_figure((12 if is_cut else 9, 0.6 + 2.2 * len(timelines)))
     panels = figure.subplots(len(timelines), 2 if is_cut else 1, squeeze=False)
     for row, timeline in zip(panels, timelines, strict=True):
-        row[0].set_title(timeline["name"], fontsize=9, loc="left")
+        row[0].set_title(wrap_label(timeline["name"]), fontsize=9, loc="left")
         draw_timeline(row[-1], timeline, timeline["until_s"])
         if is_cut:
             extent = (0, timeline["end_s"], timeline["workers"] - 0.5, -0.5)
@@ -264,5 +267,5 @@ def _draw_graphs(data: ReportData) -> "Figure | None":
             label = f"log10 of the {data['columns']['loss']['label']}"
             figure.colorbar(nodes, ax=axes, shrink=0.5, label=label)
         detail = f"gap {scene['gap']:.3g}" if "gap" in scene else "all edges that it has had"
-        axes.set_title(f"{scene['name']}\n{detail}", fontsize=8)
+        axes.set_title(f"{wrap_label(scene['name'], GRAPH_TITLE_WIDTH)}\n{detail}", fontsize=8)
     return figure

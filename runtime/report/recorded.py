@@ -2,12 +2,13 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import CodeForbidden, ConfigError, StorageError
 from offbeat.core.imports import forbid_code
+from offbeat.core.names import shorten_labels
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Spec, label_specs
 from offbeat.runtime.api.result_groups import describe_without_seed
 from offbeat.runtime.api.seed_groups import add_epochs
@@ -21,6 +22,7 @@ from offbeat.runtime.gossip.replayed import PEER
 from offbeat.runtime.run.loop_folder import MACHINES, TIMELINE, is_loop_folder, refuse_loop_folder
 from offbeat.runtime.run.model_files import TASK_SUMMARY
 from offbeat.runtime.studies.cell import describe_topology
+from offbeat.runtime.studies.labels import name_stored_graph
 from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.study_table import FACTORIES
 from offbeat.runtime.studies.table import Row, build_row, label_setting
@@ -40,6 +42,8 @@ class RecordedRun:
         line: Its settings, curves and final metrics, in the form of a line of ``cells.jsonl``.
         row: Its row of a study's table.
         folder: Its run folder, if it has one.
+        given: The complete values for which a study's ``axes`` have labels.
+        graph_name: What its study calls its graph, if anything.
     """
 
     axes: dict[str, object]
@@ -47,6 +51,8 @@ class RecordedRun:
     line: Line
     row: Row
     folder: Path | None = None
+    given: dict[str, object] = field(default_factory=dict)
+    graph_name: str = ""
 
     def __post_init__(self) -> None:
         if "curve" in self.line:
@@ -75,7 +81,7 @@ class RecordedRun:
         engine = settings.get("engine", "virtual")
         name = engine if isinstance(engine, str) else engine["name"]
         default = "real" if name in ("ray", "zmq", "torch") else "virtual"
-        return bool(settings.get("clock", default) == "real")
+        return bool(settings.get("clock", default) != "virtual")
 
     @property
     def trace_path(self) -> Path | None:
@@ -148,6 +154,7 @@ def _read_run(folder: Path) -> RecordedRun | None:
     curve_names = metrics.select_curves(final, [*directions, *splits])
     if TRAINING_LOOP in settings:
         curve_names = list(dict.fromkeys(key for row in evaluations for key in row))
+    method = read_spec(settings["algorithm"]).called
     line = {
         "cell": folder.resolve().name,
         "settings": settings,
@@ -157,6 +164,7 @@ def _read_run(folder: Path) -> RecordedRun | None:
         "histogram": final.get("histogram", [1]),  # a single peer has none
         "topology": None,
         "asynchronous": False,
+        "method_notes": [note for note in final.get("notes", ()) if note.startswith(method)],
         "better": directions,
         "splits": splits,
         "gradients_per_epoch": read_task_summary(folder).get("gradients_per_epoch"),
@@ -253,7 +261,7 @@ def read_spec(part: Table) -> Spec:
     """Return the name and options of a part of a recorded experiment."""
     options = {key: value for key, value in part.items() if key not in ("name", "better")}
     name = part["name"].removeprefix(PYTHON_OBJECT_PREFIX)
-    return Spec("graph", {}) if name == SAVED else Spec(name, options)
+    return Spec(name_stored_graph(part), {}) if name == SAVED else Spec(name, options)
 
 
 def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
@@ -271,10 +279,11 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
         run.axes["clock"] = "real" if run.has_real_clock else "simulated"
         if run.is_training_loop:
             settings = run.line["settings"]
+            run.axes["clock"] = settings["clock"]
             if settings.get("balance", "none") != "none":
                 run.axes["algorithm"] = f"{run.axes['algorithm']} with balance"
             if "spec" in settings["fleet"]:
-                run.axes["fleet"] = settings["fleet"]["spec"]
+                run.axes["fleet"] = shorten_labels([settings["fleet"]["spec"]])[0]
     for key in ("topology", "mode", "clock", "fleet", *FACTORIES):
         if len({run.axes.get(key, "") for run in runs}) == 1:
             for run in runs:

@@ -6,6 +6,7 @@ let DATA = JSON.parse(document.getElementById("data").textContent);
 const MARKERS = ["circle", "square", "triangle-up", "diamond", "triangle-down", "x", "cross", "star"];
 const PALETTE_SIZE = 8;
 const TOUCH_BUTTONS = [["zoomIn2d", "zoomOut2d", "resetScale2d"]];
+const MAX_LABEL_LINE = 45; // characters
 const FRAME_MS = 350;
 const MAX_UNFILTERED_SETTINGS = 12;
 // The bars of a timeline, in the order of their kinds in trace_summary.py.
@@ -153,6 +154,12 @@ function escapeTexts(part) {
   return Object.fromEntries(Object.entries(part).map(escapeEntry));
 }
 
+// Returns the lines of an escaped text. It breaks at spaces where it can, and never within an entity.
+function wrapText(text, length) {
+  const line = `(?:&\\w+;|[^&]){1,${length}}`;
+  return text.match(new RegExp(`${line}(?: |$)|${line}`, "gu")) ?? [text];
+}
+
 // Adds a figure and returns the function that draws it. `describe(width)` returns a Plotly layout
 // with `traces`, and optionally `legend: false` and `view`. The zoom is kept while `view` is equal.
 function addFigure(parent, name, label, describe) {
@@ -170,11 +177,18 @@ function addFigure(parent, name, label, describe) {
 function drawPlot(plot, { traces, view = "", legend = true, ...layout }) {
   const listed = traces.filter((trace) => legend && trace.showlegend !== false);
   const names = [...new Set(listed.map((trace) => trace.name))];
-  const entryWidth = 45 + 7 * Math.max(0, ...names.map((name) => name.length));
+  const lineLength = Math.min(MAX_LABEL_LINE, Math.max(16, Math.floor((plot.clientWidth - 125) / 7)));
+  const entries = names.map((name) => wrapText(name, lineLength));
+  const entryWidth = 45 + 7 * Math.max(0, ...entries.flat().map((line) => line.length));
   const entriesPerRow = Math.max(1, Math.floor((plot.clientWidth - 70) / entryWidth));
-  const legendHeight = 20 * Math.ceil(names.length / entriesPerRow);
-  for (const trace of traces) {
-    if (legend && state.hidden.has(trace.name)) trace.visible = "legendonly";
+  let legendHeight = 0;
+  for (let first = 0; first < entries.length; first += entriesPerRow) {
+    legendHeight += 4 + 16 * Math.max(...entries.slice(first, first + entriesPerRow).map((lines) => lines.length));
+  }
+  for (const trace of legend ? traces : []) {
+    if (state.hidden.has(trace.name)) trace.visible = "legendonly";
+    trace.meta = trace.name; // the same in figures of any width
+    trace.name = wrapText(trace.name, lineLength).join("<br>");
   }
   const axisStyle = {
     gridcolor: cssValue("--grid"),
@@ -209,13 +223,13 @@ function drawPlot(plot, { traces, view = "", legend = true, ...layout }) {
 // A click on a legend entry hides that name in every figure. A double click hides all the others.
 function shareLegendClicks(plot) {
   plot.on("plotly_legendclick", ({ data, curveNumber }) => {
-    const { name } = data[curveNumber];
+    const name = data[curveNumber].meta;
     if (!state.hidden.delete(name)) state.hidden.add(name);
     redrawAll();
     return false;
   });
   plot.on("plotly_legenddoubleclick", ({ data, curveNumber }) => {
-    const others = data.map((trace) => trace.name).filter((name) => name !== data[curveNumber].name);
+    const others = data.map((trace) => trace.meta).filter((name) => name !== data[curveNumber].meta);
     state.hidden = new Set(others.every((name) => state.hidden.has(name)) ? [] : others);
     redrawAll();
     return false;
@@ -457,8 +471,8 @@ function describeRanking(settings, measure, width) {
   settings.sort((a, b) => sign * (a.mid - b.mid));
   const medians = settings.map(({ mid }) => mid);
   const isLog = Math.min(...medians) > 0 && Math.max(...medians) > 5 * Math.min(...medians);
-  const maxLength = Math.floor(width / 18);
-  const shorten = (text) => (text.length > maxLength ? `${text.slice(0, maxLength)}…` : text);
+  const half = Math.floor(width / 36); // settings often differ only in their last words
+  const shorten = (text) => (text.length > 2 * half ? `${text.slice(0, half)}…${text.slice(-half)}` : text);
   return {
     legend: false,
     view: measure.key,

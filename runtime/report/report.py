@@ -128,7 +128,9 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         measures=measures,
         reached=sections.summarize_measures(rows, measures),
         staleness=sections.summarize_staleness(groups),
-        against=build_fit_figures(rows, layout, _label_if_falling(columns[judge.metric]), bounds),
+        against=build_fit_figures(
+            rows, layout, _label_if_falling(columns[judge.metric]), bounds, collection.graph_keys
+        ),
         timelines=sections.summarize_timelines(runs),
         timelines_of=sum(bool(run.trace_path or run.timeline_path) for run in runs),
         graphs=[*sections.describe_graphs(runs), *filter(None, map(describe_healing, folders))],

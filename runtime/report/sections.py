@@ -12,8 +12,9 @@ from typing import NotRequired, TypedDict
 
 import numpy as np
 
+from offbeat.core.names import number_repeats, shorten_labels
 from offbeat.core.registry import Spec
-from offbeat.runtime.api.scenes import MAX_ARRIVALS, GraphScene, describe_graph
+from offbeat.runtime.api.scenes import MAX_ARRIVALS, MAX_NODES, GraphScene, describe_graph
 from offbeat.runtime.api.seed_groups import LOCAL_STEPS_LABEL
 from offbeat.runtime.api.trace_summary import Timeline, find_first_arrivals, summarize_timeline
 from offbeat.runtime.experiment import metrics
@@ -28,8 +29,7 @@ from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.fits import FitFigure
 from offbeat.runtime.studies.layout import Axis, Layout, Setting
 from offbeat.runtime.studies.table import Row
-from offbeat.topologies import TOPOLOGIES, Topology
-from offbeat.topologies.saved import SAVED
+from offbeat.topologies import TOPOLOGIES, Topology, saved
 
 MAX_CURVE_VALUES = 400_000  # in all curves together; with more runs, each has fewer points
 MIN_CURVE_POINTS = 20
@@ -303,28 +303,33 @@ def describe_graphs(runs: Sequence[RecordedRun]) -> list[GraphScene]:
     """
     gossip_runs = [run for run in runs if run.is_gossip]
     gossip_runs.sort(key=lambda run: abs(run.line["topology"]["n"] - PREFERRED_NODES))
-    candidates: dict[str, tuple[Topology, RecordedRun]] = {}
-    rank_in_family: dict[str, int] = {}
+    candidates: dict[tuple[str, str], tuple[int, Topology, RecordedRun]] = {}
     family_sizes: Counter[str] = Counter()
     for run in gossip_runs:
         given = run.line["settings"].get("topology")
-        if given is None:  # a cell of a method that only all-reduces
+        n = run.line["topology"]["n"]
+        if given is None or n > MAX_NODES:  # a method that only all-reduces has none
             continue
-        topology = recorded.build_topology(given, run.line["topology"]["n"], run.seed, run.folder)
-        if topology is None:
+        topology = recorded.build_topology(given, n, run.seed, run.folder)
+        if topology is None or (spec := topology.spec) is None:
             continue
-        spec = topology.spec
-        name = "graph" if spec is None or spec.name == SAVED else _drop_defaults(spec)
-        if name == "graph" or _records_nodes(run):
-            name = f"{tables.label_setting(run.axes)}: {name}"
-        if name not in candidates:
-            family = "" if spec is None else spec.name
-            family_sizes[family] += 1
-            rank_in_family[name] = family_sizes[family]
-            candidates[name] = (topology, run)
+        if spec.name == saved.SAVED:
+            name, identity = saved.name_topology(topology), saved.digest(topology)
+        else:
+            identity = _drop_defaults(spec)
+            (name,) = shorten_labels([identity])
+        name = run.graph_name or name
+        if _records_nodes(run):
+            setting = tables.label_setting(run.axes)
+            name = setting if name in setting else f"{setting}: {name}"
+        if (name, identity) not in candidates:
+            family_sizes[spec.name] += 1
+            candidates[name, identity] = family_sizes[spec.name], topology, run
     scenes: list[GraphScene] = []
-    for name in sorted(candidates, key=rank_in_family.__getitem__):
-        scene = _describe_run_graph(name, *candidates[name])
+    ranked = sorted(candidates, key=lambda key: candidates[key][0])
+    for key, name in zip(ranked, number_repeats(name for name, _ in ranked), strict=True):
+        _, topology, run = candidates[key]
+        scene = _describe_run_graph(name, topology, run)
         if scene is not None:
             scenes.append(scene)
         if len(scenes) == MAX_GRAPHS:

@@ -20,6 +20,7 @@ from offbeat.runtime.report import report
 from offbeat.runtime.report.collection import RunCollection
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
+from offbeat.runtime.studies.labels import is_stored_graph
 from offbeat.runtime.studies.runner import Progress, run_study
 from offbeat.runtime.studies.study import Study, build_rows
 from offbeat.runtime.studies.study_table import LABEL
@@ -74,7 +75,13 @@ class StudyResult:
     @property
     def warnings(self) -> list[str]:
         """A message for each tuned key whose best value is at the edge of its candidates."""
-        return warn_of_edges(self.study, (row for row in self.rows if not row["error"]))
+        return warn_of_edges(self.study, (row for row in self._label_rows() if not row["error"]))
+
+    def _label_rows(self) -> list[Row]:
+        """Return the rows with labels in place of their complete settings."""
+        labels = self.study.read_labels(self.folder)
+        keys = self.study.shown_keys
+        return [row | {key: labels.get(key, row[key]) for key in keys} for row in self.rows]
 
     def frame(self) -> "pandas.DataFrame":
         """Return ``rows`` as a pandas ``DataFrame``."""
@@ -168,7 +175,7 @@ class StudyResult:
         headings = [key.removeprefix(LABEL) for key in (*varied, *tuned)]
         headings += [labels.get(key) or describe(key, self.splits).column for key in columns]
 
-        groups = tables.group_rows(self.rows, varied)
+        groups = tables.group_rows(self._label_rows(), varied)
         names = [tables.drop_arguments(list(map(str, axis))) for axis in zip(*groups, strict=True)]
         marks = [mark_diverging(group) for group in groups.values()]
         if any(marks):
@@ -225,12 +232,13 @@ def study(
 ) -> StudyResult:
     """Run a grid of experiments with tuning and seeds. Runs that the folder has are not repeated.
 
-    It writes results.csv and results.parquet, and logs a warning if a tuned value is at the edge of
-    its candidates.
+    It writes results.csv, results.parquet and report.html, and logs a warning if a tuned value is
+    at the edge of its candidates.
 
     Args:
         source: The path of a study file, or a dict with the same keys. In a dict, a topology may be
-            a networkx graph, or a list or function of graphs.
+            a networkx graph, or a list or function of graphs. Its grid may name values, as in
+            ``{"topology": {"office": graph, "ring": "ring"}}``.
         folder: The folder for the results. The default is runs/NAME.
         jobs: The number of runs at a time.
         quick: Whether to apply the study's ``[quick]`` section.
@@ -276,6 +284,10 @@ def study(
             progress=report_progress,
         )
     rows = build_rows(sweep, cells)
+    labels = sweep.read_labels(folder)
+    for row, (cell, _) in zip(rows, cells, strict=True):
+        if is_stored_graph(cell.axes.get("topology")):
+            row["topology"] = labels.get("topology", row["topology"])
     for suffix in ("csv", "parquet"):
         tables.write(rows, folder / f"results.{suffix}")
     lines = [line for _, line in cells]
@@ -283,6 +295,7 @@ def study(
     result = StudyResult(sweep, rows, folder, tables.collect_splits(lines), directions)
     for warning in result.warnings:
         log.warning("%s", warning)
+    result.report()
     return result
 
 

@@ -115,6 +115,7 @@ def summarize_result(result: Result, judged_metric: str = "loss") -> Line:
         "curve": curves,
         "histogram": histogram,
         "topology": None if topology is None else describe_topology(topology),
+        "method_notes": [note for note in experiment.notes if note.startswith(result.name)],
         "better": directions,
         "splits": splits,
         "gradients_per_epoch": float(guarded(experiment.task).gradients_per_epoch or 0) or None,

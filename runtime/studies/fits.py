@@ -94,7 +94,11 @@ class Bound:
 
 
 def build_fit_figures(
-    rows: Sequence[Sequence[Row]], layout: Layout, metric: str | None, bounds: Sequence[Bound] = ()
+    rows: Sequence[Sequence[Row]],
+    layout: Layout,
+    metric: str | None,
+    bounds: Sequence[Bound] = (),
+    graph_keys: Sequence[str] = (),
 ) -> list[FitFigure]:
     """Return the figures that have enough points for a fit.
 
@@ -106,11 +110,13 @@ def build_fit_figures(
         layout: The settings and their axes.
         metric: The label of the judged metric, or None if higher is better, which has no such fit.
         bounds: Theoretical lines to add.
+        graph_keys: The axes of labels that name the graph.
     """
     graph_axes = {
         index
         for index, axis in enumerate(layout.axes)
-        if axis["key"].partition(".")[0] == "topology" or axis["key"] == "fleet.workers"
+        if axis["key"].partition(".")[0] == "topology"
+        or axis["key"] in ("fleet.workers", *graph_keys)
     }
     gaps = [[row["gap"] for row in seeds if row.get("gap")] for seeds in rows]
     median_gaps = [float(np.median(values)) if values else None for values in gaps]

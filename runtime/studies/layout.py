@@ -52,7 +52,7 @@ class Layout:
         self.axes: list[Axis] = []
         for key in dict.fromkeys(key for run in runs for key in run):
             values = list(dict.fromkeys(str(run.get(key, "")) for run in runs))
-            label = "method" if key == "algorithm" else key
+            label = "method" if key.removeprefix(LABEL) == "algorithm" else key
             label = label.removeprefix("fleet.").removeprefix(LABEL)
             short = label_axis_values(key, values)
             self.axes.append(Axis(key=key, label=label, values=values, short=short, first=None))

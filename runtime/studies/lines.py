@@ -2,7 +2,8 @@
 
 A line has the cell's key (``cell``), the ``version`` and ``revision`` of offbeat that ran it, its
 ``settings`` and ``wall_s``. A failed cell adds ``error``. Any other adds ``reason``, ``final``,
-``curve``, ``histogram``, ``topology``, ``better``, ``splits`` and ``gradients_per_epoch``.
+``curve``, ``histogram``, ``topology``, ``better``, ``splits`` and ``gradients_per_epoch``. It may
+have ``method_notes``, on what its method has derived from the optimiser.
 """
 
 import hashlib

@@ -33,6 +33,7 @@ from offbeat.runtime.formats.versions import FORMAT_KEY
 from offbeat.runtime.studies import cell, judge
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY, infer_code_parts, make_part_key
 from offbeat.runtime.studies.fits import Bound
+from offbeat.runtime.studies.labels import Labels
 from offbeat.runtime.studies.lines import VERSION, Done, Line, Table, read_cells
 from offbeat.runtime.studies.search import Search, Setting, Tune
 from offbeat.runtime.studies.stored import FILE, REVISION_KEY, read_study_table
@@ -275,6 +276,10 @@ class Study:
         """The varied keys and the labels that identify a setting in tables and figures."""
         hidden = self.labelled_keys
         return [key for group in self._list_groups() for key in group if key not in hidden]
+
+    def read_labels(self, folder: Path) -> Labels:
+        """Return what tables and figures call its values; ``folder`` has its own graphs."""
+        return Labels(self._list_groups(), folder)
 
     def _list_groups(self) -> list[Grid]:
         """Return what is varied, as groups of keys whose values are paired."""

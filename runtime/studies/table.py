@@ -1,6 +1,7 @@
 """The table of a study, with one row per cell, and the labels of its settings and columns."""
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -118,7 +119,7 @@ def drop_arguments(specs: Sequence[str]) -> list[str]:
     >>> drop_arguments(["dsgd(lr=0.1)", "dsgd(lr=0.2)"])
     ['dsgd(lr=0.1)', 'dsgd(lr=0.2)']
     """
-    names = [spec.partition("(")[0] for spec in specs]
+    names = [re.sub(r"^([^\s(]+)\(.*", r"\1", spec) for spec in specs]
     return names if len(set(names)) == len(set(specs)) else list(specs)
 
 

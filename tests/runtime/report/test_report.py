@@ -3,8 +3,6 @@
 import json
 import re
 import shutil
-import subprocess
-import tempfile
 import threading
 import urllib.error
 import urllib.request
@@ -16,6 +14,7 @@ import networkx as nx
 import numpy as np
 import pandas
 import pytest
+from browser import browse, needs_chromium
 from cells import Scored
 from matplotlib import pyplot as plt
 
@@ -35,24 +34,6 @@ from offbeat.runtime.studies.lines import decode_line, encode_line
 from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.study import Study, build_rows
 from offbeat.workers.fleet.speeds import Law, Recorded
-
-CHROMIUM = next(
-    filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None
-)
-needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
-FLAGS = (
-    "--headless",
-    "--no-sandbox",
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--enable-logging=stderr",
-    "--virtual-time-budget=4000",
-    "--dump-dom",
-)
 
 GOSSIP = {
     "name": "graphs <script>alert(1)</script>",
@@ -85,19 +66,6 @@ def folders(tmp_path_factory):
         options = {"stop": {"steps": 100}, "record": {"nodes": True}, "folder": root / mode}
         offbeat.run("least-squares(5)", "dsgt(lr=0.01)", "6 1..6", "ring", mode=mode, **options)
     return root
-
-
-def browse(address):
-    """Return the page's DOM after its script has run, and the browser's console messages."""
-    with tempfile.TemporaryDirectory() as profile:
-        done = subprocess.run(
-            [CHROMIUM, *FLAGS, f"--user-data-dir={profile}", address],
-            capture_output=True,
-            text=True,
-            timeout=120,
-        )
-    assert done.returncode == 0, done.stderr
-    return done.stdout, [line for line in done.stderr.splitlines() if "CONSOLE" in line]
 
 
 def runs_of(found):
