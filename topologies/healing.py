@@ -56,8 +56,8 @@ def _remove_node(topology: Topology, node: int) -> Topology:
     def make_matrix(k: int) -> sparse.csr_array:
         whole = topology.matrix(k).toarray()
         taken, given = whole[rest, node], whole[node, rest]
-        is_passed_on = bypasses and given.sum() > 0
-        moved = np.outer(taken, given) / given.sum() if is_passed_on else np.diag(taken)
+        is_passed_on = bypasses and taken.sum() > 0
+        moved = np.outer(taken, given) / taken.sum() if is_passed_on else np.diag(given)
         return sparse.csr_array(whole[np.ix_(rest, rest)] + moved)
 
     smaller = Topology(len(rest), make_matrix, period=topology.period, directed=topology.directed)

@@ -176,9 +176,10 @@ def check_connected(edges: Edges) -> None:
         for component in components[1 : 1 + MAX_LISTED]
     )
     rest = ", ..." if len(components) > MAX_LISTED else ""
+    goal = " so that every node reaches every other" if edges.directed else ""
     raise ConfigError(
         f"the graph is in {len(components)} components, of {sizes}{rest} nodes; cut off from the "
-        f"largest: {cut_off}; add edges, or pass allow_disconnected=True"
+        f"largest: {cut_off}; add edges{goal}, or pass allow_disconnected=True"
     )
 
 

@@ -116,7 +116,9 @@ function makeToggle(text, stateKey) {
 // `columns` are pairs of a heading and whether the column is numeric. A click on a heading sorts.
 function makeTable(columns, rows) {
   const alignment = (index) => ({ class: columns[index][1] ? "" : "text" });
-  const makeCell = (value, index) => element("td", alignment(index), formatNumber(value));
+  const makeCell = (value, index) => (
+    element("td", String(value).length > MAX_LABEL_LINE ? { class: "long" } : alignment(index), formatNumber(value))
+  );
   const body = element("tbody");
   const fill = () => body.replaceChildren(...rows.map((row) => element("tr", {}, ...row.map(makeCell))));
   const headings = columns.map(([heading], index) => {

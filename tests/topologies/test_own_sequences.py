@@ -6,6 +6,7 @@ import pytest
 
 import offbeat
 from offbeat.topologies import TOPOLOGIES, from_networkx
+from offbeat.topologies.healing import heal_topology
 
 RING = nx.cycle_graph(3, nx.DiGraph)
 ONE_WAY = [nx.DiGraph([edge]) for edge in RING.edges]
@@ -17,6 +18,11 @@ def test_push_sum_finds_the_optimum_over_edges_without_a_way_back(graphs):
     assert weights.tolist() == [[0.5, 0, 0], [0.5, 1, 0], [0, 0, 1]]
     result = offbeat.run("quadratic", "gradient-push(lr=0.01)", 3, graphs, stop={"steps": 1000})
     assert result.final["distance2"] < 1e-3 * result.metrics[0]["distance2"]
+
+
+def test_push_sum_loses_no_mass_when_such_a_sequence_heals():
+    healed = heal_topology(from_networkx(ONE_WAY), [0, 2])
+    np.testing.assert_allclose([healed.matrix(k).sum(axis=0) for k in range(healed.period)], 1)
 
 
 def test_other_methods_refuse_such_an_edge_in_any_round():
