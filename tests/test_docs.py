@@ -47,7 +47,7 @@ def load_blocks_module():
 
 
 blocks = load_blocks_module()
-CLASSIFIER_PAGE = DOCS / "howto" / "fine-tune-a-classifier.md"  # it downloads a model
+CLASSIFIER_PAGE = DOCS / "howto" / "fine-tune.md"  # it downloads a model
 RUNNABLE_PAGES = [
     page
     for page in PAGES
@@ -276,15 +276,9 @@ def check_topologies(text, output, folder):
 
 
 def check_prediction(text, output, folder):
-    ends = {
-        name: read_summary(folder / "runs/simulated" / name)
-        for name in ("allreduce", "dsgd", "choco")
-    }
-    assert min(ends, key=lambda name: ends[name]["time_s"]) == "choco"
-    assert [end["test_accuracy"] for end in ends.values()] == pytest.approx([0.95] * 3, abs=0.015)
-    real = read_summary(folder / "runs/real")
-    assert real["loss"] == pytest.approx(ends["choco"]["loss"], rel=0.01)
-    error = ends["choco"]["time_s"] / real["time_s"] - 1
+    simulated, real = (read_summary(folder / "runs" / name) for name in ("simulated", "real"))
+    assert real["loss"] == pytest.approx(simulated["loss"], rel=0.01)
+    error = simulated["time_s"] / real["time_s"] - 1
     assert f"Prediction error: {error:+.0%}" in (folder / "report.html").read_text()
 
 
@@ -298,21 +292,19 @@ def check_deployment(text, output, folder):
 
 
 def check_real_processes(text, output, folder):
-    ends = {name: read_summary(folder / "runs" / name) for name in ("ray", "ring-ray", "ring-zmq")}
-    (served,) = map(float, re.findall(r"^test accuracy (.*)$", output, re.MULTILINE))
-    assert min(served, *(end["test_accuracy"] for end in ends.values())) > 0.9
-    assert ends["ring-ray"]["loss"] == ends["ring-zmq"]["loss"]
-    assert "the replay is bitwise identical (4810 parameters)" in output
-    assert output.count("its tracked momentum") == 2
+    ray, zmq = (read_summary(folder / "runs" / name) for name in ("ray", "zmq"))
+    assert ray["accuracy"] > 0.9
+    assert ray["loss"] == zmq["loss"]
+    assert re.search(r"^patience ", output, re.MULTILINE)
 
 
 # What a page claims outside its output blocks.
 CLAIMS = {
     "README.md": check_readme,
     "docs/tutorials/study-topologies.md": check_topologies,
-    "docs/tutorials/predict-a-real-run.md": check_prediction,
+    "docs/howto/advise.md": check_prediction,
     "docs/tutorials/deploy-gpu-nodes.md": check_deployment,
-    "docs/howto/real-processes.md": check_real_processes,
+    "docs/howto/pytorch-model.md": check_real_processes,
 }
 
 

@@ -32,7 +32,7 @@ PAGE_PICTURES = {
         "methods.png": "tutorial-stragglers",
         "local-sgd.png": "tutorial-local-sgd",
     },
-    "docs/howto/figures-and-tables.md": {"accuracy.png": "paper-figure"},
+    "docs/howto/parameter-sweeps.md": {"accuracy.png": "paper-figure"},
     "docs/tutorials/study-topologies.md": {
         "exponential.png": "tutorial-graph",
         "topologies.png": "tutorial-topologies",
