@@ -80,6 +80,11 @@ class Setup(NamedTuple):
         return self.network_settings.method
 
     @property
+    def name(self) -> str:
+        """That of the method, without its options."""
+        return get_method_name(self.method)
+
+    @property
     def seed(self) -> int:
         """That of random graphs and compressors."""
         return self.network_settings.seed

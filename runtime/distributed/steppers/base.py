@@ -105,6 +105,13 @@ class Stepper(ABC):
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
         """Step the optimiser with this ``number``. Its ``wrapper`` has what GradScaler found."""
 
+    def _step_locally(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
+        """Step on this rank's own gradient, unless GradScaler has rejected it."""
+        if not unscale_gradients(wrapper, self._parameters):
+            return None
+        optimizer = self._optimizers.in_use[number]
+        return optimizer.step() if closure is None else optimizer.step(closure)
+
     def end_step(self) -> None:
         """Communicate if that is due, after the model's last optimiser has stepped."""
 
@@ -175,10 +182,7 @@ class RoundStepper(Stepper):
         """Take part in a round without touching the parameters, which catch up later."""
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        if not unscale_gradients(wrapper, self._parameters):
-            return None
-        optimizer = self._optimizers.in_use[number]
-        return optimizer.step() if closure is None else optimizer.step(closure)
+        return self._step_locally(wrapper, number, closure)
 
     def join_exchange(self, kind: str) -> None:
         if kind == START:

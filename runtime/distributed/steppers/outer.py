@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from offbeat.core import clock
 from offbeat.core.errors import ComputeError
 from offbeat.core.state import Tree
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -23,7 +22,7 @@ from offbeat.runtime.distributed.steppers.anchors import Anchors
 from offbeat.runtime.distributed.steppers.base import FAILED_ROUND, RoundStepper, Stepper
 from offbeat.runtime.distributed.steppers.in_place_round import InPlaceRound, InPlaceTransfer
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
-from offbeat.runtime.distributed.steppers.step_timer import CudaStepTimer, StepTimer
+from offbeat.runtime.distributed.steppers.step_timer import make_step_timer
 from offbeat.runtime.gossip.node.network import Network
 
 if TYPE_CHECKING:
@@ -109,12 +108,7 @@ class OuterStepper(RoundStepper):
         self._restart_timer()
 
     def _restart_timer(self) -> None:
-        device, transport = self._parameters.device, self._connection.transport
-        self._timer: StepTimer | CudaStepTimer
-        if self._follows_clock and device.type == "cuda" and not clock.is_emulated():
-            self._timer = CudaStepTimer(lambda: transport.waited_s, device)
-        else:
-            self._timer = StepTimer(lambda: transport.waited_s)
+        self._timer = make_step_timer(self._connection.transport, self._follows_clock)
 
     def _count_step(self, seconds: float) -> None:
         self.pacer.count_step(seconds)

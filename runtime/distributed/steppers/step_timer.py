@@ -50,6 +50,14 @@ class CudaStepTimer:
         return max(start.elapsed_time(end) / 1000 - (after_s - before_s), MIN_STEP_S)
 
 
+def make_step_timer(transport: Transport, follows_clock: bool) -> StepTimer | CudaStepTimer:
+    """Return a timer that has started. A GPU is asked only if the rank ``follows_clock``."""
+    device = transport.model_device
+    if follows_clock and device.type == "cuda" and not clock.is_emulated():
+        return CudaStepTimer(lambda: transport.waited_s, device)
+    return StepTimer(lambda: transport.waited_s)
+
+
 class SpanTimer:
     """The time per batch from ``start`` to ``stop``, without the waits of ``transport``."""
 

@@ -11,11 +11,12 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.state.state_dicts import AnchorState, Entry, convert_to_tensors
 from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 from offbeat.runtime.distributed.steppers.async_diloco import Access, AsyncDiLoCoStepper
+from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.torchrun.rounds import StoreRounds
 
 
-class StoreGradientStepper(AsyncAllReduceStepper):
-    """The stepper of "async-allreduce"."""
+class StoreLateGradientStepper(LateGradientStepper):
+    """Comes first among the bases of a stepper whose rounds carry gradients."""
 
     rounds: StoreRounds
 
@@ -36,6 +37,10 @@ class StoreGradientStepper(AsyncAllReduceStepper):
     def check_model(self) -> None:
         """Leave out weights that are swapped in: each rank's moving average is its own."""
         self.rounds.meetings.check_model(is_comparable=not self._is_edited())
+
+
+class StoreGradientStepper(StoreLateGradientStepper, AsyncAllReduceStepper):
+    """The stepper of "async-allreduce"."""
 
     def state(self) -> Entry:
         errors = self.rounds.copy_errors()
