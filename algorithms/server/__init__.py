@@ -15,6 +15,7 @@ if TYPE_CHECKING:
         shuffle_once,
         shuffle_once_sgd,
         shuffled,
+        shuffled_auto,
     )
     from offbeat.algorithms.server.cohorts import Cohorts
     from offbeat.algorithms.server.consensus_admm import consensus_admm
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.server.marina import byz_marina
     from offbeat.algorithms.server.method import Method
     from offbeat.algorithms.server.muloco import muloco
+    from offbeat.algorithms.server.nesterov_auto import delayed_nesterov_auto
     from offbeat.algorithms.server.qsr import qsr
     from offbeat.algorithms.server.ranked import ranked
     from offbeat.algorithms.server.reduced import lsvrg, page
@@ -79,6 +81,7 @@ __all__ = [
     "decoupled_diloco",
     "delay_adaptive",
     "delayed_nesterov",
+    "delayed_nesterov_auto",
     "delayed_nesterov_dylu",
     "demo",
     "diloco",
@@ -118,6 +121,7 @@ __all__ = [
     "shuffle_once",
     "shuffle_once_sgd",
     "shuffled",
+    "shuffled_auto",
     "ssp",
     "streaming_diloco",
     "tamuna",

@@ -14,7 +14,8 @@ starts a job that was queued on a busy worker. We reproduce neither. Which of th
 shuffle-once variants the paper runs asynchronously is UNVERIFIED against its full text.
 """
 
-from offbeat.algorithms.server.contract import ALGORITHMS
+from offbeat.algorithms.server.arithmetic import divide
+from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
 from offbeat.algorithms.server.method import (
     Finisher,
     GradientMethod,
@@ -23,6 +24,7 @@ from offbeat.algorithms.server.method import (
     Schedule,
     StepSize,
     Uniform,
+    set_compressor,
 )
 from offbeat.core.registry import Positive, PositiveInt
 
@@ -35,11 +37,12 @@ __all__ = [
     "shuffle_once",
     "shuffle_once_sgd",
     "shuffled",
+    "shuffled_auto",
 ]
 
 
 @ALGORITHMS.register("pure")
-def pure(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
+def pure(*, lr: Positive = 0.1, wait: PositiveInt = 1, compressor: str | None = None) -> Method:
     """Pure asynchronous SGD: the worker that finishes gets the next job (AsGrad, k_{t+1} = i_t).
 
     Fast workers contribute more, so it minimises sum_i p_i f_i with p_i proportional to speed.
@@ -47,31 +50,59 @@ def pure(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
     Args:
         lr: Learning rate.
         wait: Number of results to collect before assigning new jobs. With n, this is minibatch SGD.
+        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
     """
-    return GradientMethod(Schedule(Finisher(), wait), [StepSize(lr)])
+    return set_compressor(GradientMethod(Schedule(Finisher(), wait), [StepSize(lr)]), compressor)
 
 
 @ALGORITHMS.register("random")
-def random(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
+def random(*, lr: Positive = 0.1, wait: PositiveInt = 1, compressor: str | None = None) -> Method:
     """Random asynchronous SGD: the next job goes to a uniformly random worker (AsGrad).
 
     Args:
         lr: Learning rate.
         wait: Number of results to collect before assigning new jobs. Their workers are drawn
             with replacement (UNVERIFIED against the paper).
+        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
     """
-    return GradientMethod(Schedule(Uniform(), wait), [StepSize(lr)])
+    return set_compressor(GradientMethod(Schedule(Uniform(), wait), [StepSize(lr)]), compressor)
 
 
 @ALGORITHMS.register("shuffled")
-def shuffled(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
+def shuffled(*, lr: Positive = 0.1, wait: PositiveInt = 1, compressor: str | None = None) -> Method:
     """Shuffled asynchronous SGD: jobs follow a permutation redrawn every n assignments (AsGrad).
 
     Args:
         lr: Learning rate.
         wait: Number of results to collect before assigning new jobs.
+        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
     """
-    return GradientMethod(Schedule(Permuted(), wait), [StepSize(lr)])
+    return set_compressor(GradientMethod(Schedule(Permuted(), wait), [StepSize(lr)]), compressor)
+
+
+class AutoShuffled(GradientMethod):
+    """Steps on each of n gradients, where DistributedDataParallel steps on their mean."""
+
+    def arrive(self, server: Server, update: Update) -> None:
+        g = update.payload
+        if not getattr(server, "has_optimizer", False):  # else the run divides that one's rate
+            g = divide(g, server.n)
+        self._step(server, update, g, self.rules)
+        self.schedule.arrived(server, update)
+
+
+@ALGORITHMS.register("shuffled-auto")
+def shuffled_auto(*, lr: Positive = 0.1, compressor: str | None = None) -> Method:
+    """``shuffled`` with settings that follow from the optimiser and n workers. Keep those of DDP.
+
+    The optimiser steps with 1 / n of its rate, and without momentum, for which the delays stand
+    in. SGD with a momentum of b gets 1 / (1 - b^2) times that rate.
+
+    Args:
+        lr: Learning rate of the mean of n gradients, in a run without an optimiser.
+        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
+    """
+    return set_compressor(AutoShuffled(Schedule(Permuted()), [StepSize(lr)]), compressor)
 
 
 @ALGORITHMS.register("shuffle-once")

@@ -43,6 +43,7 @@ from offbeat.algorithms.server.method import (
     Rule,
     StalenessWeight,
     StepSize,
+    set_compressor,
 )
 from offbeat.algorithms.server.outer import (
     Adam,
@@ -533,6 +534,7 @@ def delayed_nesterov(
     momentum: Fraction = 0.9,
     buffer: PositiveInt | None = None,
     c: NonNegative = 0.0,
+    compressor: str | None = None,
     **options: Unpack[WindowOptions],
 ) -> Method:
     """Asynchronous local SGD that applies Nesterov momentum once every ``buffer`` updates.
@@ -542,9 +544,11 @@ def delayed_nesterov(
         momentum: Outer Nesterov momentum.
         buffer: Number of updates N between momentum steps. None uses the number of workers.
         c: Share of the momentum that is applied at every update, at most 1 / N.
+        compressor: Compresses the updates with error feedback, as "int8" and "int4" do.
     """
     plan = windows(**options)
-    return of_local_steps(Delayed(plan, DelayedNesterov(momentum, buffer, c), lr))
+    method = Delayed(plan, DelayedNesterov(momentum, buffer, c), lr)
+    return of_local_steps(set_compressor(method, compressor))
 
 
 @ALGORITHMS.register("dylu")
@@ -555,6 +559,7 @@ def delayed_nesterov_dylu(
     grace_s: Grace | None = None,
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
+    compressor: str | None = None,
 ) -> Method:
     """Delayed Nesterov with dynamic local updates: ``delayed-nesterov(dylu=true)``.
 
@@ -567,9 +572,11 @@ def delayed_nesterov_dylu(
             slowest worker's step time.
         seconds: Known seconds per local step of each worker. None estimates them.
         sample_shards: Draw each job's data shard instead of using the worker's own.
+        compressor: Compresses the updates with error feedback, as "int8" and "int4" do.
     """
     plan = windows(grace_s, dylu=True, seconds=seconds, sample_shards=sample_shards)
-    return of_local_steps(Delayed(plan, DelayedNesterov(momentum, None), lr))
+    method = Delayed(plan, DelayedNesterov(momentum, None), lr)
+    return of_local_steps(set_compressor(method, compressor))
 
 
 def make_look_ahead(

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import completed
+from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.server.arithmetic import divide
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
 from offbeat.core.deprecation import old_names
@@ -224,6 +225,9 @@ class Method(Algorithm):
         rules: Applied in order to each update. The final output is subtracted from the model.
     """
 
+    update_compressor: str | None = None
+    """The spec string of a compressor with which the workers send, with error feedback."""
+
     def __init__(self, schedule: Plan, rules: Sequence[Rule]) -> None:
         self.schedule = completed(schedule, Plan)  # type: ignore[type-abstract]
         self.rules = list(rules)
@@ -283,6 +287,14 @@ class GradientMethod(Method):
             else:
                 g = transformed
         server.apply(g, float(lr_factor))
+
+
+def set_compressor(method: Method, compressor: str | None) -> Method:
+    """Give ``method`` an ``update_compressor``, if there is one, and return it."""
+    if compressor is not None:  # else its checkpoints have no such attribute
+        made(compressor)  # which raises if it is unknown
+        method.update_compressor = compressor
+    return method
 
 
 def has_plain_schedule(method: Any) -> TypeGuard[Method]:

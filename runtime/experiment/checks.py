@@ -23,8 +23,8 @@ from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.settings import BOUNDS, EARLY_STOPPING
 from offbeat.runtime.experiment.training import (
     can_divide_steps,
-    has_shuffled_data,
     is_gradient_or_clip,
+    keeps_whole_batches,
 )
 from offbeat.topologies import Topology
 from offbeat.topologies.all_reduce import AllReduceSchedule
@@ -610,9 +610,9 @@ def find_division_errors(experiment: ExperimentFields, count: int) -> Messages:
     """Yield an error if a step cannot be divided into ``count`` micro-batches per worker."""
     if not can_divide_steps(experiment.algorithm) or experiment.asynchronous:
         yield (
-            "balance: micro-batches divides the step of allreduce, async-allreduce or synchronous "
-            f"gossip, and {get_method_name(experiment.algorithm)} has none. Use one of those, or "
-            '"batch".'
+            "balance: micro-batches divides the step of allreduce, async-allreduce, AsGrad or "
+            f"synchronous gossip, and {get_method_name(experiment.algorithm)} has none. Use one of "
+            'those, or "batch".'
         )
     if not is_gradient_or_clip(experiment.given_work):
         yield (
@@ -625,7 +625,8 @@ def find_division_errors(experiment: ExperimentFields, count: int) -> Messages:
             'real processes, pass it to offbeat.DistributedOptimizer, or use balance="batch".'
         )
     batch = experiment.resizable_batch
-    if not has_shuffled_data(experiment.task) and (batch % count or batch < MIN_SAMPLES * count):
+    is_whole = keeps_whole_batches(experiment.task, experiment.algorithm)
+    if not is_whole and (batch % count or batch < MIN_SAMPLES * count):
         yield (
             f"balance: a batch of {batch} samples cannot be split into {count} equal micro-batches "
             f'of at least {MIN_SAMPLES}. Change the batch, or set "micro-batches(count=...)".'

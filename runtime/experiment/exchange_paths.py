@@ -154,6 +154,8 @@ def charge_path(
         compressor = method.compressor
     elif name in costs.methods:  # a server is calibrated on the very engine that will run it
         return fleet
+    elif spec := getattr(method, "update_compressor", None):
+        compressor = COMPRESSORS.parse(spec)
     compressor = compressor or COMPRESSORS.parse("identity")
     is_compressed = not is_identity(compressor)
     path = PATHS[_name_path(method, deployment.is_launched)][is_compressed]

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -38,6 +38,7 @@ from offbeat.workers.fleet.balance import Balance
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import Execution, count_cores
+from offbeat.workers.work.compressed import Compressed, compressed
 from offbeat.workers.work.configured import (
     WorkSettings,
     configure_work,
@@ -46,7 +47,7 @@ from offbeat.workers.work.configured import (
     make_mean_optimizer,
     select_gradient_work,
 )
-from offbeat.workers.work.contract import as_work, gradient
+from offbeat.workers.work.contract import Work, as_work, gradient
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
@@ -123,6 +124,7 @@ class Experiment(ExperimentFields):
             default = "local" if isinstance(self.algorithm, Gossip) else "average"
             self._set("buffers", getattr(self.task, "buffers", None) or default)
         self._configure_work()
+        self._fit_outer_momentum()
         self._recompute_divided_statistics()
         checks.raise_first(checks.find_local_epoch_errors(self))
         if self.scheduler is not None and self.scheduler.open_ended:
@@ -272,8 +274,8 @@ class Experiment(ExperimentFields):
         )
         use = training.find_optimizer_use(self.algorithm)
         if self.optimizer is not None and use in training.STEPPED_BY_METHOD:
-            has_momentum = not momentum.replaces_momentum(self.algorithm)
-            optimizer = make_mean_optimizer(self.work, self.task, applied, use, has_momentum)
+            changes = momentum.find_step_changes(self.algorithm, self.fleet.workers)
+            optimizer = make_mean_optimizer(self.work, self.task, applied, use, changes is None)
             self._set("mean_optimizer", optimizer)
             if self.has_gradient_rounds and self.real:
                 optimizer.step_beside_jobs()
@@ -282,18 +284,46 @@ class Experiment(ExperimentFields):
                 self.notes.extend(
                     momentum.fit_momentum(self.algorithm, template, self.fleet.workers)
                 )
-                optimizer.steps.set_rate_factor(momentum.find_rate_factor(self.algorithm))
-            given = select_gradient_work(self.work, use)
+            if changes is not None:
+                optimizer.steps.set_step_changes(changes)
+            given = self._add_compressor(select_gradient_work(self.work, use))
             work: Any = configure_work(given, self.task, of_gradients)
         elif self.mean_clip is not None:
             work = configure_work(gradient(), self.task, of_gradients)
         else:
             self._note_scaled_clip()
-            work = configure_work(self.work, self.task, applied)
+            work = configure_work(self._add_compressor(self.work), self.task, applied)
         if work is not self.work:
             work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
             self._set("work", work)
         checks.raise_first(checks.find_deadline_errors(self))
+
+    def _add_compressor(self, work: Work) -> Work:
+        """Return ``work`` with the compressor that is an option of the method, if it has one."""
+        if (compressor := getattr(self.algorithm, "update_compressor", None)) is None:
+            return work
+        if self.own_loops or isinstance(work, Compressed):
+            raise ConfigError(
+                "compressor: the work compresses already, or is a loop of offbeat.join. Leave the "
+                "method's compressor out."
+            )
+        return compressed(compressor, work, feedback="ef14", seed=self.seed)
+
+    def _fit_outer_momentum(self) -> None:
+        if not momentum.derives_outer_momentum(self.algorithm):
+            return
+        method = deepcopy(self.algorithm)  # another run may have the same object
+        rule: Any = innermost(self.work)
+        inner = (
+            rule.build_optimizer()
+            if hasattr(rule, "build_optimizer")
+            else getattr(rule, "inner", None)
+        )
+        kind = "the optimiser" if inner is None else type(inner).__name__
+        self.notes.append(
+            momentum.fit_outer_momentum(method, kind, self.fleet.workers, self.work.steps)
+        )
+        self._set("algorithm", method)
 
     def table(self) -> dict[str, Any]:
         """Return the settings as a TOML table; objects built in Python appear by class name."""

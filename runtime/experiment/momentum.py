@@ -10,10 +10,17 @@ from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import DiscardStale
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.training import find_optimizer_use
-from offbeat.workers.work.optimizers.momentum import divides_by_magnitude, find_momentum
+from offbeat.workers.work.optimizers.momentum import (
+    StepChanges,
+    divides_by_magnitude,
+    find_momentum,
+    find_stale_factor,
+)
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
+
+    from offbeat.algorithms.server.nesterov_auto import AutoDelayed
 
 DEFAULT_LAM = 0.1
 MAX_EXCESS = 0.45  # of a momentum over the suitable one, without a warning
@@ -31,6 +38,28 @@ def find_rate_factor(method: Algorithm | Gossip) -> float:
     if replaces_momentum(method) and method._keeps_step_length:
         return math.sqrt(method.lam / (2 - method.lam))
     return 1.0
+
+
+def find_step_changes(method: Algorithm | Gossip, workers: int) -> StepChanges | None:
+    """Return how the method changes the optimiser's steps; None if those keep their momentum."""
+    if get_method_name(method) == "shuffled-auto" and workers > 1:
+        return StepChanges(parts=workers)
+    return StepChanges(find_rate_factor(method)) if replaces_momentum(method) else None
+
+
+def derives_outer_momentum(method: Algorithm | Gossip) -> TypeGuard["AutoDelayed"]:
+    """Return whether the method needs ``fit_outer_momentum``."""
+    return get_method_name(method) == "delayed-nesterov-auto"
+
+
+def fit_outer_momentum(method: "AutoDelayed", optimizer: str, workers: int, steps: int) -> str:
+    """Set it in place for an ``optimizer`` of that class, and return a note on all settings."""
+    assert method.spec is not None
+    momentum = method.fit_momentum(workers, is_sgd=optimizer == "SGD")
+    return (
+        f"{method.spec.name}: up to {steps} local steps of {optimizer} at its own rate, DyLU, and "
+        f"outer lr={method.spec.options['lr']:g} and momentum={momentum:g} for {workers} workers."
+    )
 
 
 def suggest_momentum(concurrency: int) -> float:
@@ -58,6 +87,8 @@ def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: in
         return _move_momentum(method, optimizer)
     if find_optimizer_use(method) != "server":
         return []
+    if find_step_changes(method, workers):
+        return [_describe_divided_step(method, optimizer, workers)]
     concurrency = _count_concurrent_jobs(method, workers)
     momentum = find_momentum(optimizer)
     suitable = suggest_momentum(concurrency)
@@ -65,10 +96,26 @@ def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: in
         return []
     betas = optimizer.param_groups[0].get("betas")
     option = f"betas=[{suitable}, {float(betas[1]):g}]" if betas else f"momentum={suitable}"
+    is_shuffled = get_method_name(method) == "shuffled"
+    advice = ' "shuffled-auto" adapts the momentum and the rate.' if is_shuffled else ""
     return [
         f"optimizer: the delays of {concurrency} workers already act as momentum, so a momentum of "
-        f"{momentum:g} on top usually trains worse. Try {option}."
+        f"{momentum:g} on top usually trains worse. Try {option}.{advice}"
     ]
+
+
+def _describe_divided_step(method: Algorithm | Gossip, optimizer: "Optimizer", workers: int) -> str:
+    name, kind, groups = get_method_name(method), type(optimizer).__name__, optimizer.param_groups
+    has_rate = all(group.get("lr") is not None for group in groups)
+    if "train_mode" in groups[0] or find_momentum(optimizer) >= 1 or not has_rate:
+        raise ConfigError(
+            f"optimizer: {name} turns the momentum off and divides the learning rate, which this "
+            f'{kind} does not allow. Use another optimiser, or "shuffled" with your own settings.'
+        )
+    return (
+        f"{name}: {kind} steps on each of the {workers} workers' gradients, with "
+        f"{find_stale_factor(optimizer, groups[0], workers):.3g} times its rate and no momentum."
+    )
 
 
 def _move_momentum(method: Tracking, optimizer: "Optimizer") -> list[str]:

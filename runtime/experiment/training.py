@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 Rule = TypeVar("Rule", Stop, Evaluate)
 STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
+# The server methods that DistributedOptimizer runs:
+ASGRAD_METHODS = ("shuffled-auto", "shuffled", "pure", "random")
+NESTEROV_METHODS = ("delayed-nesterov-auto", "delayed-nesterov", "dylu")
 
 
 def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
@@ -106,10 +109,15 @@ def has_shuffled_data(task: Task) -> bool:
     return spec is None or bool(spec.options.get("partition", "iid") == "iid")
 
 
+def keeps_whole_batches(task: Task, method: Algorithm | Gossip) -> bool:
+    """Return whether dividing a step by speed changes only who computes a sample of its mean."""
+    return isinstance(method, Gossip) and has_shuffled_data(task)
+
+
 def can_divide_steps(method: Algorithm | Gossip) -> bool:
-    """Return whether ``method`` takes balance="micro-batches": its nodes step together."""
+    """Return whether ``method`` takes balance="micro-batches": its nodes keep one pace."""
     if not (isinstance(method, Gossip) and method.synchronous):
-        return False
+        return get_method_name(method) in ASGRAD_METHODS
     return bool(method.channels) or method.optimizer_use == "mean"
 
 

@@ -2,7 +2,8 @@
 
 With shuffled data, it does not matter who computes a micro-batch. So every node computes its usual
 batch, which gives the iterates of a run without the rule, and only the clock follows the division.
-A node with its own data computes its share of micro-batches, and keeps its full weight.
+A node with its own data computes its share of micro-batches, and keeps its full weight. So does
+every worker of AsGrad.
 """
 
 from bisect import bisect_right
@@ -14,7 +15,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.state import Stateful
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.training import has_shuffled_data
+from offbeat.runtime.experiment.training import keeps_whole_batches
 from offbeat.workers.fleet.balance import CHANGE_JOBS, Balance, BalancedClock, Balancer, BatchPlan
 from offbeat.workers.fleet.division import divide_step, find_step_s
 from offbeat.workers.fleet.speeds import Clock
@@ -43,7 +44,7 @@ class StepDivider(Stateful):
         n = experiment.fleet.workers
         self._count = rules.micro_batches.count
         self._batch = experiment.resizable_batch
-        self._is_shuffled = has_shuffled_data(experiment.task)
+        self._is_shuffled = keeps_whole_batches(experiment.task, experiment.algorithm)
         self.speeds = Balancer(Balance(None, None), n, 1, change_jobs=CHANGE_JOBS)
         self.clock = BalancedClock(clock, n, self._count, experiment.fleet.fixed_cost or 0.0)
         self.record: Callable[[Mapping[str, object]], None] = lambda event: None

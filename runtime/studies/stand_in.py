@@ -82,10 +82,15 @@ def build_stand_in(
         task = f"quadratic({size}, spread=0)"  # it starts at its optimum, and cannot diverge
         work = f"local-steps(steps={steps})" if steps > 1 or method.compatible_work else "gradient"
     else:
+        if own := getattr(method, "update_compressor", None):  # the work stands in for it
+            compressor, algorithm = own, method.spec.table()
+            del algorithm["compressor"]
         scale = 4 * parameters / 8 / size  # the stand-in has float64
         nbytes = estimate_message_bytes(compressor, parameters) / scale
         task = f"quadratic({size})"
         work = f"costless({nbytes!r}, steps={steps}, value=1e-15)"
+        if "micro-batches" in settings.get("balance", "") and compressor == "identity":
+            task, work = f"quadratic({size}, spread=0)", "gradient"  # only that can be divided
     changes = {"task": task, "work": work, "fleet": _scale_bandwidths(fleet_table(fleet), scale)}
     table = fit_settings(settings | changes, algorithm).table
     if "work" not in table:

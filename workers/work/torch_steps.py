@@ -38,7 +38,7 @@ from offbeat.workers.tasks.torch.samples import drawn, generators
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
-from offbeat.workers.work.optimizers.momentum import without_momentum
+from offbeat.workers.work.optimizers.momentum import StepChanges, without_momentum
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.optimizers.torch_state import SharedOptimizer, StateLayout
 from offbeat.workers.work.steps import LocalSteps
@@ -84,7 +84,7 @@ class TorchSteps(LocalSteps):
         epoch_steps: float | None = None,
     ) -> None:
         self._has_momentum = has_momentum
-        self._rate_factor = 1.0
+        self._changes = StepChanges()
         unwrapped: Any = task.task if isinstance(task, Guarded) else task
         self._factory = optimizer
         self._model = (
@@ -290,9 +290,9 @@ class TorchSteps(LocalSteps):
             return False
         return self._is_elementwise or stored.data_ptr() % ALIGNMENT == 0
 
-    def set_rate_factor(self, factor: float) -> None:
-        """Set that of ``without_momentum``, for an optimiser whose momentum is off."""
-        self._rate_factor = factor
+    def set_step_changes(self, changes: StepChanges) -> None:
+        """Set those of ``without_momentum``, for an optimiser whose momentum is off."""
+        self._changes = changes
 
     def _step_optimizer(self, optimizer: Optimizer, closure: Callable[[], Tensor]) -> Tensor:
         """Take one step, and return the loss before it."""
@@ -302,9 +302,7 @@ class TorchSteps(LocalSteps):
         else:
             loss = closure()
             with (
-                nullcontext()
-                if self._has_momentum
-                else without_momentum(optimizer, self._rate_factor)
+                nullcontext() if self._has_momentum else without_momentum(optimizer, *self._changes)
             ):
                 optimizer.step()
         return loss

@@ -2,12 +2,19 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 __all__: list[str] = []
+
+
+class StepChanges(NamedTuple):
+    """The last arguments of ``without_momentum``."""
+
+    rate_factor: float = 1.0
+    parts: int = 1
 
 
 def _read_momentum(options: Mapping[str, Any]) -> float:
@@ -46,11 +53,24 @@ def divides_by_magnitude(group: Mapping[str, Any]) -> bool:
     return "eps" in group and "ns_steps" not in group
 
 
+def find_stale_factor(optimizer: "Optimizer", group: Mapping[str, Any], parts: int) -> float:
+    """Return the factor of a group's rate if its step becomes so many ``parts`` without momentum.
+
+    SGD's momentum b lengthens its steps by 1 / (1 - b). With stale gradients about half of that
+    trains best, so it gets 1 / (1 - b^2).
+    """
+    summed = _list_changes(optimizer, {**group, "lr": 1.0}).get("lr")
+    return (1.0 if summed is None else summed / (1 + _read_momentum(group))) / parts
+
+
 @contextmanager
-def without_momentum(optimizer: "Optimizer", rate_factor: float = 1.0) -> Iterator[None]:
+def without_momentum(
+    optimizer: "Optimizer", rate_factor: float = 1.0, parts: int = 1
+) -> Iterator[None]:
     """Within the block, the optimiser takes its gradients to be moving averages already.
 
     ``rate_factor`` shortens the steps of a group that ``divides_by_magnitude``, but not its decay.
+    With several ``parts``, so many steps on stale gradients take the place of one.
     """
     has_decoupled_decay = any(name in type(optimizer).__name__ for name in ("AdamW", "Adafactor"))
     originals = []
@@ -61,6 +81,8 @@ def without_momentum(optimizer: "Optimizer", rate_factor: float = 1.0) -> Iterat
             is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)
             if is_decoupled and group.get("weight_decay"):
                 changes["weight_decay"] = group["weight_decay"] / rate_factor
+        if parts > 1 and group.get("lr") is not None:
+            changes["lr"] = find_stale_factor(optimizer, group, parts) * group["lr"]
         originals.append((group, {key: group[key] for key in changes}))
         group.update(changes)
     try:
