@@ -26,6 +26,7 @@ from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.place import find_place
 from offbeat.runtime.distributed.reporting.first_step import StepSize
+from offbeat.runtime.distributed.settings import DEFAULT_LOCAL_STEPS
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import find_optimizer_use
 
@@ -81,7 +82,7 @@ class DistributedTrainer(Trainer):
         *arguments: Any,
         algorithm: Gossip | str | Mapping[str, Any],
         topology: TopologyLike | str | Mapping[str, Any] | None = None,
-        local_steps: int = 1,
+        local_steps: int = DEFAULT_LOCAL_STEPS,
         lock_step: bool = False,
         offload: bool | None = None,
         fragments: int = 1,

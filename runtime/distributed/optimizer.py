@@ -22,7 +22,11 @@ from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.loop.schedule import Schedule, Scheduler
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.reporting.records import RunStats
-from offbeat.runtime.distributed.settings import Options, check_optimized_parameters
+from offbeat.runtime.distributed.settings import (
+    DEFAULT_LOCAL_STEPS,
+    Options,
+    check_optimized_parameters,
+)
 from offbeat.runtime.distributed.stages import open_replica
 from offbeat.runtime.distributed.state import state_dicts
 from offbeat.runtime.distributed.steppers.base import Closure
@@ -55,7 +59,7 @@ def _convert_to_count(setting: str, value: SupportsIndex) -> int:
 
 
 class DistributedOptimizer(Optimizer):
-    """Trains one model per rank by gossip or all-reduce, in place of DistributedDataParallel.
+    """Trains one model per rank, in place of DistributedDataParallel.
 
         optimizer = offbeat.DistributedOptimizer(model, optimizer, "dsgd", topology="ring")
 
@@ -67,6 +71,7 @@ class DistributedOptimizer(Optimizer):
     With "allreduce", gradients are averaged during the backward pass, exactly as with
     DistributedDataParallel. With other methods they stay local, and ``step`` communicates. With
     "async-allreduce" it applies every mean gradient that has arrived: on a slow rank, several.
+    With AsGrad and delayed Nesterov, every rank holds the server's state, so none is special.
 
     A new wrapper takes the model over from earlier ones, starting from the ranks' mean. Wrap each
     of a model's optimisers with the same settings, and they share their communication.
@@ -76,21 +81,25 @@ class DistributedOptimizer(Optimizer):
             subgroup, the ranks of that subgroup are one node.
         optimizer: Takes the local steps; with "motef", on the tracked gradient and without its own
             momentum. None leaves the step to the method.
-        algorithm: "async-allreduce", "async-diloco", or a synchronous gossip or all-reduce method,
-            as a spec string or a ``Gossip``.
+        algorithm: AsGrad ("shuffled-auto", "shuffled", "pure", "random"), delayed Nesterov
+            ("delayed-nesterov-auto", "delayed-nesterov", "dylu"), "async-allreduce",
+            "async-diloco", or a synchronous gossip or all-reduce method such as "motef-auto". It is
+            a spec string or a ``Gossip``.
         topology: The graph, in any form that ``offbeat.run`` takes. Methods that only all-reduce
             need none.
-        local_steps: The number of steps between two rounds of communication; with "async-diloco",
-            those of the fastest rank.
+        local_steps: The number of steps between two rounds of communication; with "async-diloco"
+            and DyLU, those of the fastest rank. "delayed-nesterov-auto" takes 8 unless it is given.
         group: The ranks that gossip with each other; by default all.
         seed: The seed of random graphs and compressors, the same on all ranks.
         offload: Whether a DiLoCo keeps its state and messages in host memory, sends them by
             gloo, and takes its outer step on the CPU. By default it does if it uses gloo anyway, as
-            "async-diloco" does. With True, "async-allreduce" holds its gradients on the host.
+            "async-diloco" does. With True, "async-allreduce" and AsGrad hold their gradients and
+            their copies of the model on the host.
         fragments: A DiLoCo exchanges the model in so many parts, in turn: one in every
             ``local_steps / fragments`` steps. That divides its messages and their buffers.
         balance: With "micro-batches", ``batches`` divides the accumulated batches of each step
-            among the ranks by their speeds. It is for "allreduce", "async-allreduce" and gossip.
+            among the ranks by their speeds. It is for "allreduce", "async-allreduce", AsGrad and
+            gossip. With DyLU, slow ranks take fewer local steps instead.
 
     Raises:
         ConfigError: On all ranks, if an argument is invalid on one or differs between them.
@@ -111,7 +120,7 @@ class DistributedOptimizer(Optimizer):
         algorithm: Gossip | str | Mapping[str, Any],
         topology: TopologyLike | str | Mapping[str, Any] | None = None,
         *,
-        local_steps: int = 1,
+        local_steps: int = DEFAULT_LOCAL_STEPS,
         group: dist.ProcessGroup | None = None,
         seed: int = 0,
         offload: bool | None = None,

@@ -216,7 +216,7 @@ class Replica:
 
     def _may_models_differ(self) -> bool:
         """Return whether they need averaging, which would round equal ones. All must call it."""
-        if not self.setup.has_late_gradients:
+        if not self.setup.has_late_gradients and self.setup.server_method is None:
             return not self.setup.holds_one_model
         own = compute_checksums(list(map(get_local, self.parameters.parameters())))
         return any(theirs != own for theirs in self.connection.ranks.gather(own))

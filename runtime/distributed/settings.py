@@ -12,6 +12,8 @@ from torch.optim import LBFGS, SGD, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
+from offbeat.algorithms.server import nesterov_auto
+from offbeat.algorithms.server.method import Method
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
 from offbeat.core.state import hash_state, is_offbeat_class
@@ -19,10 +21,17 @@ from offbeat.runtime.distributed.comm.ranks import find_island
 from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import divide_model
 from offbeat.runtime.distributed.model.parameters import LoopModel, LoopParameters
+from offbeat.runtime.distributed.server_settings import fit_server_method, has_dylu, make_carrier
 from offbeat.runtime.experiment import checks
 from offbeat.runtime.experiment.components import complete_topology, make_part
-from offbeat.runtime.experiment.momentum import fit_momentum, replaces_momentum
+from offbeat.runtime.experiment.momentum import (
+    derives_outer_momentum,
+    fit_momentum,
+    replaces_momentum,
+)
 from offbeat.runtime.experiment.training import (
+    ASGRAD_METHODS,
+    NESTEROV_METHODS,
     STEPPED_BY_METHOD,
     adapt_to_optimizer,
     count_warmup_rounds,
@@ -40,6 +49,13 @@ from offbeat.topologies.convert import TopologyLike, as_topology
 log = logging.getLogger("offbeat")
 
 COMPARED_ROUNDS = 16  # of a graph that changes
+
+
+class _Default(int):
+    """The value of an argument that the script has not passed."""
+
+
+DEFAULT_LOCAL_STEPS: int = _Default(1)
 
 
 class Options(NamedTuple):
@@ -64,6 +80,7 @@ class Setup(NamedTuple):
         is_balanced: Whether a step's micro-batches are divided among the ranks by their speeds.
         is_adaptive: Whether an optimiser may give small gradients steps as large as the others'.
         offloads_gradients: Whether "async-allreduce" moves each gradient to the host at once.
+        server_method: AsGrad or delayed Nesterov. ``method`` is then that of ``make_carrier``.
     """
 
     parameters: LoopParameters
@@ -73,6 +90,7 @@ class Setup(NamedTuple):
     is_balanced: bool = False
     is_adaptive: bool = False
     offloads_gradients: bool = False
+    server_method: Method | None = None
 
     @property
     def method(self) -> Gossip:
@@ -82,7 +100,17 @@ class Setup(NamedTuple):
     @property
     def name(self) -> str:
         """That of the method, without its options."""
-        return get_method_name(self.method)
+        return get_method_name(self.server_method or self.method)
+
+    @property
+    def has_job_queues(self) -> bool:
+        """Whether the method is of AsGrad, whose ranks may have several jobs or none."""
+        return self.server_method is not None and self.has_late_gradients
+
+    @property
+    def shuffles_jobs(self) -> bool:
+        """Whether it gives slow ranks as many jobs as fast ones."""
+        return self.has_job_queues and self.name != "pure"
 
     @property
     def seed(self) -> int:
@@ -119,7 +147,7 @@ class Setup(NamedTuple):
 
     @property
     def has_late_gradients(self) -> bool:
-        """Whether the method is "async-allreduce"."""
+        """Whether the method is "async-allreduce", or of AsGrad."""
         return has_gradient_rounds(self.method)
 
     @property
@@ -192,15 +220,27 @@ def make_setup(
 
     The process group has so many ``nodes``. A graph spans the ``run_nodes``, if those differ.
     """
-    local_steps, seed = options.local_steps, options.seed
-    method, note = make_method(algorithm, optimizer, local_steps)
+    given, server_method = make_part(ALGORITHMS, algorithm), None
+    options = options._replace(local_steps=_choose_local_steps(given, options.local_steps))
+    local_steps, seed, name = options.local_steps, options.seed, get_method_name(given)
+    notes: list[str] = []
+    if name in (*ASGRAD_METHODS, *NESTEROV_METHODS) and isinstance(given, Method):
+        server_method, notes = fit_server_method(given, optimizer, local_steps, run_nodes or nodes)
+        given = make_carrier(server_method)
+        if topology is not None:
+            notes.append(f"{name} sends its updates to all ranks, so the topology has no effect.")
+            topology = None
+        if options.balance == "micro-batches" and has_dylu(server_method):
+            notes.append(f"balance: {name} gives slow ranks fewer local steps, with whole batches.")
+            options = options._replace(balance=None)
+    method, note = make_method(given, optimizer, local_steps)
     if method._family is None:
         nodes = run_nodes or nodes
     parameters = LoopParameters(model)
     if optimizer is not None:
         check_optimized_parameters(optimizer, parameters)
-        check_local_optimizer(optimizer, method, find_island(model))
-    notes = [note, *(() if optimizer is None else fit_momentum(method, optimizer, nodes))]
+        check_local_optimizer(optimizer, method, find_island(model), name)
+    notes += [note, *(() if optimizer is None else fit_momentum(method, optimizer, nodes))]
     graph, graph_notes = complete_topology(make_topology(topology, nodes, seed), method, nodes)
     network = make_network_settings(method, graph, LoopModel(parameters, nodes), options)
     Network(network)  # the method's own checks of the graph
@@ -208,6 +248,8 @@ def make_setup(
         for text in filter(None, [*notes, *graph_notes, *method.list_mode_warnings(False)]):
             log.warning("%s", text)
     settings = describe_settings(network, parameters, optimizer, local_steps)
+    if server_method is not None:
+        settings["algorithm"] = str(server_method.spec)
     setup = Setup(
         parameters,
         network,
@@ -215,12 +257,21 @@ def make_setup(
         is_balanced=options.balance is not None,
         offloads_gradients=bool(options.offload) and has_gradient_rounds(method),
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
+        server_method=server_method,
     )
     _check_outer_options(setup, options)
     _check_balance(setup, options.balance)
     if options.fragments > 1:  # else the settings are those of earlier releases' states
         settings["fragments"] = options.fragments
     return setup
+
+
+def _choose_local_steps(method: Method | Gossip, given: int) -> int:
+    if isinstance(given, _Default):
+        return nesterov_auto.LOCAL_STEPS if derives_outer_momentum(method) else int(given)
+    if type(given) is not int or given < 1:
+        raise ConfigError(f"local_steps must be a whole number of at least 1, not {given!r}.")
+    return given
 
 
 def _is_plain_sgd(optimizer: Optimizer, parameters: LoopParameters) -> bool:
@@ -241,7 +292,7 @@ def _check_balance(setup: Setup, balance: object) -> None:
         raise ConfigError(
             f"balance: {setup.settings['algorithm']} does not average the ranks' gradients, so it "
             'has no step to divide among them. Leave balance out, or use "allreduce", '
-            '"async-allreduce" or a gossip method.'
+            '"async-allreduce", "shuffled-auto", "delayed-nesterov-auto" or a gossip method.'
         )
 
 
@@ -255,9 +306,12 @@ def _check_outer_options(setup: Setup, options: Options) -> None:
     if (offloads_state or fragments > 1) and not setup.has_outer_step:
         option = "offload" if offloads_state else "fragments"
         raise ConfigError(
-            f"{option}: {get_method_name(setup.method)} has no outer optimiser to "
-            f'which it could apply. Leave it out, or use "async-diloco" or '
-            '"diloco(allreduce=ring)".'
+            f"{option}: {setup.name} has no outer optimiser to which it could apply. Leave it out, "
+            'or use "async-diloco".'
+        )
+    if fragments > 1 and setup.server_method is not None:
+        raise ConfigError(
+            f'fragments: {setup.name} sends whole updates. Leave it out, or use "async-diloco".'
         )
     if options.local_steps % fragments:
         raise ConfigError(
@@ -282,11 +336,12 @@ def place_rounds(setup: Setup, offload: bool | None, uses_gloo: bool, has_group:
     """
     parameters = setup.parameters
     has_thread = setup.has_late_gradients or (setup.has_delay and (uses_gloo or not has_group))
+    has_thread |= setup.server_method is not None
     if setup.has_outer_step and parameters.device.type != "cpu":
         if has_thread and offload is False:
             raise ConfigError(
-                "offload: async-diloco takes its outer steps on the host, where a thread can take "
-                "them for a busy rank. Leave offload out, or pass an NCCL group as group."
+                f"offload: {setup.name} takes its outer steps on the host, where its thread has "
+                "the updates. Leave offload out."
             )
         parameters.is_offloaded = has_thread or uses_gloo if offload is None else offload
     needs_gloo = parameters.is_offloaded and not uses_gloo
@@ -294,24 +349,21 @@ def place_rounds(setup: Setup, offload: bool | None, uses_gloo: bool, has_group:
 
 
 def make_method(
-    algorithm: Gossip | str | Mapping[str, object], optimizer: Optimizer | None, local_steps: int
+    method: Gossip | Method, optimizer: Optimizer | None, local_steps: int
 ) -> tuple[Gossip, str]:
     """Return the method as it runs with ``optimizer``, and a note if an option is ignored.
 
     Raises:
         ConfigError: It is no synchronous gossip method, or does not fit the other arguments.
     """
-    method = make_part(ALGORITHMS, algorithm)
     name = get_method_name(method)
     if not isinstance(method, Gossip) or not method.synchronous:
         kind = "is asynchronous" if isinstance(method, Gossip) else "needs a parameter server"
         raise ConfigError(
-            f"algorithm: {name} {kind}, and DistributedOptimizer runs synchronous gossip and "
-            "all-reduce. Use offbeat.join for it, or a method such as async-allreduce, "
-            "async-diloco or motef-auto."
+            f"algorithm: {name} {kind}, and DistributedOptimizer runs only AsGrad, delayed "
+            'Nesterov, all-reduce and synchronous gossip. Use a method such as "shuffled-auto", '
+            '"delayed-nesterov-auto", "motef-auto" or "async-allreduce".'
         )
-    if type(local_steps) is not int or local_steps < 1:
-        raise ConfigError(f"local_steps must be a whole number of at least 1, not {local_steps!r}.")
     if method.compatible_work and "local-steps" not in method.compatible_work:
         raise ConfigError(
             f"algorithm: {name} needs {' or '.join(method.compatible_work)} instead of the "
@@ -320,7 +372,7 @@ def make_method(
     if has_gradient_rounds(method) and (optimizer is None or isinstance(optimizer, LBFGS)):
         raise ConfigError(
             f"optimizer: {name} needs a torch optimiser that steps on one gradient, such as AdamW. "
-            'Pass one, or use "allreduce".'
+            "Pass one."
         )
     if optimizer is None:
         if local_steps > 1 or method.compatible_work:
@@ -341,7 +393,7 @@ def make_method(
     if use == "mean" and local_steps > 1:
         raise ConfigError(
             f"local_steps: {name} averages every gradient. Leave local_steps out, or use "
-            '"local-sgd(allreduce=ring)".'
+            '"async-diloco".'
         )
     if use == "tracked" and local_steps > 1:
         raise ConfigError(
@@ -355,7 +407,9 @@ def make_method(
     return adapt_to_optimizer(method)
 
 
-def check_local_optimizer(optimizer: Optimizer, method: Gossip, island: list[int]) -> None:
+def check_local_optimizer(
+    optimizer: Optimizer, method: Gossip, island: list[int], method_name: str
+) -> None:
     """Raise ConfigError if ``optimizer`` communicates between the nodes itself."""
     classes = {cls.__name__ for cls in type(optimizer).__mro__}
     name = type(optimizer).__name__
@@ -369,7 +423,7 @@ def check_local_optimizer(optimizer: Optimizer, method: Gossip, island: list[int
     if not steps_together and not ranks.issubset(island):
         raise ConfigError(
             f"optimizer: {name} communicates between the ranks {sorted(ranks)}, and needs the same "
-            f"gradient on all of them at once, which {get_method_name(method)} does not give. Pass "
+            f"gradient on all of them at once, which {method_name} does not give. Pass "
             'a plain optimiser, or use "allreduce".'
         )
 

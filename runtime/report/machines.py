@@ -81,6 +81,11 @@ def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
         machines["columns"].append(("share of batches %", 1))
         for row, one in zip(machines["rows"], by_name.values(), strict=True):
             row.append(round(100 * one.batches / batches, 1))
+    if updates := sum(one.updates for one in by_name.values()):
+        machines["columns"] += [("share of updates %", 1), ("mean staleness", 1)]
+        for row, one in zip(machines["rows"], by_name.values(), strict=True):
+            row.append(round(100 * one.updates / updates, 1))
+            row.append(round(one.staleness / max(one.updates, 1), 1))
     if any(one.times_s for one in by_name.values()):
         machines["columns"][3:4] = [(f"{activity} s", 1) for activity in ACTIVITIES]
         for row, one in zip(machines["rows"], by_name.values(), strict=True):

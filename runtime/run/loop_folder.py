@@ -16,6 +16,7 @@ MACHINES = "machines.json"
 EVENTS = "events.jsonl"
 TIMELINE = "timeline.jsonl"  # only of offbeat launch --fleet
 TRAINING = "training"
+COUNTERS = ("steps", "batches", "updates", "staleness")  # that a rank's status has too
 ROW_SPACING = 0.001  # between two rows of metrics, as a share of the run's time so far
 MAX_ROW_SPACING_S = 60.0
 # A recorded number with one of these names gets the prefix "recorded_".
@@ -34,6 +35,8 @@ class Machine(msgspec.Struct):
     seconds_waited: float = 0.0
     bytes: int = 0
     batches: int = 0  # that ``optimizer.batches`` has given it
+    updates: int = 0  # that a server method has applied
+    staleness: int = 0  # the sum over them
     reported: dict[str, float] = {}  # the counters of its current process
     times_s: dict[Activity, float] | msgspec.UnsetType = msgspec.UNSET  # the sums of its timeline
 

@@ -23,6 +23,7 @@ EPOCHS = 3
 ASYNC = "async-allreduce"
 DILOCO = {"algorithm": "async-diloco", "local_steps": 3}
 WARM = {"algorithm": "async-diloco(warmup_steps=4)", "local_steps": 3}
+NESTEROV = {"algorithm": "delayed-nesterov-auto", "local_steps": 3}
 BALANCE = {"balance": "micro-batches", "accumulate": 4}
 LOOP_CASES = {
     "allreduce": {"algorithm": "allreduce", "accumulate": 2},
@@ -36,6 +37,13 @@ LOOP_CASES = {
     "async-diloco, epoch": {**DILOCO, "uses_epoch": True},
     "async-diloco, warm-up": WARM,
     "async-diloco, fragments": {**DILOCO, "fragments": 3},
+    "shuffled": {"algorithm": "shuffled-auto", "has_norm": True},
+    "shuffled, balance": {"algorithm": "shuffled-auto(compressor=int4)", **BALANCE},
+    "pure, epoch": {"algorithm": "pure", "uses_epoch": True},
+    "random": {"algorithm": "random"},
+    "delayed-nesterov": {**NESTEROV, "has_norm": True},
+    "dylu, epoch": {"algorithm": "dylu(compressor=int4)", "local_steps": 3, "uses_epoch": True},
+    "stages of server methods": {**NESTEROV, "then": {"algorithm": "shuffled"}},
     "stages": {"algorithm": "allreduce", "has_norm": True, "then": DILOCO},
 }
 TRAINER_CASES = {
@@ -46,6 +54,8 @@ TRAINER_CASES = {
         "allreduce, balance": {"algorithm": "allreduce", **BALANCE},
         "async-allreduce": {"algorithm": ASYNC, "has_norm": True},
         "async-diloco": {**DILOCO, "has_norm": True},
+        "shuffled": {"algorithm": "shuffled-auto", "has_norm": True},
+        "delayed-nesterov": NESTEROV,
     }.items()
 }
 CASES = LOOP_CASES | TRAINER_CASES

@@ -176,6 +176,12 @@ class Gloo:
         }
         return sum(sent) / self._size if sent else None, deepcopy(notes), means, 0
 
+    def gather_messages(self, own, notes):
+        parts = self._rounds[next(self._numbers)]
+        parts[self._index] = own
+        self._simulation.wait_until(lambda: len(parts) == self._size)
+        return dict(parts)
+
     def copy_errors(self):
         return [{}]
 

@@ -51,6 +51,10 @@ class RankStatus(msgspec.Struct):
     # For each recorded name: the sum and count of the recent values, and of all.
     records: dict[str, tuple[float, int, float, int]] = {}
     batches: int = 0  # that the optimiser's loops have given it
+    # With a server method:
+    updates: int = 0  # of this rank that have been applied
+    staleness: int = 0  # the sum over them
+    lacks_job: bool = False  # whether it has been waiting for one inside its step of the run
 
 
 def _decode(value: bytes) -> RankStatus:

@@ -178,7 +178,16 @@ class BatchLoop:
         self._status.batches += len(batch)
         if not self._has_announced:
             self._step_size.batch_size = feed.batch_size
+            self._warn_of_shared_data(feed)
         return batch
+
+    def _warn_of_shared_data(self, feed: Feed) -> None:
+        if self._setup.shuffles_jobs and not isinstance(feed, LoaderFeed):
+            self._connection.warn_on_first_rank(
+                "%s gives all ranks equally many updates, which helps only if they have different "
+                'data. With a SharedBatchSampler they do not, and "async-allreduce" waits less.',
+                self._setup.name,
+            )
 
     def _fetch_group(self, feed: Feed, slots: Sequence[int]) -> list[Any]:
         feed.depth = len(slots)
@@ -325,7 +334,9 @@ class BatchLoop:
     def read_stats(self) -> RunStats:
         """Return what all ranks have published."""
         self.publish()
-        return summarize_statuses(self.team.read_statuses())
+        stats = summarize_statuses(self.team.read_statuses())
+        stats.arrivals = list(self._stepper.arrivals)
+        return stats
 
     def open_log(self, folder: Path | None, track: Sequence[str], metrics: str) -> None:
         """Have the first rank write the run's records. All ranks must call it."""

@@ -160,4 +160,5 @@ class Meetings:
 def _has_passed(status: RankStatus, call: Call) -> bool:
     """Return whether a rank that has not announced ``call`` is beyond its place in the script."""
     is_further = status.run_step > call.run_step or status.collectives > call.collectives
+    is_further |= status.lacks_job and status.run_step == call.run_step
     return is_further or status.has_ended or status.call == call

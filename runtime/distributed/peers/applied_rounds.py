@@ -8,11 +8,12 @@ import msgspec
 from offbeat.runtime.distributed.data.sampler import Ranges
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.outer_updates import OuterDetail
+from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.state.state_codec import decode_state
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 from offbeat.runtime.gossip.quorum.views import Position
 
-DETAILS: dict[str, Any] = {"GradientDetail": GradientDetail, "OuterDetail": OuterDetail}
+DETAILS: dict[str, Any] = {one.__name__: one for one in (GradientDetail, OuterDetail, ServerDetail)}
 
 
 class AppliedRound(NamedTuple):

@@ -28,9 +28,11 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.shards import is_sharded
 from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
+from offbeat.runtime.distributed.steppers.asgrad import AsGradStepper
 from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Stepper
+from offbeat.runtime.distributed.steppers.delayed_nesterov import DelayedNesterovStepper
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
 
 
@@ -96,6 +98,10 @@ class PeerBackend:
         divider = remote = None
         if setup.is_balanced:
             divider = MicroBatchDivider(connection, parameters.device, launch.names, launch.index)
+        if setup.has_job_queues:
+            return AsGradStepper(setup, connection, optimizers, position, connect, divider)
+        if setup.server_method is not None:
+            return DelayedNesterovStepper(setup, connection, optimizers, position, connect)
         if setup.has_late_gradients:
             return AsyncAllReduceStepper(setup, connection, optimizers, position, connect, divider)
         if setup.averages_gradients:

@@ -273,6 +273,7 @@ class LedgerDealer:
     def _find_turn(self, feed: Feed, count: int) -> Turn | None:
         session, step = self._session, self.position.step
         member, ledger = session.member, session.member.ledger
+        member.requests.lacks_job = False
         if ledger.has_ended and ledger.stop_step == NEVER:
             last_step = max(status.run_step for status in ledger.statuses.values())
             if step >= last_step:
@@ -298,7 +299,14 @@ class LedgerDealer:
             member.requests.wants[feed.key] = batches * session.island.size
             self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
-        return Turn(self._is_due(run_batches) and not ledger.has_ended, reserved, ledger.stop_step)
+        is_due = self._is_due(run_batches) and not ledger.has_ended
+        if is_due and self._has_had_batch and not self._stepper.has_job:
+            # Machines in a later step may keep their jobs until this one has come there too.
+            if all(ledger.statuses[node].run_step <= step for node in ledger.sources):
+                member.requests.lacks_job = True
+                return None
+            is_due = False
+        return Turn(is_due, reserved, ledger.stop_step)
 
     def _claim_turn(self, feed: Feed, count: int, batch: TakenBatch, needed: int) -> Turn | None:
         requests, turn = self._session.member.requests, self._find_turn(feed, count)

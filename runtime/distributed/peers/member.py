@@ -47,6 +47,7 @@ log = logging.getLogger("offbeat")
 
 SLOW_FACTOR = 10  # times its usual batch, within which a machine is only slow
 TIMED_BATCHES = 5
+JOB_POLL_S = 0.25
 MAX_EVENTS = 1000  # that wait for a log which may never come
 MAX_CHUNK_BYTES = 2**24
 MAX_WANTED_BATCHES = 2**20
@@ -98,6 +99,7 @@ class ScriptRequests:
         waiting_s: Since when it has been waiting for the rounds; inf if it is not.
         snapshot: What it asks a peer for, while it is waiting for that peer's model.
         is_loading: Whether it is loading that.
+        lacks_job: Whether it is waiting for a server method to assign it one.
     """
 
     status: RankStatus
@@ -113,6 +115,7 @@ class ScriptRequests:
     waiting_s: float = math.inf
     snapshot: SnapshotRequest | None = None
     is_loading: bool = False
+    lacks_job: bool = False
     is_closed: bool = False
     has_exited: bool = False
     wants_stop: bool = False
@@ -278,7 +281,9 @@ class RunMember:
         lacks_batches = count and len(self.list_reserved(sampler)) < count
         is_meeting = requests.meeting > self.ledger.met or self._find_open_posting()
         is_ending = requests.is_closed or self.ledger.is_choosing_stop
-        return bool(lacks_batches or is_meeting or is_ending or self.updates.is_waiting)
+        # Only a round shows that the machines with the jobs are lost, or have left the step.
+        is_idle = requests.lacks_job and requests.seen_s > self.mailbox.ended_s + JOB_POLL_S
+        return bool(is_idle or lacks_batches or is_meeting or is_ending or self.updates.is_waiting)
 
     def make_note(
         self, now_s: float, handovers: Sequence[Handover], update: RoundNote
@@ -388,6 +393,7 @@ class RunMember:
             frozenset(active),
             is_last=ledger.met > met or ledger.has_ended,
             messages=result.messages,
+            unavailable=frozenset(notes.keys() - ledger.sources),
         )
 
     def store_step(self, step: Step | None) -> None:

@@ -12,8 +12,12 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
 
+import numpy as np
+import torch
+
 from offbeat.core import clock, system
 from offbeat.core.errors import FINAL_CODES, ComputeError
+from offbeat.core.tensors import is_tensor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
@@ -51,6 +55,7 @@ from offbeat.runtime.distributed.rounds.mailbox import (
     RoundMailbox,
     choose_queue_limit,
 )
+from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
@@ -265,7 +270,10 @@ class PeerSession:
 
     def _apply(self, duty: ApplyRound) -> None:
         outcome, before, mean = duty.outcome, self.applied, None
-        if duty.size and outcome.version != before.version:
+        if isinstance(outcome.detail, ServerDetail) and outcome.detail.is_encoded:
+            if (data := duty.mean.take()) is not None:  # the method decodes and scatters it
+                mean = data if is_tensor(data) else torch.from_numpy(np.require(data, None, "W"))
+        elif duty.size and outcome.version != before.version:
             is_gradient = isinstance(outcome.detail, GradientDetail)
             mean = self.island.scatter_vector(duty.mean.take(), duty.size, to_device=is_gradient)
         if outcome.version != before.version and not outcome.is_restored:

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from torch.optim import Optimizer
 
-from offbeat.algorithms.base import get_method_name
 from offbeat.runtime.distributed.settings import Setup
 
 log = logging.getLogger("offbeat")
@@ -56,7 +55,7 @@ def _describe_method(setup: Setup) -> str:
     options = [] if method.exact else [str(method.compressor)]
     options += ["balance"] if setup.is_balanced else []
     options += [f"{setup.local_steps} local steps"] if setup.local_steps > 1 else []
-    return get_method_name(method) + (f" with {' and '.join(options)}" if options else "")
+    return setup.name + (f" with {' and '.join(options)}" if options else "")
 
 
 def _count(number: int, singular: str, plural: str) -> str:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from offbeat.core import clock
+from offbeat.runtime.run.loop_folder import COUNTERS
 
 if TYPE_CHECKING:
     from offbeat.runtime.distributed.comm.status import RankStatus
@@ -144,11 +145,8 @@ class Journal:
     def note_status(self, status: "RankStatus") -> None:
         """Note how far this process is."""
         if self._folder is not None:
-            counters = {
-                "steps": status.steps,
-                "batches": status.batches,
-                "bytes": status.bytes_sent,
-            }
+            counters = {name: getattr(status, name) for name in COUNTERS}
+            counters["bytes"] = status.bytes_sent
             recent = {name: row[:2] for name, row in status.records.items()}
             self.note(Counted, self._rank, status.run_step, counters, recent)
 

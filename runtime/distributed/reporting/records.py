@@ -10,10 +10,31 @@ from torch import Tensor
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.comm.status import RankStatus
+from offbeat.runtime.run.loop_folder import COUNTERS
 
 RECENT_STEPS = 20  # of the run, whose values make up a mean
 READ_STEPS = 10  # between two reads from a GPU
 MAX_VALUES = 4096  # that are recent under one name, or unread under all
+
+
+class Arrival(NamedTuple):
+    """An update that a server method has applied. Its staleness is ``step - start``.
+
+    Attributes:
+        rank: Its sender; under ``offbeat launch``, the index of a machine.
+        start: The number of updates in the model from which it was computed.
+        step: The number of updates that were applied before it.
+        window: The number of its round. Updates with the same one have arrived together.
+        local_steps: Those that it has; 1 for a gradient.
+        run_step: The step of the run whose learning rate it had, or had last.
+    """
+
+    rank: int
+    start: int
+    step: int
+    window: int
+    local_steps: int
+    run_step: int
 
 
 class _RunStatsTuple(NamedTuple):
@@ -40,12 +61,23 @@ class RunStats(_RunStatsTuple):
         late: With "async-allreduce", each rank's gradients that have joined a later step.
         dropped: Those that were older than its ``max_delay``.
         shares: The part of all batches that each rank has taken. They add up to 1.
+        staleness: With AsGrad or delayed Nesterov, the mean number of updates that were applied
+            between the start and the arrival of each rank's own. With other methods it is empty.
+        update_shares: With those methods, the part of all updates that each rank has sent.
+        arrivals: Their last 10,000 updates that this rank has applied, in that order. Each has a
+            ``rank``, ``start``, ``step``, ``window``, ``local_steps`` and ``run_step``.
     """
 
     shares: Sequence[float] = ()
+    staleness: Sequence[float] = ()
+    update_shares: Sequence[float] = ()
+    arrivals: Sequence[Arrival] = ()
 
     def __repr__(self) -> str:
-        return f"{super().__repr__()[:-1]}, shares={self.shares})"
+        text = f"{super().__repr__()[:-1]}, shares={self.shares}"
+        if self.staleness:
+            text += f", staleness={self.staleness}, update_shares={self.update_shares}"
+        return f"{text})"
 
 
 def summarize_statuses(statuses: Collection[RankStatus]) -> RunStats:
@@ -57,6 +89,9 @@ def summarize_statuses(statuses: Collection[RankStatus]) -> RunStats:
     batches = [one.batches or one.steps for one in statuses]  # a plain loop shows only its steps
     total = max(sum(batches), 1)
     stats.shares = [count / total for count in batches]
+    if updates := sum(one.updates for one in statuses):
+        stats.staleness = [one.staleness / max(one.updates, 1) for one in statuses]
+        stats.update_shares = [one.updates / updates for one in statuses]
     for name in sorted({name for one in statuses for name in one.records}):
         rows = [one.records[name] for one in statuses if name in one.records]
         recent_sum, recent_count, total, count = map(sum, zip(*rows, strict=True))
@@ -71,7 +106,7 @@ def merge_statuses(current: Sequence[RankStatus], earlier: Sequence[RankStatus] 
     """Return the status of a machine, given those of its ``current`` and ``earlier`` processes."""
     counted = [current[0], *earlier]
     merged = RankStatus(run_step=current[0].run_step)
-    for field in "steps", "seconds_waited", "bytes_sent", "late", "dropped", "batches":
+    for field in "seconds_waited", "bytes_sent", "late", "dropped", *COUNTERS:
         setattr(merged, field, sum(getattr(one, field) for one in counted))
     rows = [pair for one in current for pair in one.records.items()]
     rows += [(name, (0.0, 0, *row[2:])) for one in earlier for name, row in one.records.items()]

@@ -169,8 +169,7 @@ class RunLog:
         machine = self._machines.setdefault(name, Machine())
         if name not in self._announced:
             machine.state = TRAINING
-        counters = {"steps": status.steps, "seconds_waited": status.seconds_waited}
-        counters["batches"] = status.batches
+        counters = {key: getattr(status, key) for key in (*loop_folder.COUNTERS, "seconds_waited")}
         # Counters begin at 0 in every process.
         if any(value < machine.reported.get(key, 0) for key, value in counters.items()):
             machine.reported |= dict.fromkeys(counters, 0)
@@ -179,8 +178,8 @@ class RunLog:
             if bytes_sent < machine.reported.get("bytes", 0):
                 machine.reported["bytes"] = 0
         growth = {key: value - machine.reported.get(key, 0) for key, value in counters.items()}
-        machine.steps += int(growth["steps"])
-        machine.batches += int(growth["batches"])
+        for key in loop_folder.COUNTERS:
+            setattr(machine, key, getattr(machine, key) + int(growth[key]))
         machine.seconds_waited += growth["seconds_waited"]
         machine.bytes += int(growth.get("bytes", 0))
         machine.reported |= counters

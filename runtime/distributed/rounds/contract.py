@@ -94,11 +94,13 @@ class ReplicaProcesses(Protocol):
     """The processes that hold one model together. All must make each call.
 
     Attributes:
+        rank: 0 in a process whose own thread takes part in the rounds.
         weight: That of the replica's batches among those of the others.
         shapes: Those of the tensors in what ``collect`` returns for the whole model.
         dtype: The type of such a vector.
     """
 
+    rank: int
     weight: int
     shapes: list[tuple[int, ...]]
     dtype: np.dtype
@@ -108,6 +110,9 @@ class ReplicaProcesses(Protocol):
 
     def collect(self, vector: Array) -> Array:
         """Return what this process's thread sends, given the process's part of a vector."""
+
+    def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
+        """Invert ``collect``. A process without a thread passes None."""
 
 
 class RoundMeetings(Protocol):

@@ -56,6 +56,7 @@ class FinishedRound(NamedTuple):
         edits: For each parameter that any has edited, the mean of the new anchors.
         is_last: Whether a meeting or the end of the run follows.
         messages: What others have addressed to this replica alone, by sender.
+        unavailable: Those that copy a model, or whose scripts have been away for too long.
     """
 
     number: int
@@ -65,6 +66,7 @@ class FinishedRound(NamedTuple):
     edits: Mapping[int, Tensor] = {}
     is_last: bool = False
     messages: Mapping[int, NDArray] = {}
+    unavailable: frozenset[int] = frozenset()
 
 
 def describe_layouts(parameters: Sequence[Tensor]) -> dict[int, int]:

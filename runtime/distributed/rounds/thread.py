@@ -119,7 +119,7 @@ class RoundThread:
                     devices.enter_context(use_device_on_thread(device))
                 while not exchange.is_over(clock.read_s()):
                     if pause_s := self.advance(clock.read_s()):
-                        exchange.sleep(pause_s, self._find_deadline_s(-math.inf))
+                        exchange.sleep(pause_s, self._find_listening_s())
             except Exception as error:  # others may just have ended, so only the script raises it
                 level = logging.INFO if isinstance(error, OffbeatError) else logging.ERROR
                 log.log(level, "a round has failed", exc_info=True)
@@ -130,7 +130,7 @@ class RoundThread:
     def advance(self, now_s: float) -> float:
         """Do what is due at the time ``now_s``, and return the seconds until more may be."""
         exchange, mailbox = self._exchange, self._mailbox
-        if exchange.poll(now_s, self._find_deadline_s(-math.inf)):
+        if exchange.poll(now_s, self._find_listening_s()):
             self._finish_round(now_s)
             return 0.0
         with mailbox.changed:
@@ -153,6 +153,10 @@ class RoundThread:
         """Return when to join without an update, if another replica waits from ``requested_s``."""
         with self._mailbox.changed:
             return self._updates.find_deadline_s(self._read_times(requested_s))
+
+    def _find_listening_s(self) -> float:
+        with self._mailbox.changed:
+            return self._updates.find_listening_s(self._read_times(-math.inf))
 
     def _read_times(self, requested_s: float) -> RoundTimes:
         mailbox, joins_early = self._mailbox, self._exchange.joins_early
@@ -179,7 +183,7 @@ class RoundThread:
             return math.inf
         if self._mailbox.handovers:
             return now_s
-        forced_s = exchange.find_forced_turn_s(now_s, self._find_deadline_s(-math.inf))
+        forced_s = exchange.find_forced_turn_s(now_s, self._find_listening_s())
         return self._find_deadline_s(exchange.requested_s) if forced_s is None else forced_s
 
     def _finish_round(self, now_s: float) -> None:

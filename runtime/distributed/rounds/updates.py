@@ -84,6 +84,10 @@ class Updates(ABC):
     def find_deadline_s(self, times: RoundTimes) -> float:
         """Return when to join the next round without an update; inf for never."""
 
+    def find_listening_s(self, times: RoundTimes) -> float:
+        """Return from when on requests matter. The ``times`` have the earliest possible one."""
+        return self.find_deadline_s(times)
+
     @abstractmethod
     def dump_state(self) -> Any:
         """Return what is equal on all replicas, as plain values and arrays."""

@@ -10,7 +10,7 @@ So it stores every rank's entry whole. If all ranks have the same one, its key i
 position, and stores DiLoCo's round without a gossip node around it. Format 4 adds the positions of
 all ranks in their own loaders, where ``balance`` has made them unequal. It also has a round's
 rounding errors by bucket, and the scales of small entries. Format 5 adds a gossip node that has
-mixed its next messages already, and the state of gossip under ``offbeat launch``.
+mixed its next messages already, gossip under ``offbeat launch``, and the server methods.
 """
 
 import json
@@ -68,6 +68,7 @@ class Entry(TypedDict, total=False):
     optimizer: Mapping[int, object] | None
     node: StoredTree
     anchors: AnchorState | None
+    server: dict[str, Any]  # of AsGrad or delayed Nesterov
     errors: Any  # of a quantised all-reduce
     unwritten: list[int]
     parameters: Tensor

@@ -154,7 +154,7 @@ class AsyncAllReduceStepper(LateGradientStepper):
                 '"async-allreduce(max_grad_norm=1.0)" in place of clip_grad_norm_.'
             )
 
-    def _hand_over(self) -> None:
+    def _hand_over(self, is_in_batch: bool = False) -> None:
         rounds, version = self.rounds, self.rounds.version
         local = self._copy.complete_vector()
         samples = self._count_batch_samples()

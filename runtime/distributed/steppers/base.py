@@ -3,7 +3,7 @@
 # ruff: noqa: B027 (most steppers need only some of the hooks)
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -16,6 +16,7 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import START
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
+from offbeat.runtime.distributed.reporting.records import Arrival
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import Anchors
@@ -47,10 +48,12 @@ class Stepper(ABC):
         claims_ahead: Whether a rank may claim batches before it is free to take them.
         has_own_state: Whether a rank has to save more than it would under DDP.
         divider: Divides each step among the ranks, with ``balance``.
+        arrivals: The latest updates of a server method, in the order in which they were applied.
     """
 
     anchors: Anchors | None = None
     divider: MicroBatchDivider | None = None
+    arrivals: Collection[Arrival] = ()
     overlaps = False
     claims_ahead = has_own_state = True
 
@@ -70,6 +73,14 @@ class Stepper(ABC):
 
     def adopt_initial_weights(self) -> None:
         """Start again, if all ranks have loaded the same weights before any step. All must call."""
+
+    @property
+    def has_job(self) -> bool:
+        """Whether the method lets this rank take a batch now."""
+        return True
+
+    def wait_for_job(self, seconds: float) -> None:
+        """Apply the rounds that have arrived, or the next if it comes within that time."""
 
     def expect_step(self, has_batch: bool) -> None:
         """Note whether the script, in a loop with unequal steps, gets a batch now."""

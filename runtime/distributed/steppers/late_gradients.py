@@ -109,7 +109,7 @@ class LateGradientStepper(Stepper, RoundMethod):
         self._read_gradient(own, has_overflow)
         waiting = [optimizers.find_indices(one) for one in optimizers.list_waiting(number)]
         if waiting and self._layouts and all(one.isdisjoint(self._reached) for one in waiting):
-            self._hand_over()  # as in a GAN, whose next pass needs this step
+            self._hand_over(is_in_batch=True)  # as in a GAN, whose next pass needs this step
         return loss
 
     def end_step(self) -> None:
@@ -136,8 +136,8 @@ class LateGradientStepper(Stepper, RoundMethod):
         return BatchInfo(self._position.step, self.steps.read_settings(), unusual, counts_samples)
 
     @abstractmethod
-    def _hand_over(self) -> None:
-        """Send the gradient, and apply the rounds that the next batch has to wait for."""
+    def _hand_over(self, is_in_batch: bool = False) -> None:
+        """Send the gradient, and apply the rounds that the next pass has to wait for."""
 
     # -- The steps -------------------------------------------------------------------------------
 

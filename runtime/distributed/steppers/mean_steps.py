@@ -4,7 +4,7 @@ The ranks' schedulers are at different steps, but all replicas must use the same
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from numbers import Integral, Real
 from typing import Any
 
@@ -15,6 +15,7 @@ from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.rounds.notes import DENSE, BatchInfo, Settings
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
+from offbeat.workers.work.optimizers.momentum import StepChanges, without_momentum
 
 
 class MeanSteps:
@@ -22,6 +23,7 @@ class MeanSteps:
 
     Attributes:
         max_grad_norm: The norm to which it clips each mean, or None.
+        changes: How the method changes the optimisers' settings in each step, if it does.
     """
 
     def __init__(
@@ -30,6 +32,7 @@ class MeanSteps:
         self._parameters = parameters
         self._optimizers = optimizers
         self.max_grad_norm = max_grad_norm
+        self.changes: StepChanges | None = None
         everything = [*parameters.trainable.values(), *parameters.frozen.values()]
         self._indices = {id(p): index for index, p in enumerate(everything)}
         # Some optimisers, such as Prodigy, keep state in their groups. A sender's copy is old.
@@ -85,7 +88,9 @@ class MeanSteps:
             for optimizer in self._optimizers.in_use.values():
                 groups = optimizer.param_groups
                 if any(p.grad is not None for group in groups for p in group["params"]):
-                    optimizer.step()
+                    changes = self.changes
+                    with without_momentum(optimizer, *changes) if changes else nullcontext():
+                        optimizer.step()
         for (p, _), gradient in zip(pairs, own, strict=True):
             p.grad = gradient
 

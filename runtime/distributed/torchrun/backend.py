@@ -24,7 +24,12 @@ from offbeat.runtime.distributed.steppers.gossip import (
 from offbeat.runtime.distributed.torchrun.dealer import TicketDealer
 from offbeat.runtime.distributed.torchrun.epochs import iterate_epoch
 from offbeat.runtime.distributed.torchrun.rounds import StoreRounds
-from offbeat.runtime.distributed.torchrun.steppers import StoreDiLoCoStepper, StoreGradientStepper
+from offbeat.runtime.distributed.torchrun.steppers import (
+    StoreAsGradStepper,
+    StoreDiLoCoStepper,
+    StoreGradientStepper,
+    StoreNesterovStepper,
+)
 from offbeat.runtime.distributed.torchrun.team import StoreTeam
 
 
@@ -72,6 +77,10 @@ class StoreBackend:
         if setup.is_balanced:
             names = connection.ranks.gather(f"rank {dist.get_rank()} on {socket.gethostname()}")
             divider = MicroBatchDivider(connection, device, names, connection.transport.index)
+        if setup.has_job_queues:
+            return StoreAsGradStepper(setup, connection, optimizers, position, rounds, divider)
+        if setup.server_method is not None:
+            return StoreNesterovStepper(setup, connection, optimizers, position, rounds)
         if setup.has_late_gradients:
             return StoreGradientStepper(setup, connection, optimizers, position, rounds, divider)
         if setup.averages_gradients:

@@ -124,6 +124,14 @@ class SharedClaims(Claims):
             end = self._first_free + self._add_to_counter(size)
         return range(end - size, end)
 
+    def count_held(self) -> int:
+        """Return the tickets that this rank has claimed and not used."""
+        return len(self._held)
+
+    def is_claimed(self, ticket: float) -> bool:
+        """Return whether any rank has claimed that ticket. It also learns of an earlier stop."""
+        return self._claim(0).stop > min(ticket, self.stop_step * self.per_step)
+
     def _find_unclaimed_step(self, claimed: int) -> int:
         return math.ceil((self._first_free + claimed) / self.per_step)
 

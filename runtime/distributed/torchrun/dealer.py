@@ -1,6 +1,7 @@
 """Deals the batches of a run under torchrun, by tickets from the store (``claims.py``)."""
 
 import itertools
+import time
 from collections.abc import Iterable, Sequence
 from statistics import fmean
 from typing import Any
@@ -8,9 +9,11 @@ from typing import Any
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
-from offbeat.core.errors import ConfigError
+from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
+from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.data.dealers import Dealer, ReservingDealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
@@ -20,6 +23,9 @@ from offbeat.runtime.distributed.state.run_position import MAX_LOADERS, RunPosit
 from offbeat.runtime.distributed.steppers.balancing import assign_slots
 from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.runtime.distributed.torchrun.claims import LockStepClaims, SharedClaims
+
+MIN_JOB_POLL_S, MAX_JOB_POLL_S = 0.01, 0.1
+MEETINGS_KEY = "meetings"  # the number of the last one that any rank has begun
 
 
 class TicketDealer:
@@ -47,6 +53,11 @@ class TicketDealer:
         self._store_numbers = itertools.count()
         self._start_lock_step()
         meetings.after["data"] = self._exchange_batches
+        self._has_jobs = setup.has_job_queues
+        self._meetings_begun = 0
+        if self._has_jobs:
+            connection.store.compare_set(MEETINGS_KEY, "", "0")
+            meetings.before.append(self._begin_meeting)
 
     def _open_store(self, for_threads: bool) -> dist.Store:
         """Return unused keys. All ranks must call it equally often."""
@@ -103,7 +114,7 @@ class TicketDealer:
             tickets = self._take_tickets((position.step + 1) * per_step, count)
             if not tickets:
                 break
-            slots = [first_slot + ticket % per_step for ticket in tickets]
+            slots = [first_slot + ticket - position.step * per_step for ticket in tickets]
             if not is_divided:
                 slots = [slots[0] + index * self.nodes for index in range(size)]
             steps = status.steps
@@ -191,6 +202,14 @@ class TicketDealer:
         if self.position.wants_stop:
             claims.request_stop()
         leads = connection.ranks.leads_island
+        if not (ignores_stop or self._wait_for_job(end)):
+            (self._stop_step,) = connection.ranks.find_island_maxima(
+                claims.stop_step if leads else 0
+            )
+            self._stepper.expect_step(False)
+            return []
+        if self._has_jobs:  # none may be left without a job
+            count = max(count, claims.count_held())
         with connection.transport.waiting_for((), stops_host=False):
             tickets = claims.list_next(count) if leads else []
         own = (tickets[0], len(tickets), claims.stop_step) if leads else (0, 0, 0)
@@ -199,11 +218,61 @@ class TicketDealer:
         if length > 1:
             found = connection.ranks.find_island_maxima(*(tickets or [0] * int(length)))
         end = end if ignores_stop else min(end, self._stop_step * claims.per_step)
-        tickets = [int(ticket) for ticket in found if ticket < end]
+        # A job has its full weight, so the end of a step does not shorten it.
+        tickets = [int(one) for one in found if (first if self._has_jobs else one) < end]
         self._stepper.expect_step(bool(tickets))
         if tickets and leads:
             claims.pop(self._stepper.claims_ahead, len(tickets))
         return tickets
+
+    # -- Jobs ------------------------------------------------------------------------------------
+
+    def _wait_for_job(self, end: float) -> bool:
+        """Return whether to take a ticket, or False once others have claimed those before ``end``.
+
+        A rank claims no ticket without a job, since the ranks with the jobs might wait for it.
+        """
+        connection, stepper, claims = self._connection, self._stepper, self._shared
+        board, began_s, pause_s = connection.board, time.monotonic(), 0.0
+        is_over = is_released = 0.0
+        while not (stepper.has_job or is_over or is_released):
+            stepper.wait_for_job(pause_s)
+            if stepper.has_job:
+                break
+            own = False, False
+            if connection.ranks.leads_island:
+                is_awaited = (
+                    self._is_awaited()
+                )  # first, since those ranks may have claimed the rest
+                own = (False, True) if claims.count_held() else (claims.is_claimed(end), is_awaited)
+            is_over, is_released = connection.ranks.find_island_maxima(*own)
+            waited_s = time.monotonic() - began_s
+            pause_s = min(max(waited_s / 4, MIN_JOB_POLL_S), MAX_JOB_POLL_S)
+            if pause_s == MAX_JOB_POLL_S and not board.own.lacks_job:
+                board.own.lacks_job = True
+                board.publish()
+            if waited_s > connection.exchanges.timeout_s:
+                raise ComputeError(f"this rank has had no job for {waited_s:.0f} s. {ADVICE}")
+        if board.own.lacks_job:
+            board.own.lacks_job = False
+            board.publish()
+        return not is_over
+
+    def _is_awaited(self) -> bool:
+        """Return whether a rank has left its epoch, or waits inside it for all others."""
+        if self._monitor.loop != "epoch()":
+            return False
+        with explaining_lost_store():
+            return int(self._connection.store.get(MEETINGS_KEY)) > self._meetings_begun
+
+    def _begin_meeting(self) -> None:
+        self.release_idle_ranks()
+        self._meetings_begun += 1
+
+    def release_idle_ranks(self) -> None:
+        """Let ranks without a job take batches until the next meeting, as this one takes none."""
+        if self._has_jobs and self._monitor.loop == "epoch()":
+            try_to_set(self._connection.store, MEETINGS_KEY, str(self._meetings_begun + 1))
 
     # -- Data ------------------------------------------------------------------------------------
 
@@ -229,6 +298,7 @@ class TicketDealer:
             feed.share_generator()
             feed.select_node(connection.transport.index, self.nodes)
             is_unequal = self._monitor.loop == "batches()" or self._setup.is_balanced
+            is_unequal &= not self._setup.shuffles_jobs  # which is meant for such data
             if is_unequal and isinstance(feed.sampler, DistributedSampler):
                 connection.warn_on_first_rank(
                     "loader: with DistributedSampler, fast ranks repeat their samples while slow "

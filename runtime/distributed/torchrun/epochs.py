@@ -155,6 +155,7 @@ class AsyncEpoch(Epoch):
                 yield from self._iterate_shared()
         except GeneratorExit:
             replica.connection.board.post_break([self._number, *self._list_counters()])
+            dealer.release_idle_ranks()
             raise
         finally:
             self._has_left = True

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from numpy.typing import NDArray
 
 from offbeat.runtime.distributed.checks.digests import Digest
 from offbeat.runtime.distributed.comm import groups
@@ -124,6 +125,7 @@ class StoreExchange:
         self._idle_s = -math.inf  # when it last saw that no rank did
         self._seen: object = None  # the script's state when the thread last looked
         self._result: GlooResult | None = None
+        self._messages: dict[int, NDArray] = {}  # of that round, by sender
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -257,7 +259,9 @@ class StoreExchange:
         values: RoundValues,
         note: RoundNote,
     ) -> None:
-        assert not isinstance(values, dict)  # gossip uses the process group
+        message = None
+        if isinstance(values, dict):  # all get the same, since gossip uses the process group
+            message, values = values[0], None
         if self._script.is_urgent:  # its update may have to wait for its turn
             self._script.request_rounds(self._store, self._mailbox.rounds + 1)
         if self._island is not None and not self._is_follower:
@@ -266,7 +270,12 @@ class StoreExchange:
             own, self._script.digest = RankNote(note, self._script.digest), None
         edits = {index: one for handover in handovers for index, one in handover.edits.items()}
         layout = self._updates.choose_layout(self._mailbox.rounds)
-        self._result = self._gloo.run_round(layout, values, own, edits)
+        own.nbytes = 0 if message is None else len(message)
+        result = self._gloo.run_round(layout, values, own, edits)
+        if self._updates.layouts[layout].is_addressed:
+            self._messages = self._gloo.gather_messages(message, result.notes)
+        copies = len(result.notes) - 1
+        self._result = result._replace(sent_bytes=result.sent_bytes + copies * own.nbytes)
 
     def take_round(self, now_s: float) -> FinishedRound:
         assert self._result is not None
@@ -275,7 +284,10 @@ class StoreExchange:
         self._idle_s = -math.inf
         self._on_round(notes, sent_bytes)
         updates = dict(enumerate(note.update for note in notes))
-        return FinishedRound(self._mailbox.rounds, mean, updates, frozenset(updates), edits)
+        messages, self._messages = self._messages, {}
+        return FinishedRound(
+            self._mailbox.rounds, mean, updates, frozenset(updates), edits, messages=messages
+        )
 
     def store_step(self, step: Step | None) -> None:
         self._script.is_urgent &= bool(self._mailbox.handovers)

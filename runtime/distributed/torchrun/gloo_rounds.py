@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.runtime.distributed.checks.digests import Digest
@@ -33,6 +34,7 @@ class RankNote(msgspec.Struct, array_like=True):
     update: RoundNote  # with only those settings that have changed
     digest: Digest | None
     withdraws: bool = False  # the buckets that it has sent early
+    nbytes: int = 0  # of the message that it has for all ranks
 
 
 class GlooResult(NamedTuple):
@@ -129,6 +131,22 @@ class GlooRounds:
             return PendingGather(self._transport, frame)()
         pairs = zip(attempt.headers, lengths, strict=True)
         return [one[LENGTH_BYTES:][:length] for one, length in pairs]
+
+    def gather_messages(self, own: NDArray | None, notes: Sequence[RankNote]) -> dict[int, NDArray]:
+        """After ``run_round``, return by sender the bytes that the ``notes`` have announced."""
+        transport = self._transport
+        messages = {node: np.empty(one.nbytes, np.uint8) for node, one in enumerate(notes)}
+        if own is not None:
+            messages[transport.index] = own
+        with self.explaining_errors():
+            requests = [
+                transport.group.broadcast(torch.from_numpy(message), node)
+                for node, message in messages.items()
+                if len(message)
+            ]
+            for request in requests:
+                request.wait()
+        return messages
 
     def _average_edits(
         self, edited: Sequence[Sequence[int]], own: Mapping[int, Tensor]

@@ -57,6 +57,7 @@ DIVERGENCE_ADVICE = (
 class IslandRanks:
     """The ``ReplicaProcesses`` of a rank, whose own thread sends its part of the model."""
 
+    rank = 0
     weight = 1
 
     def __init__(self, parameters: LoopParameters, ranks: Ranks) -> None:
@@ -71,6 +72,11 @@ class IslandRanks:
         if is_tensor(vector):
             wait_for_stream(vector.device)
         return vector
+
+    def scatter_vector(
+        self, whole: Array | None, size: int, to_device: bool = False
+    ) -> torch.Tensor:
+        return torch.as_tensor(whole)
 
 
 class StoreRounds:
@@ -93,7 +99,7 @@ class StoreRounds:
         limit = choose_queue_limit(mean_bytes, int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
         self.script = ScriptPlace(partial(getattr, position, "step"))
-        self.check = DigestCheck(parameters, connection, "async-allreduce", DIVERGENCE_ADVICE)
+        self.check = DigestCheck(parameters, connection, setup.name, DIVERGENCE_ADVICE)
 
     def use_updates(self, updates: Updates) -> None:
         connection, parameters, ranks = self._connection, self._setup.parameters, self._ranks
@@ -245,13 +251,20 @@ class StoreRounds:
             f"the other ranks did not join a round within {timeout_s:.0f} s. {ADVICE}"
         )
 
+    def wait_briefly(self, seconds: float) -> None:
+        """Wait at most that long for a round to apply."""
+        mailbox, transport = self.mailbox, self._connection.transport
+        with mailbox.changed, transport.waiting_for(None, stops_host=False):
+            mailbox.changed.wait_for(lambda: mailbox.outcomes or mailbox.failure, seconds)
+        if not mailbox.outcomes:
+            self._raise_failure()
+
     def _raise_failure(self) -> None:
         self._connection.board.raise_failure()
         if isinstance(failure := self.mailbox.failure, Diverged):
             raise failure
         if failure is not None:
-            name = str(self._setup.settings["algorithm"]).partition("(")[0]
-            raise ComputeError(f"{name}: a round has failed: {failure}") from failure
+            raise ComputeError(f"{self._setup.name}: a round has failed: {failure}") from failure
 
     # -- States ----------------------------------------------------------------------------------
 

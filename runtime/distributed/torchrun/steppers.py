@@ -9,8 +9,10 @@ from offbeat.core.state import Tree, dump_state, load_state
 from offbeat.runtime.distributed.comm.transfer import name_errors
 from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.state.state_dicts import AnchorState, Entry, convert_to_tensors
+from offbeat.runtime.distributed.steppers.asgrad import AsGradStepper
 from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 from offbeat.runtime.distributed.steppers.async_diloco import Access, AsyncDiLoCoStepper
+from offbeat.runtime.distributed.steppers.delayed_nesterov import DelayedNesterovStepper
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.torchrun.rounds import StoreRounds
 
@@ -48,6 +50,44 @@ class StoreGradientStepper(StoreLateGradientStepper, AsyncAllReduceStepper):
 
     def restore(self, state: Entry) -> None:
         self.rounds.restore_errors([state.get("errors")])
+        super().restore(state)
+
+
+class StoreAsGradStepper(StoreLateGradientStepper, AsGradStepper):
+    """The stepper of AsGrad."""
+
+    def wait_for_job(self, seconds: float) -> None:
+        self.rounds.wait_briefly(seconds)
+        self.rounds.catch_up()
+
+
+class StoreNesterovStepper(DelayedNesterovStepper):
+    """The stepper of delayed Nesterov."""
+
+    rounds: StoreRounds
+
+    def follow_clock(self, follows: bool) -> None:
+        super().follow_clock(follows)
+        self.rounds.follow_clock(follows)
+
+    def hurry(self) -> None:
+        self.rounds.hurry()
+
+    def settle(self) -> None:
+        super().settle()
+        self.rounds.meetings.begin()
+
+    def poll_meeting(self) -> None:
+        self.rounds.meetings.poll()
+
+    def check_model(self) -> None:
+        self.rounds.meetings.check_model(is_comparable=not self._is_swapped)
+
+    def state(self) -> Entry:
+        return super().state() | {"errors": self.rounds.copy_errors()}
+
+    def restore(self, state: Entry) -> None:
+        self.rounds.restore_errors(state.get("errors"))
         super().restore(state)
 
 

@@ -18,6 +18,7 @@ from simulated_ranks import Condition, Gloo, Links, Simulation, Store, run_ranks
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core import clock
 from offbeat.runtime.distributed.comm import groups
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers import exchange as peer_exchange
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
@@ -27,8 +28,15 @@ from offbeat.runtime.distributed.rounds import thread
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientPayload, GradientUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox
 from offbeat.runtime.distributed.rounds.notes import BatchInfo
+from offbeat.runtime.distributed.rounds.server_updates import (
+    GatherUpdates,
+    JobPayload,
+    JobReport,
+    WindowUpdates,
+)
 from offbeat.runtime.distributed.settings import Options, make_setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
 from offbeat.runtime.distributed.torchrun import claims
 from offbeat.runtime.distributed.torchrun import exchange as store_exchange
 from offbeat.runtime.distributed.torchrun import rounds as store_rounds
@@ -171,6 +179,101 @@ def test_all_replicas_get_the_same_means_which_have_each_gradient_once(seeds, co
     for seed in seeds:
         with simulate(seed) as simulation:
             check_gradients(simulation, connect)
+
+
+class ServerReplica(Replica):
+    """Its updates are likewise. It works on the jobs that its copy of the server gives it."""
+
+    def __init__(self, simulation, index, name):
+        super().__init__(simulation, index, max_delay=1)
+        self.is_local = name.startswith("d")
+        steps, method = 4 if self.is_local else 1, make_part(ALGORITHMS, name)
+        setup = SimpleNamespace(server_method=method, seed=0, local_steps=steps)
+        self.server = ReplicatedServer(setup, N, index, RankStatus())
+        self.updates = GatherUpdates(N, 8 * N * BATCHES)
+        if self.is_local:
+            self.updates = WindowUpdates(Layout(None, [N * BATCHES]), steps)
+        self.sent = set()
+
+    def find_job(self):
+        while self.mailbox.outcomes:
+            outcome = self.mailbox.outcomes.popleft()
+            values, detail = np.asarray(outcome.mean), outcome.detail
+            if detail.results:
+                sums = (
+                    values * N
+                    if self.is_local
+                    else values.view("f8").reshape(-1, N * BATCHES).sum(0)
+                )
+                assert list(np.flatnonzero(sums) // BATCHES) == [
+                    one.replica for one in detail.results
+                ]
+                self.means.append(sums)
+            for result in detail.results:
+                self.server.add_result(result)
+            self.server.end_round(detail)
+            assert self.server.outstanding == N
+        if self.is_local:
+            self.updates.grace_s = self.server.find_window_s()
+        return next((job for job in self.server.own_jobs if job not in self.sent), None)
+
+    def run_script(self, hand_over, request_rounds, find_step_s):
+        for batch in range(BATCHES):
+            while (job := self.find_job()) is None:
+                self.simulation.wait_until(lambda: self.mailbox.outcomes)
+            self.simulation.sleep(seconds := job.steps * find_step_s(self.index))
+            values, info = np.zeros(N * BATCHES), BatchInfo(0, {}, {}, counts_samples=False)
+            values[self.index * BATCHES + batch] = 1
+            report = JobReport(job.number, self.server.step, 0, job.steps, 1, seconds)
+            data = values if self.is_local else values.view("u1")
+            hand_over(Handover(JobPayload(data, report, info=None if self.is_local else info)))
+            self.sent.add(job)
+            request_rounds(self.updates.count_needed_rounds(self.mailbox))
+
+
+def check_server(simulation, connect, name):
+    draw = simulation.random
+    slowness = [1, 1, draw.choice([1, 2]), draw.choice([1, 3])]
+    replicas = [ServerReplica(simulation, index, name) for index in range(N)]
+
+    def stop():
+        simulation.sleep(60 * STEP_S)
+        simulation.is_over = True
+
+    connections = connect(simulation, replicas, STEP_S * draw.choice([0.01, 0.1]))
+    for replica, (exchange, *script) in zip(replicas, connections, strict=True):
+        simulation.submit(replica.run_thread, exchange)
+        simulation.submit(
+            replica.run_script,
+            *script,
+            lambda i: STEP_S * slowness[i] * draw.lognormvariate(0, 0.05),
+        )
+    simulation.submit(stop)
+    simulation.run()
+
+    for replica in replicas:
+        replica.find_job()
+    furthest = max(replicas, key=lambda one: one.server.step)
+    arrivals, uses = list(furthest.server.arrivals), sum(furthest.means).reshape(N, BATCHES)
+    for replica, own in zip(replicas, uses, strict=True):
+        assert list(replica.server.arrivals) == arrivals[: replica.server.step]
+        assert own.max() == 1
+        assert 0 <= len(replica.sent) - own.sum() <= 2  # under way
+    assert len(arrivals) > 6 * N
+    if name == "shuffled":
+        assert np.ptp(uses.sum(1)) <= N + 1
+    if name == "delayed-nesterov-auto":  # all meet in nearly every window
+        assert len(arrivals) > 0.8 * N * len(furthest.means)
+
+
+@pytest.mark.each(3)
+@pytest.mark.parametrize("connect", [connect_by_store, connect_by_peers])
+@pytest.mark.parametrize("name", ["shuffled", "pure", "random", "dylu", "delayed-nesterov-auto"])
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 12), marks=pytest.mark.wide)])
+def test_all_copies_of_a_server_get_each_update_once_and_in_one_order(seeds, name, connect):
+    for seed in seeds:
+        with simulate(seed) as simulation:
+            check_server(simulation, connect, name)
 
 
 # -- The stepper of "async-diloco" on the thread -------------------------------------------------

@@ -1,0 +1,211 @@
+"""The rounds of the server methods. They only order the updates, and the scripts hold the server.
+
+Any replica with an update begins a round. The others join it when its grace window ends, or
+earlier with an update of their own. Within a round, updates arrive in the order of the replicas.
+"""
+
+import math
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.array_types import Array
+from offbeat.core.errors import PeerError
+from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
+from offbeat.runtime.distributed.rounds.notes import BatchInfo, FinishedRound, RoundNote, Speed
+from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
+from offbeat.runtime.gossip.quorum.attempt import RoundValues
+from offbeat.runtime.gossip.quorum.rounds import decode_item
+
+NO_JOB = -1
+
+
+class JobReport(NamedTuple):
+    """What all replicas learn about an update.
+
+    Attributes:
+        job: The number of the job that it ends, or ``NO_JOB``.
+        start: The updates that the model had from which it has started.
+        run_step: The step of the run in which it has ended.
+        steps: Its local steps.
+        processes: Those of its replica, each of which has had a batch per step.
+        seconds: Its time.
+    """
+
+    job: int
+    start: int
+    run_step: int
+    steps: int = 1
+    processes: int = 1
+    seconds: float = 0.0
+
+
+class JobPayload(NamedTuple):
+    """What a script hands over at the end of a job. A gradient's ``values`` are bytes."""
+
+    values: NDArray | None
+    report: JobReport
+    speed: Speed = 0.0, 0.0
+    info: BatchInfo | None = None
+
+
+class JobResult(NamedTuple):
+    """An update in a round, without its values. A gradient without ``info`` has none."""
+
+    replica: int
+    report: JobReport
+    speed: Speed
+    info: BatchInfo | None
+    frozen: list[int]
+
+
+class ServerDetail(NamedTuple):
+    """What a round has brought, beside the values.
+
+    Attributes:
+        results: Its updates, in the order of their arrival.
+        workers: The replicas that can take jobs.
+        members: The number of those that took part.
+        is_encoded: Whether the values are the bytes of one gradient after another, and no mean.
+    """
+
+    results: list[JobResult]
+    workers: list[int]
+    members: int
+    is_encoded: bool
+
+
+class ServerUpdates(Updates):
+    """The base of both kinds. Every round is a step, since it may have changed the workers."""
+
+    def __init__(self, layout: Layout) -> None:
+        self.layouts = [layout]
+        self.report_lengths = {len(JobReport._fields)}
+
+    def count_sendable(self, handovers: Sequence[Handover], number: int) -> int:
+        """Allow one update per round."""
+        places = [place for place, one in enumerate(handovers) if one.payload is not None]
+        return places[1] if len(places) > 1 else len(handovers)
+
+    def count_needed_rounds(self, mailbox: RoundMailbox) -> int:
+        """Return the rounds after which all of the script's updates have arrived."""
+        unsent = sum(one.payload is not None for one in mailbox.handovers[mailbox.sent :])
+        return mailbox.next_round + max(unsent, 1)
+
+    def make_values(
+        self, handovers: Sequence[Handover], note: RoundNote, number: int
+    ) -> RoundValues:
+        if (handover := next((one for one in handovers if one.payload), None)) is None:
+            return None
+        values, report, note.speed, info = handover.payload
+        note.report, note.frozen = list(map(float, report)), handover.frozen
+        note.infos = [] if info is None else [info]
+        return None if values is None else self._wrap_values(values)
+
+    @abstractmethod
+    def _wrap_values(self, values: NDArray) -> RoundValues:
+        """Return them in the form in which they travel."""
+
+    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step:
+        results = [_read_note(node, note) for node, note in finished.notes.items() if note.report]
+        workers = sorted(finished.active - finished.unavailable)
+        detail = ServerDetail(results, workers, len(finished.notes), self.layouts[0].is_addressed)
+        return Step(self._receive_values(finished, results), detail)
+
+    @abstractmethod
+    def _receive_values(self, finished: FinishedRound, results: list[JobResult]) -> Array | None:
+        """Return those of a round, if it has any."""
+
+    def find_listening_s(self, times: RoundTimes) -> float:
+        return -math.inf
+
+
+def _read_note(node: int, note: RoundNote) -> JobResult:
+    if not all(map(math.isfinite, note.report)):
+        raise PeerError(f"replica {node} has sent a report that is not finite")
+    job, start, run_step, steps, processes = map(round, note.report[:-1])
+    report = JobReport(job, start, run_step, max(steps, 1), processes, note.report[-1])
+    return JobResult(node, report, note.speed, next(iter(note.infos), None), note.frozen or [])
+
+
+class GatherUpdates(ServerUpdates):
+    """The rounds of AsGrad, in which each gradient's ``nbytes`` go to all ``replicas`` at once.
+
+    Like a server, they apply a stale gradient with the current learning rate: that of the furthest
+    script since the replicas have met.
+    """
+
+    def __init__(self, replicas: int, nbytes: int) -> None:
+        super().__init__(Layout(None, (), is_addressed=True))
+        self._replicas = replicas
+        self._nbytes = nbytes
+        self._furthest: BatchInfo | None = None
+
+    def _wrap_values(self, values: NDArray) -> RoundValues:
+        return dict.fromkeys(range(self._replicas), values)
+
+    def _receive_values(self, finished: FinishedRound, results: list[JobResult]) -> Array | None:
+        frames = []
+        for result in results:
+            if (info := result.info) is None:
+                continue
+            frames.append(frame := finished.messages.get(result.replica, np.empty(0, np.uint8)))
+            if len(frame) != self._nbytes:
+                raise PeerError(f"a gradient has {len(frame)} bytes, not {self._nbytes}")
+            if self._furthest is None or info.run_step >= self._furthest.run_step:
+                self._furthest = info
+            info.run_step, info.settings = self._furthest.run_step, self._furthest.settings
+        if finished.is_last:
+            self.take_held()
+        return np.concatenate(frames) if frames else None
+
+    def take_held(self) -> None:
+        self._furthest = None  # the scripts may load an earlier step now
+
+    def find_deadline_s(self, times: RoundTimes) -> float:
+        return times.requested_s
+
+    def dump_state(self) -> Any:
+        return msgspec.msgpack.encode([self._furthest])
+
+    def load_state(self, state: Any) -> None:
+        (self._furthest,) = decode_item(state, tuple[BatchInfo | None])
+
+
+class WindowUpdates(ServerUpdates):
+    """The rounds of delayed Nesterov, each of which averages the updates of one grace window.
+
+    Attributes:
+        grace_s: The length of the next window. None means that the first update has one step, and
+            that the window lasts as long as ``local_steps`` of those.
+        began_s: When the script's job began.
+    """
+
+    def __init__(self, layout: Layout, local_steps: int) -> None:
+        super().__init__(layout)
+        self._local_steps = local_steps
+        self.grace_s: float | None = None
+        self.began_s = -math.inf
+
+    def _wrap_values(self, values: NDArray) -> RoundValues:
+        return WeightedSum((values, 1.0))
+
+    def _receive_values(self, finished: FinishedRound, results: list[JobResult]) -> Array | None:
+        return finished.mean if results else None
+
+    def find_deadline_s(self, times: RoundTimes) -> float:
+        opened_s = max(times.requested_s, times.ended_s)
+        if (grace_s := self.grace_s) is None:
+            grace_s = self._local_steps * max(opened_s - max(times.ended_s, self.began_s), 0.0)
+        return opened_s + grace_s
+
+    def dump_state(self) -> None:
+        return None
+
+    def load_state(self, state: Any) -> None:
+        pass

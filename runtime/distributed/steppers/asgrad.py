@@ -1,0 +1,242 @@
+"""AsGrad in a script: "shuffled", "pure" and "random", with the server on every replica.
+
+The script's optimiser takes one step on each gradient. A job is computed at the weights of its
+assignment, so a replica copies them before it steps on. Outside a batch, the parameters are the
+server's model. A replica without a job waits in ``batches``.
+
+``replicated_server`` lists the departures from the simulator. In addition, a plain loop computes
+every gradient at the current weights, since nothing announces its batches.
+"""
+
+import threading
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from offbeat.algorithms.compression.partition import Partition, PartReducer
+from offbeat.core.array_types import Array
+from offbeat.core.parameter_vector import get_local
+from offbeat.core.tensors import to_numpy
+from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
+from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.model.parameters import sample_entries
+from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
+from offbeat.runtime.distributed.rounds.mailbox import MIN_QUEUE, Handover
+from offbeat.runtime.distributed.rounds.server_updates import (
+    NO_JOB,
+    GatherUpdates,
+    JobPayload,
+    JobReport,
+    ServerDetail,
+)
+from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.state_dicts import Entry
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
+from offbeat.runtime.distributed.steppers.full_weight import FullWeight
+from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
+from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
+from offbeat.runtime.experiment.momentum import find_step_changes
+from offbeat.runtime.gossip.node.buckets import view_on_host
+
+
+class AsGradStepper(LateGradientStepper):
+    """The stepper of those methods."""
+
+    claims_ahead = False
+
+    def __init__(
+        self,
+        setup: Setup,
+        connection: GroupConnection,
+        optimizers: OptimizerSet,
+        position: RunPosition,
+        open_rounds: RoundsOpener,
+        divider: MicroBatchDivider | None,
+    ) -> None:
+        super().__init__(setup, connection, optimizers, position, open_rounds, divider)
+        rounds, dtype = self.rounds, self._processes.dtype
+        assert setup.server_method is not None
+        self.steps.changes = find_step_changes(setup.server_method, rounds.replicas)
+        self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)
+        self.arrivals = self._server.arrivals
+        layout = setup.describe_gradients(self._processes.shapes, is_compressed=True)
+        self._device = layout.device or torch.device("cpu")  # where gradients are quantised
+        self._partition = partition = Partition(layout.compressor, layout.sizes, dtype, 1)
+        self._encoder, self._decoder = PartReducer(partition, 0), PartReducer(partition, 0)
+        room = rounds.mailbox.max_means * partition.d * dtype.itemsize
+        rounds.mailbox.max_means = max(
+            room // max(rounds.replicas * partition.nbytes, 1), MIN_QUEUE
+        )
+        rounds.use_updates(GatherUpdates(rounds.replicas, partition.nbytes))
+        self._full_weight = FullWeight(setup.parameters, divider)
+        self._forget_jobs()
+
+    # -- Jobs ------------------------------------------------------------------------------------
+
+    def _forget_jobs(self) -> None:
+        self._sent: set[int] = set()  # the jobs whose gradients are on their way
+        # By job, the server's step and model at its assignment, unless those are the current ones:
+        self._starts: dict[int, tuple[int, Tensor]] = {}
+        self._batch_start: int | None = None  # the step of the current batch's weights
+
+    def _list_waiting_jobs(self) -> list[int]:
+        return [job.number for job in self._server.own_jobs if job.number not in self._sent]
+
+    def _find_next_job(self) -> int:
+        return next(iter(self._list_waiting_jobs()), NO_JOB)
+
+    @property
+    def has_job(self) -> bool:
+        return bool(self._list_waiting_jobs())
+
+    def _copy_start(self) -> None:
+        """Before the model moves on, copy it for the jobs that were assigned with it."""
+        jobs = [number for number in self._list_waiting_jobs() if number not in self._starts]
+        if not jobs or self._is_meeting or self._loop_thread is None:
+            return
+        parameters = self._parameters
+        parameters.reshard()
+        device = torch.device("cpu") if self._starts else self._device  # a GPU holds only one
+        model = torch.empty(parameters.dim, dtype=parameters.dtype, device=device)
+        self._starts |= dict.fromkeys(jobs, (self._server.step, parameters.read_parameters(model)))
+
+    def follow_clock(self, follows: bool) -> None:
+        super().follow_clock(follows)
+        if follows:  # rounds may arrive before its first batch
+            self._loop_thread = threading.get_ident()
+
+    def _prepare_batch(self) -> None:
+        parameters = self._parameters
+        self._batch_start, model = self._starts.pop(
+            self._find_next_job(), (self._server.step, None)
+        )
+        if model is not None:
+            parameters.reshard()
+            exact = torch.empty(parameters.dim, dtype=parameters.dtype, device=self._device)
+            self._exact = parameters.read_parameters(exact)
+            parameters.write(model)
+            self._batch_sample = sample_entries(self._trainable, SAMPLED_ENTRIES).nan_to_num()
+
+    def _restore_exact(self) -> None:
+        if self._exact is None:
+            return
+        self._parameters.reshard()
+        exact, self._exact = self._exact, None
+        sample = sample_entries(self._trainable, SAMPLED_ENTRIES).nan_to_num()
+        self._parameters.write(exact)
+        if not torch.equal(sample, self._batch_sample):
+            self._connection.board.fail_on_all_ranks(
+                f"{self._setup.name}: the weights were changed during a batch, when they are those "
+                "of an earlier step. Change them in register_step_post_hook of the wrapped "
+                "optimiser, or on all ranks after optimizer.synchronize()."
+            )
+
+    def estimate_pace(self) -> tuple[int, float | None]:
+        """Count no batch of the others in advance, since they may have no job."""
+        return 1, self._processes.weight
+
+    # -- Sending ---------------------------------------------------------------------------------
+
+    def weigh_gradient(self, weight: float) -> None:
+        if self.divider is not None:
+            self.divider.keep_gradient()
+
+    def _check_gradient(self, indices: set[int]) -> None:
+        self._full_weight.prepare_step(indices)
+
+    def _hand_over(self, is_in_batch: bool = False) -> None:
+        rounds, divider = self.rounds, self.divider
+        if divider is not None:
+            divider.end_work()
+        values = self._processes.collect(self._copy.complete_vector().to(self._device))
+        self._copy.discard()
+        info = self._take_batch_info(counts_samples=False)
+        self._restore_exact()
+        job, start, self._batch_start = self._find_next_job(), self._batch_start, None
+        self._sent.add(job)
+        self._starts.pop(job, None)
+        report = JobReport(job, self._server.step if start is None else start, info.run_step)
+        empty = JobPayload(None, report, (0.0, 0.0) if divider is None else divider.own_speed)
+        source = UpdateSource(values, list(map(get_local, self._trainable)), replacement=empty)
+        payload = empty._replace(values=self._encode(values), info=info)
+        needed = rounds.hand_over(Handover(payload), source)
+        del values, source, payload
+        self._sample = self._sample_model()  # an edit before this batch is part of the model by now
+        if is_in_batch or job == NO_JOB or self._loop_thread is None:
+            rounds.wait_for_rounds(needed)
+        else:
+            self.hurry()
+
+    def _encode(self, values: Array) -> NDArray | None:
+        """Return a gradient's bytes. What they round away is added to the next."""
+        if self._processes.rank:
+            return None
+        data, rows = to_numpy(self._encoder.encode(view_on_host(values))), self._partition.format
+        with np.errstate(all="ignore"):
+            if len(data) and not rows.is_exact and rows.has_overflow(data.reshape(-1, rows.nbytes)):
+                self._encoder.clear_errors()
+        return data
+
+    # -- The server's steps ----------------------------------------------------------------------
+
+    def apply_mean(self, mean: Tensor | None, detail: ServerDetail) -> None:
+        """Step on one gradient after another. ``mean`` has their bytes."""
+        server, size = self._server, self._partition.d
+        frames = iter(() if mean is None else mean.split(max(self._partition.nbytes, 1)))
+        for result in detail.results:
+            if result.info is not None:
+                self._copy_start()
+                whole = self._decode(next(frames, torch.empty(0, dtype=torch.uint8)))
+                self._step_on(self._processes.scatter_vector(whole, size, True), result.info)
+                del whole
+            server.add_result(result)
+        server.end_round(detail)
+        queued = {job.number for job in server.own_jobs}
+        self._sent &= queued
+        self._starts = {job: one for job, one in self._starts.items() if job in queued}
+        if self.divider is not None:
+            self.divider.set_speeds(server.speeds)
+
+    def _decode(self, frame: Tensor) -> Array | None:
+        if self._processes.rank:
+            return None
+        return self._decoder.decode(view_on_host(frame.to(self._device)))
+
+    # -- Meetings and states -----------------------------------------------------------------------
+
+    def finish_meeting(self) -> None:
+        super().finish_meeting()
+        self._starts.clear()
+
+    def state(self) -> Entry:
+        errors = {name: torch.from_numpy(one) for name, one in self._encoder.state().items()}
+        return {"server": {"jobs": self._server.state()}, "errors": errors}
+
+    def restore(self, state: Entry) -> None:
+        super().restore(state)
+        self._forget_jobs()
+        self._encoder.clear_errors()
+        is_same_size = "server" in state and self._server.restore(state["server"]["jobs"])
+        if is_same_size and state["index"] == self._connection.transport.index:
+            self._encoder.restore({name: to_numpy(one) for name, one in state["errors"].items()})
+
+    def read_shared(self) -> dict[str, Any]:
+        return super().read_shared() | {"jobs": self._server.state()}
+
+    def load_shared(self, state: dict[str, Any] | None) -> None:
+        super().load_shared(state)
+        self._forget_jobs()
+        self._encoder.clear_errors()
+        if state is not None:
+            self._server.restore(state["jobs"])
+
+    def close(self) -> None:
+        super().close()
+        self._forget_jobs()
+        self._encoder.clear_errors()
+        self._full_weight.close()

@@ -1,0 +1,326 @@
+"""Delayed Nesterov in a script, with or without DyLU. Every replica holds the server on its host.
+
+A job is some local steps from the server's model. Its update is that start minus the parameters.
+A replica that misses a grace window keeps its old start, and so sends a stale update.
+
+``replicated_server`` lists departures from the simulator, and there are three more:
+
+- A round has the mean of its window's k updates, which is applied k times. The rule is linear, so
+  that is exact unless a momentum step falls inside the window. It is then the mean over the orders
+  in which the updates could have arrived.
+- A call that all ranks make, such as ``averaged``, ends their jobs early. So it shows the server's
+  model, with all steps.
+- In a loop in which all ranks take every step, DyLU is off, and each window has all of them.
+"""
+
+import math
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from offbeat.algorithms.server.method import StepSize
+from offbeat.algorithms.server.outer import DelayedNesterov
+from offbeat.core import clock
+from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.model.fragments import SLICE_ENTRIES
+from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
+from offbeat.runtime.distributed.rounds.mailbox import Handover
+from offbeat.runtime.distributed.rounds.server_updates import (
+    NO_JOB,
+    JobPayload,
+    JobReport,
+    ServerDetail,
+    WindowUpdates,
+)
+from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.state_dicts import Entry
+from offbeat.runtime.distributed.steppers.anchors import EditDetector
+from offbeat.runtime.distributed.steppers.base import Closure, Stepper
+from offbeat.runtime.distributed.steppers.replicated_server import Job, ReplicatedServer
+from offbeat.runtime.distributed.steppers.step_timer import make_step_timer
+from offbeat.runtime.gossip.node.buckets import Layout
+
+VECTORS = "x", "m", "total"
+
+
+class OuterModel:
+    """This process's part of the server's model ``x``, with the state of ``DelayedNesterov``."""
+
+    def __init__(self, setup: Setup, replicas: int) -> None:
+        assert setup.server_method is not None
+        rule, step_size = setup.server_method.rules
+        assert isinstance(rule, DelayedNesterov)
+        assert isinstance(step_size, StepSize)
+        self._rule = replace(rule, n=rule.n or replicas)
+        self._lr = step_size.lr
+        self._sizes = setup.parameters.sizes
+        self.x = setup.parameters.copy_parameters()
+        self.m, self.total = torch.zeros_like(self.x), torch.zeros_like(self.x)
+        self.t = 0
+
+    def apply_window(self, mean: Tensor, members: int, updates: int, is_in_place: bool) -> None:
+        """Apply so many ``updates``, given their ``mean`` with the zeros of the other members."""
+        if not is_in_place:
+            self.x = self.x.clone()
+        slices = (one.split(SLICE_ENTRIES) for one in (self.x, self.m, self.total, mean))
+        for tensors in zip(*slices, strict=True):
+            x, m, total, piece = (one.numpy() for one in tensors)
+            rule, g = replace(self._rule, t=self.t, m=m, total=total), piece * (members / updates)
+            for _ in range(updates):
+                x -= self._lr * rule.step(g)
+        self.t += updates
+
+    def clear_momentum(self, indices: Collection[int], *others: Tensor) -> None:
+        """Stop the parameters with these ``indices``, and zero them in ``others`` too."""
+        for vector in (self.m, self.total, *others) if indices else ():
+            pieces = vector.split(self._sizes)
+            for index in indices:
+                pieces[index].zero_()
+
+
+class DelayedNesterovStepper(Stepper, RoundMethod):
+    """The stepper of those methods. ``position`` is that of the script."""
+
+    def __init__(
+        self,
+        setup: Setup,
+        connection: GroupConnection,
+        optimizers: OptimizerSet,
+        position: RunPosition,
+        open_rounds: RoundsOpener,
+    ) -> None:
+        super().__init__(setup, connection, optimizers)
+        self._position = position
+        self.rounds = rounds = open_rounds(self)
+        self._processes = rounds.processes
+        self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)
+        self.arrivals = self._server.arrivals
+        self._outer = OuterModel(setup, rounds.replicas)
+        layout = Layout(setup.method.compressor, list(map(math.prod, self._processes.shapes)))
+        self._updates = WindowUpdates(layout, setup.local_steps)
+        rounds.use_updates(self._updates)
+        self._detector = EditDetector(setup.parameters)
+        self._reports: dict[int, JobReport] = {}  # the last of each worker
+        self._follows_clock = False
+        self._has_met = True  # whether the script has not trained since all had the server's model
+        self._is_swapped = False  # whether it has come to a meeting with other weights than its own
+        self._restart_job()
+        self.finish_means()
+
+    # -- Jobs ------------------------------------------------------------------------------------
+
+    @property
+    def _job(self) -> Job:
+        return next(iter(self._server.own_jobs), Job(NO_JOB, 1))
+
+    def _restart_job(self) -> None:
+        """Start from the server's model, which ``finish_means`` writes to the parameters."""
+        self._start: Tensor | None = self._outer.x  # None while its update is on its way
+        self._start_step = self._server.step
+        self._steps, self._seconds, self._must_write = 0, 0.0, True
+        self._updates.grace_s = self._server.find_window_s()
+
+    def finish_means(self) -> None:
+        if self._must_write and self._start is not None:
+            self._must_write = False
+            self._parameters.reshard()
+            self._parameters.write(self._start)
+            self._detector.end_step()
+            self._restart_timer()
+
+    def _restart_timer(self) -> None:
+        self._timer = make_step_timer(self._connection.transport, self._follows_clock)
+        self._updates.began_s = clock.read_s()
+
+    def _list_edited(self) -> list[int]:
+        """After a meeting, return the parameters that are not those of the server's model."""
+        parameters, x = self._parameters, self._outer.x
+        parameters.reshard()
+        if not parameters.have_their_shapes():
+            return list(range(len(parameters.sizes)))
+        gaps = parameters.subtract_from(x, torch.empty_like(x)).split(parameters.sizes)
+        flags = self._processes.find_maxima(*(float(gap.any()) for gap in gaps))
+        return [index for index, is_edited in enumerate(flags) if is_edited]
+
+    def _leave_meeting(self) -> None:
+        """Make weights that all scripts have loaded since then the server's model."""
+        self._is_swapped = False
+        if not self._has_met:
+            return
+        parameters, outer, self._has_met = self._parameters, self._outer, False
+        if edited := self._list_edited():
+            parameters.check_shapes()
+            outer.x = torch.as_tensor(
+                parameters.replace_pieces(outer.x, edited, parameters.copy_parameters())
+            )
+            outer.clear_momentum(edited)
+        self._restart_job()
+        self._must_write, self._detector = False, EditDetector(parameters)
+
+    # -- Local steps -----------------------------------------------------------------------------
+
+    def follow_clock(self, follows: bool) -> None:
+        self._follows_clock = follows
+        if follows:
+            self._leave_meeting()
+        self._restart_timer()
+
+    def expect_step(self, has_batch: bool) -> None:
+        self.rounds.expect_batch(has_batch)
+
+    def begin_step(self) -> None:
+        self._leave_meeting()
+        self._detector.begin_step()
+
+    def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
+        return self._step_locally(wrapper, number, closure)
+
+    def end_step(self) -> None:
+        self._steps += 1
+        self._seconds += self._timer.end_step()
+        self._detector.end_step()
+        if self._steps >= (self._job.steps if self._follows_clock else self._setup.local_steps):
+            self.flush()
+        else:
+            self.rounds.catch_up()
+
+    def flush(self) -> None:
+        """End the job, and wait for the end of its window."""
+        if self._is_swapped or not self._steps:
+            return
+        self.rounds.wait_for_rounds(self._hand_over())
+        if self._start is None:  # it has had no job, or has left the run
+            self._restart_job()
+        self.finish_means()
+
+    def _hand_over(self) -> int:
+        parameters, processes, x = self._parameters, self._processes, self._outer.x
+        replaced = self._detector.take_replaced() - self._optimizers.find_foreign()
+        seconds, is_replaced = processes.find_maxima(self._seconds, bool(replaced))
+        if is_replaced:
+            self._connection.board.fail_on_all_ranks(
+                f"{self._setup.name}: the weights were replaced between two local steps, which the "
+                "outer momentum would take for progress. Call optimizer.synchronize() first, and "
+                "then load the same weights on all ranks."
+            )
+        start, steps, self._start, self._steps = self._start, self._steps, None, 0
+        assert start is not None
+        parameters.reshard()
+        update = parameters.subtract_from(start, torch.empty_like(x) if start is x else start)
+        place = self._job.number, self._start_step, self._position.step
+        payload = JobPayload(
+            np.asarray(processes.collect(update.numpy())),
+            JobReport(*place, steps, processes.weight, seconds),
+        )
+        source = UpdateSource(update.numpy(), x.split(parameters.sizes), steps)
+        return self.rounds.hand_over(Handover(payload, {}, sorted(self._optimizers.frozen)), source)
+
+    def estimate_pace(self) -> tuple[int, float | None]:
+        reports, steps = self._reports, self._setup.local_steps
+        own = reports.get(self.rounds.index)
+        if own is None or not all(one.seconds > 0 for one in reports.values()):
+            return steps, self._processes.weight * self._server.n
+        rate = sum(one.processes * one.steps / one.seconds for one in reports.values())
+        return steps, rate * own.seconds / own.steps
+
+    # -- The server's steps ----------------------------------------------------------------------
+
+    def apply_mean(self, mean: Tensor | None, detail: ServerDetail) -> None:
+        server, outer, job = self._server, self._outer, self._job
+        if mean is not None:
+            outer.clear_momentum({index for one in detail.results for index in one.frozen}, mean)
+            is_in_place = self._start is not outer.x
+            outer.apply_window(mean, detail.members, len(detail.results), is_in_place)
+        for result in detail.results:
+            server.add_result(result)
+        server.end_round(detail)
+        self._updates.grace_s = server.find_window_s()
+        reports = self._reports | {one.replica: one.report for one in detail.results}
+        self._reports = {node: reports[node] for node in detail.workers if node in reports}
+        has_new_start = mean is not None if self._has_met else self._job != job
+        if has_new_start and not (self._steps or self._is_swapped):
+            self._restart_job()
+
+    # -- Meetings --------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        self._is_swapped = bool(self._list_edited()) if self._has_met else self._has_other_weights()
+        self.flush()
+
+    def _has_other_weights(self) -> bool:
+        """Return whether the script has swapped some in since its last step. A clamp is no swap."""
+        detector = self._detector
+        self._parameters.reshard()
+        is_swapped = detector.has_changed()
+        if is_swapped and self._parameters.have_their_shapes():
+            before = detector.state()
+            detector.begin_step()
+            is_swapped = bool(detector.take_replaced() - self._optimizers.find_foreign())
+            detector.restore(before)
+        return bool(self._processes.find_maxima(is_swapped)[0])
+
+    def join_exchange(self, kind: str) -> None:
+        raise AssertionError("only the thread exchanges")
+
+    def finish_meeting(self) -> None:
+        self.rounds.meetings.reach_common_round()
+        if not self._is_swapped:
+            self._has_met = True
+            self._restart_job()
+            self.finish_means()
+
+    def discard_messages(self) -> None:
+        self.rounds.meetings.wait_for_end()
+
+    def close(self) -> None:
+        self.rounds.close()
+        del self._outer, self._start
+
+    # -- States ----------------------------------------------------------------------------------
+
+    def state(self) -> Entry:
+        outer, start = self._outer, self._start
+        state: dict[str, Any] = {name: getattr(outer, name).clone() for name in VECTORS}
+        state |= {"jobs": self._server.state(), "t": outer.t, "has_met": self._has_met}
+        state["start"] = None if start is None or start is outer.x else start.clone()
+        state["job"] = [self._start_step, self._steps, self._seconds]
+        return {"server": state | {"detector": self._detector.state()}}
+
+    def restore(self, state: Entry) -> None:
+        saved = state["server"]
+        self._load_server(saved | {name: saved[name].to("cpu", copy=True) for name in VECTORS})
+        self._must_write, self._has_met = False, saved["has_met"]
+        self._start_step, self._steps, self._seconds = saved["job"]
+        if saved["start"] is not None:
+            self._start = saved["start"].to("cpu", copy=True)
+        self._detector.restore(saved["detector"])
+
+    def _load_server(self, saved: dict[str, Any]) -> None:
+        outer = self._outer
+        outer.x, outer.m, outer.total, outer.t = (saved[name] for name in (*VECTORS, "t"))
+        if not self._server.restore(saved["jobs"]):  # its buffer has had another length
+            outer.t, outer.total = 0, outer.total.zero_()
+        self._is_swapped = False
+        self._restart_job()
+
+    def read_shared(self) -> dict[str, Any]:
+        outer, collect = self._outer, self._processes.collect
+        vectors = {name: collect(getattr(outer, name).numpy()) for name in VECTORS}
+        return vectors | {"jobs": self._server.state(), "t": outer.t}
+
+    def load_shared(self, state: dict[str, Any] | None) -> None:
+        if state is None:
+            self._leave_meeting()
+            self._restart_job()
+        else:
+            scatter, size = self._processes.scatter_vector, len(state["x"])
+            self._load_server(state | {key: scatter(np.array(state[key]), size) for key in VECTORS})
+        self.finish_means()
+        self._has_met, self._detector = state is None, EditDetector(self._parameters)
