@@ -68,6 +68,8 @@ ROWS = [
     ("local-sgd(allreduce=ring)", {}),
     *((name, {}) for name in ("dsgd", "noloco", "slowmo", "choco", "dsgt", "motef")),
     ("motef-auto", {}),
+    ("shuffled-auto(compressor=int4)", {}),
+    ("delayed-nesterov-auto(compressor=int4)", {}),
 ]
 
 
@@ -131,8 +133,8 @@ def make_torchft_diloco(manager, model, inner, fragments=1):
 
 
 def wrap(model, inner, method, options):
-    steps = STEPS if "loco" in method or "local" in method else 1
-    graph = None if "allreduce" in method or "diloco" in method else "ring"
+    steps = STEPS if re.search("loco|local|nesterov", method) else 1
+    graph = None if re.search("allreduce|diloco|shuffled|nesterov", method) else "ring"
     group = dist.group.WORLD if options.get("offload") is False else None
     return DistributedOptimizer(
         model, inner, method, graph, local_steps=steps, group=group, **options
@@ -140,10 +142,15 @@ def wrap(model, inner, method, options):
 
 
 def train(model, optimizer, steps):
+    # Only in batches() does a job of AsGrad keep the weights of its assignment.
+    has_jobs = (
+        isinstance(optimizer, DistributedOptimizer) and optimizer._replica.setup.has_job_queues
+    )
     for _ in range(steps):
-        optimizer.zero_grad(set_to_none=False)
-        model(1.0 + dist.get_rank()).backward()
-        optimizer.step()
+        for _ in optimizer.batches(lambda: ()) if has_jobs else [()]:
+            optimizer.zero_grad(set_to_none=False)
+            model(1.0 + dist.get_rank()).backward()
+            optimizer.step()
 
 
 def measure_rank(rank, folder, method, options, parameters, device, dtype):
@@ -206,7 +213,7 @@ def main():
         if not re.search(arguments.only, name) or (method == "torchft" and not arguments.torchft):
             continue
         estimate = ""
-        if method not in ("DDP", "torchft"):
+        if not method.startswith(("DDP", "torchft", "shuffled", "delayed")):
             expected = estimate_loop_memory(ALGORITHMS.parse(method), **options)
             estimate = f"{expected.gpu:g} + {expected.host:g}"
         for parameters in map(int, arguments.parameters):

@@ -76,7 +76,10 @@ class Contender(NamedTuple):
 
     @property
     def is_asynchronous(self) -> bool:
-        return self.method.startswith(("async-", "dylu", "delayed-")) or self.steps_on_server
+        return (
+            self.method.startswith(("async-", "dylu", "delayed-", "shuffled"))
+            or self.steps_on_server
+        )
 
     @property
     def depends_on_time(self) -> bool:

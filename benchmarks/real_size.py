@@ -36,11 +36,12 @@ import offbeat
 BALANCED = "allreduce, balance"
 DILOCO = "async-diloco, int4"
 MOTEF, ONE_BIT = "motef-auto", "motef-auto, int1"
+SHUFFLED, NESTEROV = "shuffled-auto, int4, balance", "delayed-nesterov-auto, int4"
 LAUNCHED_INT4 = ["launch, int4", "launch, allreduce, int4"]
 QUICK_FIELDS = {  # the contenders that run after DDP
     "equal": ["allreduce", "async-allreduce", "launch", MOTEF, f"launch, {MOTEF}"],
     "equal, micro-batches": [BALANCED],
-    "straggler": [BALANCED, f"{MOTEF}, balance"],
+    "straggler": [BALANCED, f"{MOTEF}, balance", SHUFFLED],
     "slow links": [
         POWER_SGD,
         "allreduce, int4",
@@ -49,7 +50,7 @@ QUICK_FIELDS = {  # the contenders that run after DDP
         ONE_BIT,
         f"launch, {ONE_BIT}",
     ],
-    "both": ["allreduce, int4, balance"],
+    "both": ["allreduce, int4, balance", NESTEROV],
     "two sites": [ONE_BIT],
 }
 FURTHER_FIELDS = {  # those that a full race adds
@@ -90,6 +91,8 @@ AIMS = {  # in times DDP's speed
     ("slow links", ONE_BIT): 4.0,
     ("slow links", f"launch, {ONE_BIT}"): 4.0,
     ("straggler", f"{MOTEF}, balance"): 2.6,
+    ("straggler", SHUFFLED): 2.0,
+    ("both", NESTEROV): 4.0,
 }
 TIMED_STEPS = 5
 
@@ -99,6 +102,8 @@ def plan_run(name: str, case: str, steps: int, parameters: int, step_s: float) -
     contender = CONTENDERS[name]
     if not contender.depends_on_time and (CASES[case].stragglers or CASES[case].transfer_steps > 1):
         steps = max(steps // 2, 1)
+    if name == NESTEROV:  # its ranks wait once per job, so the span needs several
+        steps = max(steps, 2 * contender.local_steps)
     whole_rounds = contender.local_steps * math.ceil(steps / contender.local_steps)
     return Run(name, case, whole_rounds, parameters, step_s)
 

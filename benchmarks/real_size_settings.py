@@ -43,6 +43,7 @@ ASYNC = Contender(method="async-allreduce")
 ASYNC_INT4 = Contender(method="async-allreduce(compressor=int4)")
 MOTEF = Contender(method="motef-auto", topology="ring")
 MOTEF_INT1 = MOTEF._replace(method="motef-auto(compressor=int1)")
+SHUFFLED = Contender(method="shuffled-auto(compressor=int4)")
 CONTENDERS = {
     DDP: Contender(hook="allreduce"),
     FLOAT16: Contender(hook="float16"),
@@ -56,6 +57,11 @@ CONTENDERS = {
     "async-allreduce, balance": ASYNC._replace(divides_steps=True),
     "async-allreduce, int4, balance": ASYNC_INT4._replace(divides_steps=True),
     "async-diloco, int4": Contender(method="async-diloco(compressor=int4)", local_steps=4),
+    "shuffled-auto, int4": SHUFFLED,
+    "shuffled-auto, int4, balance": SHUFFLED._replace(divides_steps=True),
+    "delayed-nesterov-auto, int4": Contender(
+        method="delayed-nesterov-auto(compressor=int4)", local_steps=8
+    ),
     "dsgd": Contender(method="dsgd(order=combine-then-adapt)", topology=GRAPH),
     "motef-auto": MOTEF,
     "motef-auto, balance": MOTEF._replace(divides_steps=True),
