@@ -53,7 +53,7 @@ def enter_winner(advice: offbeat.Advice, ddp: Run) -> Run:
     if advice.winner is advice.reference:
         return ddp
     setting = advice.winner.settings[0]
-    has_server = advice.code is None
+    has_server = "offbeat serve" in advice.command
     contender = Contender(
         method=setting.algorithm,
         topology=DEFAULT_TOPOLOGY if DEFAULT_TOPOLOGY in (advice.code or "") else None,
@@ -66,7 +66,7 @@ def enter_winner(advice: offbeat.Advice, ddp: Run) -> Run:
     known = (name for name, one in CONTENDERS.items() if one == contender)
     name = next(known, f"{setting.algorithm}, {setting.local_steps} steps")
     CONTENDERS[name] = contender
-    lr = ddp.lr * setting.rate / (RANKS if contender.steps_on_server else 1)
+    lr = ddp.lr * setting.rate / (RANKS if setting.algorithm == "pure" else 1)
     return ddp._replace(contender=name, lr=lr)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import tomli_w
 
+from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.runtime.advice.cluster import has_unequal_workers
 from offbeat.runtime.advice.page import render_page
@@ -204,6 +205,11 @@ def _write_advice(search: Search, workload: Workload, path: Path, device: str | 
     notes = [describe_memory(looped, workload)] if workload.parameters >= LARGE_MODEL else []
     if looped.settings[0].balance == DIVIDED and workload.fleet.fixed_cost is None:
         notes.insert(0, FREE_MICRO_BATCHES)
+    if not isinstance(ALGORITHMS.parse(looped.settings[0].algorithm), Gossip):
+        notes.append(
+            f"{looped.name} is timed with one server, as offbeat serve runs it. In the loop every "
+            "rank takes the server's steps; offbeat launch --fleet emulates that loop's links."
+        )
     return Advice(
         verdict,
         ranking,

@@ -62,11 +62,11 @@ RIVALS = [
     ),
     _vary("dsgd", "dsgd(order='combine-then-adapt')", "dsgd"),
     _vary("choco", "choco(gamma=0.5, order='overlapped')", "choco(gamma=0.2, order='overlapped')"),
-    _vary("shuffled"),
+    [Setting("shuffled", "shuffled-auto", balance=one) for one in (DIVIDED, None)],
     _vary(
         "delayed-nesterov",
+        "delayed-nesterov-auto",
         "delayed-nesterov(lr=1, momentum=0.3, grace_s=0, dylu=true)",
-        "delayed-nesterov(momentum=0.6, grace_s=0, dylu=true)",
         local_steps=MIN_LOCAL_STEPS,
     ),
 ]
@@ -146,6 +146,8 @@ def time_rival(trials: Trials, variants: Sequence[Setting]) -> Candidate:
     workload = trials.workload
     if workload.has_shuffled_data:
         variants = [one for one in variants if "weights=equal" not in one.algorithm]
+    if not (has_unequal_workers(workload.fleet) and workload.count_micro_batches(variants[0]) > 1):
+        variants = [one for one in variants if one.balance != DIVIDED]
     try:
         settings = _fit_to_links(trials, variants)
         return Candidate(settings, time_batch(trials, settings[0]))

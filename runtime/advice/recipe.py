@@ -74,15 +74,13 @@ def _format_ranks(fleet: Fleet) -> tuple[str, str]:
     return ranks, "# Run it on each machine, with the first one's address in MASTER_ADDR."
 
 
-def format_loop(workload: Workload, setting: Setting, steps: int, replicas: int = 0) -> str | None:
-    """Return the training loop of one rank; None for a method that needs a server.
+def format_loop(workload: Workload, setting: Setting, steps: int, replicas: int = 0) -> str:
+    """Return the training loop of one rank.
 
     With ``replicas``, the model is sharded within each of that many groups of ranks.
     """
     method = ALGORITHMS.parse(setting.algorithm)
-    if not isinstance(method, Gossip):
-        return None
-    table = workload.describe_run(setting, steps, workload.seed)
+    table = workload.describe_run(setting, steps, workload.seed, is_script=True)
     arguments = ["model", "optimizer", repr(table["algorithm"])]
     if "topology" in table:
         arguments.append(repr(files.rewrite_paths(table, make_relative)["topology"]))

@@ -31,7 +31,7 @@ class Advice:
         page: The HTML page.
         experiment: The winner's experiment file.
         command: The shell command that runs the method of the verdict on real processes.
-        code: Its training loop with ``DistributedOptimizer``, unless it needs a server.
+        code: Its training loop with ``DistributedOptimizer``.
     """
 
     verdict: str

@@ -24,7 +24,7 @@ from offbeat.runtime.experiment.exchange_paths import Deployment
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.fitting import needs_topology
 from offbeat.runtime.experiment.loading import KEYS, from_table
-from offbeat.runtime.experiment.momentum import suggest_momentum
+from offbeat.runtime.experiment.momentum import find_step_changes, suggest_momentum
 from offbeat.runtime.experiment.training import (
     find_optimizer_use,
     has_gradient_rounds,
@@ -224,8 +224,13 @@ class Workload:
             table["balance"] = setting.balance
         return table
 
-    def describe_run(self, setting: Setting, steps: int, seed: int) -> Table:
-        """Return the experiment, without its task, in which workers take ``steps`` on average."""
+    def describe_run(
+        self, setting: Setting, steps: int, seed: int, is_script: bool = False
+    ) -> Table:
+        """Return the experiment, without its task, in which workers take ``steps`` on average.
+
+        If it ``is_script``, the schedule counts those steps, and not the steps of a server.
+        """
         method = ALGORITHMS.parse(setting.algorithm)
         workers = self.fleet.workers
         steps_on_server = find_optimizer_use(method) == "server"
@@ -236,13 +241,14 @@ class Workload:
             table["work"] = f"local-steps(steps={setting.local_steps})"
         optimizer = self.optimizer
         rate = setting.rate
-        if steps_on_server:  # it takes a step for each worker, and the delays act as momentum
+        # It takes a step for each worker, and the delays act as momentum. A preset knows that.
+        if steps_on_server and not find_step_changes(method, workers):
             optimizer = _limit_momentum(optimizer, suggest_momentum(workers))
             rate /= workers
         table["optimizer"] = _scale_rates(optimizer, rate)
         if self.scheduler is not None:
             stretch = steps / self.steps
-            if steps_on_server and self.scheduler.get("unit") != "epochs":
+            if steps_on_server and not is_script and self.scheduler.get("unit") != "epochs":
                 stretch *= workers
             table["scheduler"] = _stretch(_scale_rates(self.scheduler, rate), stretch)
         has_even_rounds = isinstance(method, Gossip) and not has_unequal_jobs(method)
