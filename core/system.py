@@ -474,7 +474,7 @@ def _read_slurm_grant() -> int:
 
 
 def _measure_slurm_step() -> int:
-    """Return the resident bytes of the processes of this job step, as Slurm's accounting does."""
+    """Return the resident bytes of this job step. Pages that its processes share count once."""
     import psutil
 
     top = psutil.Process()
@@ -482,8 +482,12 @@ def _measure_slurm_step() -> int:
         top = next((one for one in top.parents() if one.name() == "slurmstepd"), top)
     used = 0
     for process in (top, *top.children(recursive=True)):
-        with suppress(psutil.Error):  # it has ended, or belongs to another user
-            used += process.memory_info().rss
+        with suppress(psutil.Error):  # it has ended
+            try:
+                memory = process.memory_full_info()
+                used += getattr(memory, "pss", memory.rss)
+            except psutil.AccessDenied:
+                used += process.memory_info().rss
     return used
 
 

@@ -1,6 +1,8 @@
 """Memory limits, read from folders that are laid out as Slurm's and Docker's control groups are."""
 
 import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import psutil
@@ -105,8 +107,27 @@ def test_slurms_variables_count_unless_a_group_enforces_them(cgroups, monkeypatc
     cgroups.enter(f"/{job}")
     cgroups.add(job.partition("/")[0], 480 * GB)  # of all jobs together
     assert limits.find_memory_limit() == 64 * GB
-    assert 32 * GB < system.find_free_memory() < 64 * GB - psutil.Process().memory_info().rss / 2
+    assert (
+        32 * GB < system.find_free_memory() < 64 * GB - psutil.Process().memory_full_info().uss / 2
+    )
     with pytest.raises(ConfigError, match="Slurm's --mem"):
         limits.check_memory("fleet.workers", "the workers", 65 * GB)
     cgroups.add(job, 80 * GB)
     assert system.find_free_memory() == 80 * GB
+
+
+def test_memory_that_forked_workers_share_counts_once():
+    script = """
+import os
+from offbeat.core import system
+table = b"x" * 2**27
+before = system._measure_slurm_step()
+reader, writer = os.pipe()
+for _ in range(4):
+    if not os.fork():
+        os.close(writer)
+        os.read(reader, 1)
+        os._exit(0)
+print(system._measure_slurm_step() - before)
+"""
+    assert int(subprocess.check_output([sys.executable, "-c", script])) < 2**26
