@@ -19,6 +19,8 @@ from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.flat import list_trainable
 from offbeat.runtime.distributed.torch_internals import get_buffer_table, get_version
 
+SUMMED_ENTRIES = 2**23  # at a time
+
 
 def flatten_memory(tensor: Tensor) -> Tensor:
     """Return the entries in the order of their memory, in which channels-last needs no copy."""
@@ -36,10 +38,18 @@ def sample_entries(tensors: Sequence[Tensor], count: int) -> Tensor:
     return pad_sequence(rows, batch_first=True)
 
 
+def _sum_integers(tensor: Tensor) -> Tensor:
+    """Sum it in pieces, because torch first makes an int64 copy of what it sums."""
+    if tensor.numel() <= SUMMED_ENTRIES:
+        return tensor.sum()
+    pieces = flatten_memory(tensor).split(SUMMED_ENTRIES)
+    return torch.stack([piece.sum() for piece in pieces]).sum()
+
+
 def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return a sum of each tensor's bits, which nearly any change alters."""
     kinds = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-    sums = [tensor.view(kinds[tensor.itemsize]).sum() for tensor in tensors]
+    sums = [_sum_integers(tensor.view(kinds[tensor.itemsize])) for tensor in tensors]
     if len({one.device for one in sums}) == 1:  # they leave a GPU in one read
         return torch.stack(sums).tolist()
     return list(map(int, sums))

@@ -141,6 +141,13 @@ class ModelState:
             key = keys.get(name, prefix + name)
             entries[key] = shard_like(value, entries.get(key))
         self._parameters.module.load_state_dict(entries, strict=False)
+        # bitsandbytes shows the scales of its weights in the state dict, but does not load them.
+        entries, keys = self._read_state_dict()
+        for name in extras.keys() & keys.keys():
+            target, value = entries[keys[name]], extras[name]
+            is_plain = type(target) is type(value) is Tensor and not value.is_sparse
+            if is_plain and target.shape == value.shape and target.is_contiguous():
+                target.copy_(value)
         return True
 
 

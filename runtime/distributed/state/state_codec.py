@@ -155,7 +155,8 @@ class StateLayout:
 def _is_plain_tensor(value: object) -> bool:
     if not isinstance(value, Tensor) or value.is_quantized or value.layout != torch.strided:
         return False
-    return type(value) in (Tensor, torch.nn.Parameter) or is_sharded(value)
+    # A subclass, such as a quantised weight of bitsandbytes, may only add attributes to plain data.
+    return type(value) is Tensor or type(value.data) is Tensor or is_sharded(value)
 
 
 def _tag_simple_type(value: object) -> list[Any] | None:

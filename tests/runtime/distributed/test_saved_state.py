@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from offbeat.core.errors import is_raised_by_script
+from offbeat.runtime.distributed.model import parameters
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.peers import saved_state
@@ -111,6 +112,35 @@ def test_only_frozen_weights_that_differ_are_sent():
     source, target = make_model("frozen", 0, 4), make_model("frozen", 1, 4)
     assert list(copy_model(source, target)["frozen"]) == ["order"]
     torch.testing.assert_close(target.state_dict(), source.state_dict(), rtol=0, atol=0)
+
+
+def test_a_quantised_weight_is_copied_with_its_scales():
+    class PackedWeight(nn.Parameter):
+        pass
+
+    class Quantised(nn.Linear):
+        def __init__(self):
+            super().__init__(2, 2)
+            self.weight = PackedWeight(torch.randint(255, (9,), dtype=torch.uint8), False)
+            self.weight.scales = torch.rand(3)
+
+        def _save_to_state_dict(self, destination, prefix, keep_vars):
+            super()._save_to_state_dict(destination, prefix, keep_vars)
+            destination[prefix + "weight.scales"] = self.weight.scales.detach()
+
+    source, target = Quantised(), Quantised()
+    copy_model(source, target)
+    assert type(target.weight) is PackedWeight
+    torch.testing.assert_close(target.state_dict(), source.state_dict(), rtol=0, atol=0)
+
+
+def test_a_checksum_widens_only_pieces_of_a_tensor(monkeypatch):
+    weights, sizes, add_up = torch.randn(30, 7).bfloat16().T, [], torch.Tensor.sum
+    expected = int(weights.view(torch.int16).sum())
+    monkeypatch.setattr(parameters, "SUMMED_ENTRIES", 50)
+    monkeypatch.setattr(torch.Tensor, "sum", lambda one: sizes.append(one.numel()) or add_up(one))
+    assert parameters.compute_checksums([weights]) == [expected]
+    assert max(sizes) == 50
 
 
 def test_statistics_that_a_bad_batch_has_spoilt_are_restored():
