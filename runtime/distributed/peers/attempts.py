@@ -1,7 +1,6 @@
 """What a script's process leaves for its supervisor and for the next process, however it ends."""
 
 import os
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -15,7 +14,6 @@ T = TypeVar("T")
 ATTEMPT = "attempt.json"
 CURRENT_BATCH = "batch.json"
 FINAL_CODE = "final-code.json"  # the exit code of an error that no restart can help
-FATAL_CRASHES = 2  # in one batch, after which it is skipped
 
 
 class Attempt(msgspec.Struct):
@@ -48,9 +46,14 @@ def overwrite_file(path: Path, data: bytes | memoryview) -> None:
         raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
 
 
+def encode_line(value: object) -> bytes:
+    """Return a value as a line for ``read_line``."""
+    return msgspec.json.encode(value) + b"\n"
+
+
 def write_line(path: Path, value: object) -> None:
     """Replace the first line of a small file."""
-    overwrite_file(path, msgspec.json.encode(value) + b"\n")
+    overwrite_file(path, encode_line(value))
 
 
 def read_line(path: Path, kind: type[T]) -> T:
@@ -58,27 +61,3 @@ def read_line(path: Path, kind: type[T]) -> T:
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode(path.read_bytes().partition(b"\n")[0], type=kind)
     return kind()
-
-
-class CrashLog:
-    """Counts in a ``folder`` how often a machine's script has died in each batch.
-
-    A new launch forgets all but the batch of the last crash, since the cause may have been fixed.
-
-    Attributes:
-        fatal: The batches to skip.
-    """
-
-    def __init__(self, folder: Path, is_new_launch: bool) -> None:
-        self._marker, path = folder / CURRENT_BATCH, folder / "crashes.json"
-        counts, last = read_line(path, dict[str, int]), read_line(self._marker, list[str])
-        if is_new_launch:
-            counts = {batch: count for batch, count in counts.items() if batch in last}
-        counts |= {batch: counts.get(batch, 0) + 1 for batch in last}
-        self.fatal = {batch for batch, count in counts.items() if count >= FATAL_CRASHES}
-        write_line(path, counts)
-        self.note_batches(())
-
-    def note_batches(self, batches: Sequence[str]) -> None:
-        """Note what the script is working on from now on."""
-        write_line(self._marker, batches)

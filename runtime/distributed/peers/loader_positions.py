@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from offbeat.core.errors import ConfigError, PeerError, StorageError
+from offbeat.core.errors import ConfigError, PeerError
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed
-from offbeat.runtime.distributed.peers.attempts import overwrite_file
+from offbeat.runtime.distributed.peers.note_files import NoteFiles
 from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
 
 log = logging.getLogger("offbeat")
@@ -25,9 +25,10 @@ class LoaderPositions:
     One is written before as many batches as is cheap, and the other with each saved state.
     """
 
-    def __init__(self, folder: Path, rank: int) -> None:
-        self._latest = folder / f"loaders-{rank}.bin"
-        self._with_state = folder / f"loaders-{rank}-saved.bin"
+    def __init__(self, notes: NoteFiles, rank: int) -> None:
+        self._notes = notes
+        self._latest = f"loaders-{rank}.bin"
+        self._with_state = f"loaders-{rank}-saved.bin"
         self._next_s = -math.inf
         self._durations_s = deque([0.0], TIMED_WRITES)
         self._has_warned = False
@@ -38,11 +39,13 @@ class LoaderPositions:
         began_s = time.monotonic()
         if not own or (began_s < self._next_s and not is_with_state):
             return
-        path = self._with_state if is_with_state else self._latest
+        name = self._with_state if is_with_state else self._latest
         try:
             positions = {feed.name: (feed.state(), feed.read_loader_state()) for feed in own}
-            overwrite_file(path, encode_state((run, step, positions), "its state_dict()").data)
-        except (ConfigError, StorageError) as error:
+            self._notes.write(
+                name, encode_state((run, step, positions), "its state_dict()").tobytes()
+            )
+        except ConfigError as error:
             if not self._has_warned:
                 text = "loader: its place is not saved, so a restart may repeat batches: %s"
                 log.warning(text, error)
@@ -53,7 +56,7 @@ class LoaderPositions:
     def restore(self, feed: LoaderFeed, run: str, step: int) -> bool:
         """Move a feed to its last place up to a ``step``, and return whether one is known."""
         found: list[tuple[int, Any]] = []
-        for path in filter(Path.exists, [self._with_state, self._latest]):
+        for path in filter(Path.exists, map(self._notes.find, [self._with_state, self._latest])):
             try:
                 saved_run, saved_step, positions = decode_state(path.read_bytes())
             except (PeerError, OSError) as error:  # it is not synced, so a power cut may tear it

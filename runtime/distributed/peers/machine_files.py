@@ -7,8 +7,7 @@ machine must call it.
 import logging
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +20,13 @@ from offbeat.core.system import find_free_memory
 from offbeat.runtime.distributed.peers.attempts import (
     ATTEMPT,
     Attempt,
-    CrashLog,
+    encode_line,
     read_line,
-    write_line,
 )
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.loader_positions import LoaderPositions
+from offbeat.runtime.distributed.peers.note_files import CrashLog, NoteFiles
 from offbeat.runtime.distributed.peers.saved_state import (
     DamagedState,
     StateFolder,
@@ -85,6 +84,7 @@ class MachineFiles:
     Attributes:
         states: The saved state.
         keeps_state: Whether that is in a run folder.
+        notes: The small files beside it.
         earlier: How far the earlier processes of this launch have come.
         loaders: The places of this process's own loaders.
         fatal_batches: Those in which the script has died too often.
@@ -97,12 +97,12 @@ class MachineFiles:
         self.keeps_state = history.folder is not None and launch.save_every_s > 0
         parent = history.folder if history.folder and self.keeps_state else Path(launch.scratch)
         self.states = StateFolder(parent / name_state_folder(launch.run))
-        self._attempt_path = Path(launch.scratch) / ATTEMPT
-        self.earlier = island.share(lambda: read_line(self._attempt_path, Attempt))
-        self.loaders = LoaderPositions(self.states.path, island.rank)
+        self.notes = NoteFiles(Path(launch.scratch), self.states.path)
+        self.earlier = island.share(lambda: read_line(Path(launch.scratch, ATTEMPT), Attempt))
+        self.loaders = LoaderPositions(self.notes, island.rank)
         self._crashes: CrashLog | None = None
         self.fatal_batches = island.share(self._open_crash_log)
-        self.has_own_state = self.has_lost_state = self._has_warned = False
+        self.has_own_state = self.has_lost_state = False
         self._schedule = SaveSchedule(1, launch.save_every_s, parameters)
         self._next_save_s = -math.inf
 
@@ -112,32 +112,20 @@ class MachineFiles:
             self.states.path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise StorageError(f"{self.states.path}: cannot be made ({error.strerror})") from None
-        self._crashes = CrashLog(self.states.path, is_new_launch)
+        self._crashes = CrashLog(self.notes, is_new_launch)
         return self._crashes.fatal
 
     # -- Notes for the next process. They are no collective calls. ---------------------------------
 
-    @contextmanager
-    def _warning_of_failure(self) -> Iterator[None]:
-        """A full disk must not end the training that these notes protect."""
-        try:
-            yield
-        except StorageError as error:
-            if not self._has_warned:
-                log.warning("%s. Training continues, but a restart will know less.", error)
-            self._has_warned = True
-
     def note_batches(self, batches: Sequence[str]) -> None:
         """Note what the script is working on from now on."""
         if self._crashes is not None:
-            with self._warning_of_failure():
-                self._crashes.note_batches(batches)
+            self._crashes.note_batches(batches)
 
     def note_attempt(self, attempt: Attempt) -> None:
         """Tell the supervisor how far the script has come."""
         if not self._island.rank:
-            with self._warning_of_failure():
-                write_line(self._attempt_path, attempt)
+            self.notes.write_locally(ATTEMPT, encode_line(attempt))
 
     # -- The state -------------------------------------------------------------------------------
 

@@ -375,6 +375,7 @@ class PeerSession:
 
         if is_due() if is_alone else self.island.share(is_due):
             self.state.save(in_background=False, is_alone=is_alone)
+        self.state.files.notes.flush()
 
     # -- Leaving ---------------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """The parts of a machine's recovery that need no processes."""
 
 import signal
+import threading
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,10 @@ from offbeat.core.errors import is_raised_by_script
 from offbeat.runtime.distributed.model import parameters
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
-from offbeat.runtime.distributed.peers import saved_state
-from offbeat.runtime.distributed.peers.attempts import ATTEMPT, CrashLog
+from offbeat.runtime.distributed.peers import note_files, saved_state
+from offbeat.runtime.distributed.peers.attempts import ATTEMPT
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.peers.note_files import CrashLog, NoteFiles
 from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFolder
 from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelState
 from offbeat.runtime.distributed.state.state_codec import StateLayout, decode_state, encode_state
@@ -173,14 +175,37 @@ def test_steps_draw_the_numbers_of_a_plain_loop_whatever_the_script_draws_betwee
         assert [*numbers, draw_in_step(second)] == expected
 
 
+def open_notes(folder, launch):
+    (folder / launch).mkdir(exist_ok=True)
+    return NoteFiles(folder / launch, folder)
+
+
 def test_a_batch_is_fatal_after_two_crashes_and_forgotten_once_the_run_is_past_it(tmp_path):
-    for is_new_launch, fatal in (True, set()), (False, set()), (True, {"x"}):
-        log = CrashLog(tmp_path, is_new_launch)
+    for launch, is_new_launch, fatal in ("1", True, set()), ("1", False, set()), ("2", True, {"x"}):
+        log = CrashLog(notes := open_notes(tmp_path, launch), is_new_launch)
         assert log.fatal == fatal
         log.note_batches(["x"])
+        notes.flush()
     log.note_batches([])
-    assert CrashLog(tmp_path, is_new_launch=False).fatal == {"x"}
-    assert not CrashLog(tmp_path, is_new_launch=True).fatal
+    assert CrashLog(notes, is_new_launch=False).fatal == {"x"}
+    assert not CrashLog(open_notes(tmp_path, "3"), is_new_launch=True).fatal
+
+
+def test_batches_go_on_while_the_run_folder_is_stalled(tmp_path, monkeypatch):
+    def write_once_released(path, data):
+        assert path.parent != tmp_path or released.wait(60)
+        path.write_bytes(data)
+
+    notes, released = open_notes(tmp_path, "scratch"), threading.Event()
+    log = CrashLog(notes, is_new_launch=True)
+    monkeypatch.setattr(note_files, "overwrite_file", write_once_released)
+    for batch in "xyz":
+        log.note_batches([batch])
+    assert notes.find("batch.json").read_text() == '["z"]\n'
+    assert (tmp_path / "batch.json").read_text() == "[]\n"
+    released.set()
+    notes.flush()
+    assert (tmp_path / "batch.json").read_text() == '["z"]\n'
 
 
 @pytest.mark.parametrize(("steps", "runs"), [([5] * 9, 3), ([1, 2, 3, 4, 5, 5, 4, 9], 7)])
