@@ -19,7 +19,7 @@ from types import FrameType
 import psutil
 from msgspec.structs import replace
 
-from offbeat.core.errors import FINAL_CODES
+from offbeat.core.errors import FINAL_CODES, StorageError
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 
@@ -29,7 +29,8 @@ RUNNER = "offbeat.runtime.join.rank"
 LOOPBACK = "127.0.0.1"
 INTERRUPTED = 130
 POLL_S = 0.05
-MAX_RESTARTS = 10  # in a row, without a batch of a later step than before
+MAX_RESTARTS = 10  # in a row, without progress
+PROGRESS_BATCHES = 5  # that a script must finish between two failures, and reach a later step
 
 
 def describe_exit(code: int) -> str:
@@ -59,22 +60,28 @@ class Supervisor:
             return self._run_until_done(Path(scratch))
 
     def _run_until_done(self, scratch: Path) -> int:
-        restarts = failures = 0
+        restarts = failures = batches = 0
         furthest = 0, -1  # the stage and the step of a finished batch
         while True:
             code = self._run_once(restarts)
+            attempt = read_line(scratch / ATTEMPT, Attempt)
+            is_over = self._is_stopping or code in (0, INTERRUPTED, StorageError.exit_code)
+            if attempt.save_failure and is_over:
+                log.error("the run is not saved. %s", attempt.save_failure)
+                return StorageError.exit_code
             if self._is_stopping:
                 return INTERRUPTED
             code = read_line(scratch / FINAL_CODE, int) or code
             if self._is_final(code):
                 return code
-            attempt = read_line(scratch / ATTEMPT, Attempt)
             why = describe_exit(code)
             if attempt.has_ended:
                 text = "the script has ended with %s after its training, so it is not restarted"
                 log.error(text, why)
                 return max(code, 1)
-            failures = 1 if (attempt.stage, attempt.step) > furthest else failures + 1
+            has_trained = attempt.own_batches - batches >= PROGRESS_BATCHES
+            has_progress = has_trained and (attempt.stage, attempt.step) > furthest
+            failures, batches = 1 if has_progress else failures + 1, attempt.own_batches
             furthest = max(furthest, (attempt.stage, attempt.step))
             if failures > self._max_restarts:
                 log.error("the script has ended with %s, and --max-restarts is used up", why)

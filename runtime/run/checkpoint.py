@@ -62,6 +62,11 @@ def commit(file: CheckpointFile) -> None:
 
 def write_atomically(path: Path, *parts: bytes | memoryview) -> None:
     """Write a file atomically and durably: a crash leaves either the old or the new contents."""
+    stream_atomically(path, parts)
+
+
+def stream_atomically(path: Path, parts: Iterable[bytes | memoryview]) -> None:
+    """Like ``write_atomically``. If ``parts`` raises an OSError, the old contents stay."""
     temporary = path.with_name(path.name + PARTIAL)
     try:
         with temporary.open("wb") as file:

@@ -25,6 +25,8 @@ class Attempt(msgspec.Struct):
         run: The identifier of the run.
         batches: Those that the model had been trained on by then.
         has_ended: Whether the script has closed its optimiser, and has begun no further stage.
+        own_batches: Those that these processes have finished.
+        save_failure: Why the run folder lacks the last state; "" if it does not.
     """
 
     stage: int = 0
@@ -32,6 +34,8 @@ class Attempt(msgspec.Struct):
     run: str = ""
     batches: int = 0
     has_ended: bool = False
+    own_batches: int = 0
+    save_failure: str = ""
 
 
 def overwrite_file(path: Path, data: bytes | memoryview) -> None:

@@ -82,6 +82,7 @@ class MachineFiles:
     a state only when the script fails.
 
     Attributes:
+        is_new_launch: Whether the supervisor has not restarted the script yet.
         states: The saved state.
         keeps_state: Whether that is in a run folder.
         notes: The small files beside it.
@@ -94,6 +95,7 @@ class MachineFiles:
 
     def __init__(self, launch: LaunchSettings, island: MachineProcesses, parameters: int) -> None:
         self._island = island
+        self.is_new_launch = os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
         self.keeps_state = history.folder is not None and launch.save_every_s > 0
         parent = history.folder if history.folder and self.keeps_state else Path(launch.scratch)
         self.states = StateFolder(parent / name_state_folder(launch.run))
@@ -107,12 +109,11 @@ class MachineFiles:
         self._next_save_s = -math.inf
 
     def _open_crash_log(self) -> set[str]:
-        is_new_launch = os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
         try:
             self.states.path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise StorageError(f"{self.states.path}: cannot be made ({error.strerror})") from None
-        self._crashes = CrashLog(self.notes, is_new_launch)
+        self._crashes = CrashLog(self.notes, self.is_new_launch)
         return self._crashes.fatal
 
     # -- Notes for the next process. They are no collective calls. ---------------------------------
@@ -145,7 +146,15 @@ class MachineFiles:
         return self.states.read(checks_sum=False) if has_state else None
 
     def is_save_due(self, now_s: float, is_paused: bool) -> bool:
-        """Return whether to save now. Only the first process calls it."""
+        """Return whether to save now. Only the first process calls it.
+
+        Raises:
+            StorageError: The first save of a launch has shown that later ones would fail.
+        """
+        if self.states.shortage and self.is_new_launch:
+            self.earlier.save_failure = self.states.shortage
+            self.note_attempt(self.earlier)
+            raise StorageError(self.states.shortage)
         is_time = is_paused or now_s >= self._next_save_s
         return self.keeps_state and is_time and not self.states.is_writing
 
@@ -153,25 +162,31 @@ class MachineFiles:
         self,
         read: Callable[[], dict[str, Any]],
         frozen: Mapping[str, Any],
-        digests: Mapping[str, bytes],
+        find_digests: Callable[[], Mapping[str, bytes]],
         in_background: bool,
         is_alone: bool,
     ) -> None:
-        """Save a state, and the ``frozen`` parameters with these ``digests``, or warn."""
+        """Save a state, and the ``frozen`` parameters if their digests are new, or warn."""
         island, wait_s = self._island, self._schedule.wait_s
 
+        digests: dict[str, bytes] = {}
+
         def lacks_frozen() -> bool:
-            self.states.wait()
-            return bool(digests) and not self.states.find_frozen_path(digests).exists()
+            if is_alone:  # after an error, this save may well fail
+                self.states.wait()
+            self.states.cancel()
+            return self.states.lacks_frozen(digests)
 
         try:
             with self._schedule.attempt():
+                # Hashing can run out of memory, which all processes then learn as a CopyFailed.
+                pack_state(lambda: digests.update(find_digests()), island, is_alone)
                 is_new = lacks_frozen() if is_alone else island.share(lacks_frozen)
                 of_frozen = pack_state(lambda: frozen, island, is_alone) if is_new else None
                 if (data := pack_state(read, island, is_alone)) is not None:
                     self.states.write(data, of_frozen, in_background)
         except CopyFailed as error:
-            log.warning("%s: the state cannot be saved: %s", self.states.path, error)
+            self.states.report_failure(str(error))
         is_first = self._next_save_s == -math.inf
         self._next_save_s = clock.read_s() + (wait_s if is_first else self._schedule.wait_s)
 

@@ -5,7 +5,7 @@ Unless a method says otherwise, all processes of the machine must call it.
 
 import logging
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -51,6 +51,7 @@ class MachineState:
         batches: Those that this process has finished.
         has_loaded: Whether a peer's or a saved state has replaced that of the script.
         has_checkpoint: Whether the script had loaded a checkpoint of its own before that.
+        has_ended: Whether the script has left its loop for good, and without an error.
         settings: Those of the stage. They exist from ``prepare_start`` on, as ``files`` do.
     """
 
@@ -77,7 +78,7 @@ class MachineState:
         self._buffers = BufferBackup(setup.parameters)
         self.turn_step = self.unfinished_step = -1
         self.batches = 0
-        self.is_in_batch = self.has_loaded = self.has_checkpoint = False
+        self.is_in_batch = self.has_loaded = self.has_checkpoint = self.has_ended = False
         self._is_changing = False  # also if that has failed halfway
         self._saved_mark = 0.0, 0  # the batches and the step of the saved state
 
@@ -100,6 +101,7 @@ class MachineState:
             self._load_saved(saved)
         lost = None if self.has_loaded else self._find_lost_run(later_ends is not None)
         self._buffers.update()
+        files.earlier.save_failure = ""
         self.note_attempt()
         place = script.pending["of step"]["position"] if script.pending else position.state()
         digest = secrets.token_bytes(16)
@@ -200,6 +202,7 @@ class MachineState:
         """Tell the supervisor how far the script is. That is no collective call."""
         attempt = self.files.earlier
         if has_batch:
+            attempt.own_batches += 1
             attempt.stage, attempt.step = self._position.stage or 0, self._position.step
             attempt.run, attempt.batches = self.applied.position.run, int(self.applied.batches)
         attempt.has_ended = has_ended
@@ -257,29 +260,60 @@ class MachineState:
     # -- Saving ----------------------------------------------------------------------------------
 
     @property
+    def is_intact(self) -> bool:
+        """Whether no change of the state has failed halfway. That is no collective call."""
+        return not (self._is_changing or self._optimizers.is_stepping)
+
+    @property
     def has_unsaved_progress(self) -> bool:
-        """Whether the state is intact, and further than the saved one. That is no collective."""
-        is_intact = not (self._is_changing or self._optimizers.is_stepping)
+        """Whether it is intact, and further than at the last save. That is no collective call."""
         mark = self.applied.batches, self.script.step
-        return is_intact and self.applied.batches > 0 and mark > self._saved_mark
+        return self.is_intact and self.applied.batches > 0 and mark > self._saved_mark
 
     def save(self, in_background: bool, is_alone: bool = False) -> None:
         """Save it, or warn. If the first process ``is_alone``, the others do not call this."""
         self._saved_mark = self.applied.batches, self.script.step
-        parameters, path = self._setup.parameters, self.files.states.path
-        if is_alone and self._island.is_sharded:
-            log.warning("%s: a sharded model cannot be saved after an error.", path)
+        states, frozen = self.files.states, self._setup.parameters.frozen
+        if obstacle := self._find_obstacle(is_alone):
+            states.wait()
+            states.report_failure(obstacle)
             return
-        is_model = (self._position.is_in_step and not is_alone) or self._method.restore_model()
-        if not (is_model if is_alone else all(self._island.gather(is_model))):
-            log.warning("%s: the script has swapped in other weights, which are not saved.", path)
-            return
-        digests = self.script.model.update_frozen_digests()
-        self.files.save(
-            lambda: self._read(None), parameters.frozen, digests, in_background, is_alone
-        )
-        self.files.has_own_state = self.files.states.has_state or self.files.states.is_writing
+        find_digests = self.script.model.update_frozen_digests
+        self.files.save(lambda: self._read(None), frozen, find_digests, in_background, is_alone)
+        self.files.has_own_state = states.is_writing or states.last_save is not None
         self.write_loader_positions(is_with_state=True)
+
+    def _find_obstacle(self, is_alone: bool) -> str:
+        """Return why the model cannot be saved now; "" if it can."""
+        if is_alone and self._island.is_sharded:
+            return "the model is sharded, and the script has ended without optimizer.close()"
+        is_model = (self._position.is_in_step and not is_alone) or self._method.restore_model()
+        if self.has_ended or (is_model if is_alone else all(self._island.gather(is_model))):
+            return ""
+        return "the script has swapped in other weights"
+
+    def save_last(self, is_sound: Callable[[], bool], is_alone: bool) -> None:
+        """Save after the machine has left, and tell the supervisor if that fails."""
+        files = self.files
+
+        def is_due() -> bool:
+            # Without a run folder, only a crash is a reason to save.
+            is_wanted = (is_alone or files.keeps_state) and self.is_intact and is_sound()
+            if is_wanted and self.has_unsaved_progress:
+                return True
+            files.states.wait()
+            return is_wanted and bool(files.states.failure)
+
+        def tell_supervisor(failure: str) -> None:
+            files.earlier.save_failure = failure if files.keeps_state else ""
+            files.note_attempt(files.earlier)
+
+        shortage = files.earlier.save_failure  # if that has ended the script
+        tell_supervisor(f"{files.states.path}: the script was killed during its last save.")
+        if is_due() if is_alone else self._island.share(is_due):
+            self.save(in_background=False, is_alone=is_alone)
+        tell_supervisor(shortage or files.states.failure)
+        files.notes.flush()
 
     def write_loader_positions(self, is_with_state: bool = False) -> None:
         """Note where this process's own loaders are. That is no collective call."""

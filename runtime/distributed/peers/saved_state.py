@@ -4,15 +4,18 @@
 file of that form, which is written again only if they have changed.
 """
 
+import errno
 import hashlib
 import logging
 import re
+import shutil
 import struct
 import threading
+import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -23,13 +26,26 @@ from offbeat.core import system
 from offbeat.core.errors import PeerError, StorageError
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.formats.versions import LAUNCH_STATE_FORMAT, check_not_newer
-from offbeat.runtime.run.checkpoint import write_atomically
+from offbeat.runtime.run.checkpoint import stream_atomically
 
 log = logging.getLogger("offbeat")
 
 STATE_FILE = "state.bin"
 MAGIC = b"offbeat state"
 PREAMBLE = struct.Struct("<16sIIQ32x")  # the magic, the format, and the CRC and length of the rest
+PIECE_BYTES = 2**26  # after each, a save can be cancelled
+NO_ROOM = errno.ENOSPC, errno.EDQUOT, errno.EFBIG
+ROOM_ADVICE = (
+    "A save needs room beside the earlier state. Enlarge the volume (--storage of offbeat deploy), "
+    "pass another --out, or train without a saved state by --save-every-s 0."
+)
+
+
+class LastSave(NamedTuple):
+    """The step of the state on disk, and the Unix time at which it was written."""
+
+    step: int
+    time_s: float
 
 
 class DamagedState(StorageError):
@@ -45,10 +61,19 @@ def name_state_folder(run: str) -> str:
     return "state" + (run and "-" + re.sub(r"[^\w.-]", lambda found: f"%{ord(found[0]):02X}", run))
 
 
-def write_state_file(path: Path, data: NDArray[np.uint8]) -> None:
-    """Write the bytes of a state atomically and durably."""
-    preamble = PREAMBLE.pack(MAGIC, LAUNCH_STATE_FORMAT, zlib.crc32(data.data), len(data))
-    write_atomically(path, preamble, data.data)
+def write_state_file(
+    path: Path, data: NDArray[np.uint8], cancelled: threading.Event | None = None
+) -> None:
+    """Write a state atomically and durably. Raise InterruptedError once it is ``cancelled``."""
+
+    def iterate_parts() -> Iterator[bytes | memoryview]:
+        yield PREAMBLE.pack(MAGIC, LAUNCH_STATE_FORMAT, zlib.crc32(data.data), len(data))
+        for start in range(0, len(data), PIECE_BYTES):
+            if cancelled is not None and cancelled.is_set():
+                raise InterruptedError
+            yield data[start : start + PIECE_BYTES].data
+
+    stream_atomically(path, iterate_parts())
 
 
 def read_state_file(path: Path, checks_sum: bool = True) -> Any:
@@ -75,11 +100,22 @@ def read_state_file(path: Path, checks_sum: bool = True) -> Any:
 
 
 class StateFolder:
-    """The files of one machine's state. Only its first process writes them."""
+    """The files of one machine's state. Only its first process writes them.
+
+    Attributes:
+        last_save: That of the state which it has last read or written.
+        failure: Why the last save has failed; "" if it has not.
+        shortage: Set if its first save has shown that the volume is too small.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.last_save: LastSave | None = None
+        self.failure = self.shortage = ""
         self._thread: threading.Thread | None = None
+        self._cancelled = threading.Event()
+        self._frozen_path: Path | None = None  # of the state on disk
+        self._has_written = False
 
     @property
     def has_state(self) -> bool:
@@ -96,11 +132,19 @@ class StateFolder:
         name = hashlib.blake2b(msgspec.msgpack.encode(digests), digest_size=8).hexdigest()
         return self.path / f"frozen-{name}.bin"
 
+    def lacks_frozen(self, digests: Mapping[str, bytes]) -> bool:
+        """Return whether those have yet to be written. It does not wait for the disk."""
+        return bool(digests) and self.find_frozen_path(digests) != self._frozen_path
+
     def read(self, checks_sum: bool) -> dict[str, Any]:
         """Return the state with its frozen parameters. ``read_state_file`` has the errors."""
         state = read_state_file(self.path / STATE_FILE, checks_sum)
         if digests := state["model"]["digests"]:
             state["model"]["frozen"] = read_state_file(self.find_frozen_path(digests), checks_sum)
+        self._frozen_path = self.find_frozen_path(digests)
+        self.last_save = LastSave(
+            state["of step"]["step"], (self.path / STATE_FILE).stat().st_mtime
+        )
         return state
 
     def set_aside(self) -> Path:
@@ -129,18 +173,47 @@ class StateFolder:
         if self._thread is not None:
             self._thread.join()
 
+    def cancel(self) -> None:
+        """End a save that is under way, because a later state is about to be written."""
+        self._cancelled.set()
+        self.wait()
+        self._cancelled.clear()
+
+    def report_failure(self, why: str) -> None:
+        """Note and log that a save has failed."""
+        kept = f"That of step {self.last_save.step} stays." if self.last_save else "There is none."
+        self.failure = f"{self.path}: the state cannot be saved: {why.rstrip('.')}. {kept}"
+        log.warning("%s", self.failure)
+
     def _write(self, data: NDArray[np.uint8], frozen: NDArray[np.uint8] | None) -> None:
-        model = decode_state(data)["model"]
+        self.failure = f"{self.path}: the last save was not completed."
+        state = decode_state(data)
+        model = state["model"]
         if not all(one.sum(dtype=torch.float64).isfinite() for one in model["trainable"].values()):
-            log.warning("%s: the weights are not finite, so the earlier state stays.", self.path)
+            self.report_failure("the weights are not finite")
             return
-        frozen_path = self.find_frozen_path(model["digests"])
+        is_first, self._has_written = not self._has_written, True
+        size = f"the state takes {len(data) / 1e6:,.0f} MB"
         try:
-            if frozen is not None:
-                write_state_file(frozen_path, frozen)
-            write_state_file(self.path / STATE_FILE, data)
-            for path in set(self.path.glob("frozen-*.bin")) - {frozen_path}:
-                path.unlink()
+            self._write_files(data, frozen, self.find_frozen_path(model["digests"]))
+            self.last_save, self.failure = LastSave(state["of step"]["step"], time.time()), ""
+            usage = shutil.disk_usage(self.path)
+            if is_first and usage.total and usage.free < len(data):  # a bucket may show no size
+                free = f"only {usage.free / 1e6:,.0f} MB are left"
+                self.shortage = f"{self.path}: {size}, and {free}. {ROOM_ADVICE}"
+        except InterruptedError:
+            log.debug("%s: a save was cancelled for a later one", self.path)
         except OSError as error:
-            text = "%s: the state cannot be saved (%s). The earlier one stays, if there is one."
-            log.warning(text, self.path, error.strerror)
+            self.report_failure(error.strerror or repr(error))
+            if is_first and error.errno in NO_ROOM:
+                self.shortage = f"{self.path}: {size}, and does not fit. {ROOM_ADVICE}"
+
+    def _write_files(
+        self, data: NDArray[np.uint8], frozen: NDArray[np.uint8] | None, frozen_path: Path
+    ) -> None:
+        if frozen is not None:
+            write_state_file(frozen_path, frozen)
+            self._frozen_path = frozen_path
+        write_state_file(self.path / STATE_FILE, data, self._cancelled)
+        for path in set(self.path.glob("frozen-*.bin")) - {frozen_path}:
+            path.unlink()

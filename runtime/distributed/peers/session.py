@@ -365,32 +365,20 @@ class PeerSession:
         has_model = self.exchange.has_joined and self.member.model_round is not None
         return has_model and self.method.can_be_copied
 
-    def _save_last_state(self, is_alone: bool) -> None:
-        """Save after it has left. Without a run folder, only a crash is a reason to."""
-
-        def is_due() -> bool:
-            self.state.files.states.wait()
-            is_wanted = is_alone or self.state.files.keeps_state
-            return is_wanted and self._has_sound_model() and self.state.has_unsaved_progress
-
-        if is_due() if is_alone else self.island.share(is_due):
-            self.state.save(in_background=False, is_alone=is_alone)
-        self.state.files.notes.flush()
-
     # -- Leaving ---------------------------------------------------------------------------------
 
     def finish(self) -> None:
         """Take part without batches until all machines are done, and leave with the last model."""
         if not self.has_started or self.is_over:
             return
-        self._is_outside_loop = True
+        self._is_outside_loop = self.state.has_ended = True
         with self.requesting() as requests:
             requests.is_closed = True
         self.wait(lambda: None, is_for_batch=True, is_turn=True)
         if not self.is_over:
             history.ends[history.count - 1] = self._position.step
             self._disconnect("the run has ended")
-            self._save_last_state(is_alone=False)
+            self.state.save_last(self._has_sound_model, is_alone=False)
             self.state.note_attempt(has_ended=True)
         self._position.stage = history.count
 
@@ -417,14 +405,14 @@ class PeerSession:
         """Leave now, and save the state."""
         if not self.is_over:
             self._leave("it has received SIGTERM", has_crashed=False)
-            self._save_last_state(is_alone=False)
+            self.state.save_last(self._has_sound_model, is_alone=False)
 
     def leave_alone(self, why: str, has_crashed: bool) -> None:
         """Like ``leave_for_sigterm``, in a process whose machine's others may have ended."""
         if self.has_started and not self.is_over and not self.island.rank:
             self._leave(why, has_crashed)
             if has_crashed or self.state.files.keeps_state:
-                self._save_last_state(is_alone=True)
+                self.state.save_last(self._has_sound_model, is_alone=True)
         self.is_over = True
 
     def _leave(self, why: str, has_crashed: bool) -> None:
@@ -439,6 +427,7 @@ class PeerSession:
         """A script that has ended without ``close`` still counts towards ``min_replicas``."""
         member, mailbox, error = self.member, self.mailbox, getattr(sys, "last_value", None)
         if error is None and not self._position.is_in_step:
+            self.state.has_ended = True
             self.add_handover(Handover(), HandoverLabel())
             end_s = clock.read_s() + self.launch.hang_timeout_s
             with mailbox.changed:

@@ -1,5 +1,6 @@
 """The parts of a machine's recovery that need no processes."""
 
+import shutil
 import signal
 import threading
 from pathlib import Path
@@ -13,7 +14,7 @@ from offbeat.runtime.distributed.model import parameters
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.peers import note_files, saved_state
-from offbeat.runtime.distributed.peers.attempts import ATTEMPT
+from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, write_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.note_files import CrashLog, NoteFiles
 from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFolder
@@ -63,13 +64,37 @@ def test_a_later_format_is_not_taken_for_damage(tmp_path, monkeypatch):
         saved_state.read_state_file(tmp_path / "state.bin")
 
 
+def save_weight(folder, value, step):
+    model = {"trainable": {"x": torch.tensor([value])}, "digests": {}}
+    folder.write(encode_state({"model": model, "of step": {"step": step}}), None, True)
+    folder.wait()
+
+
 def test_weights_that_are_not_finite_do_not_replace_a_saved_state(tmp_path):
     folder = StateFolder(tmp_path)
-    for value in 1.0, float("nan"):
-        model = {"trainable": {"x": torch.tensor([value])}, "digests": {}}
-        folder.write(encode_state({"model": model}), None, in_background=True)
-    folder.wait()
+    save_weight(folder, 1.0, 1)
+    save_weight(folder, float("nan"), 2)
     assert folder.read(checks_sum=True)["model"]["trainable"]["x"] == 1
+    assert "not finite. That of step 1 stays" in folder.failure
+    save_weight(folder, 3.0, 3)
+    assert (folder.failure, folder.last_save.step) == ("", 3)
+
+
+@pytest.mark.parametrize(("free", "is_short"), [(100, True), (1000, False)])
+def test_the_first_save_checks_the_room_for_a_second(tmp_path, monkeypatch, free, is_short):
+    usage = shutil.disk_usage(tmp_path)._replace(free=free)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    save_weight(folder := StateFolder(tmp_path), 1.0, 1)
+    assert ("--storage" in folder.shortage) == is_short
+
+
+def test_a_cancelled_save_leaves_only_the_earlier_state(tmp_path):
+    path, cancelled = tmp_path / "state.bin", threading.Event()
+    saved_state.write_state_file(path, encode_state({"x": 1}), cancelled)
+    cancelled.set()
+    with pytest.raises(InterruptedError):
+        saved_state.write_state_file(path, encode_state({"x": 2}), cancelled)
+    assert [saved_state.read_state_file(one) for one in tmp_path.iterdir()] == [{"x": 1}]
 
 
 @pytest.mark.soak
@@ -208,19 +233,32 @@ def test_batches_go_on_while_the_run_folder_is_stalled(tmp_path, monkeypatch):
     assert (tmp_path / "batch.json").read_text() == '["z"]\n'
 
 
-@pytest.mark.parametrize(("steps", "runs"), [([5] * 9, 3), ([1, 2, 3, 4, 5, 5, 4, 9], 7)])
-def test_restarts_count_as_failures_unless_the_run_has_advanced(tmp_path, steps, runs):
-    restarts = []
+def supervise(scratch, attempts, code):
+    """Return the exit code and the starts of a script that always ends with ``code``."""
+    starts = []
 
-    class Failing(Supervisor):
-        def _run_once(self, count):
-            restarts.append(count)
-            (tmp_path / ATTEMPT).write_text(f'{{"step": {steps[count]}}}')
-            return 1
+    class Scripted(Supervisor):
+        def _run_once(self, restarts):
+            starts.append(restarts)
+            write_line(scratch / ATTEMPT, attempts[restarts])
+            return code
 
     launch = LaunchSettings(["a"], [""], [1], 0, "", 1)
-    assert Failing([], launch, max_restarts=2)._run_until_done(tmp_path) == 1
-    assert len(restarts) == runs
+    return Scripted([], launch, max_restarts=2)._run_until_done(scratch), len(starts)
+
+
+@pytest.mark.parametrize(
+    ("steps", "batches", "starts"),
+    [([50] * 9, 10, 3), ([10, 20, 30, 40, 50, 50, 40, 90], 10, 7), (range(0, 900, 100), 1, 3)],
+)
+def test_restarts_count_as_failures_unless_the_script_has_trained(tmp_path, steps, batches, starts):
+    attempts = [Attempt(step=step, own_batches=k * batches) for k, step in enumerate(steps, 1)]
+    assert supervise(tmp_path, attempts, 1) == (1, starts)
+
+
+@pytest.mark.parametrize("code", [0, 6, 130])
+def test_a_launch_whose_last_save_has_failed_ends_with_a_storage_error(tmp_path, code):
+    assert supervise(tmp_path, [Attempt(save_failure="the disk is full")], code) == (6, 1)
 
 
 def test_an_error_of_a_signal_handler_is_the_scripts():
