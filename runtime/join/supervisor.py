@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from offbeat.core.errors import FINAL_CODES, StorageError
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.join.run_folder import claim_run_folder
 
 log = logging.getLogger("offbeat")
 
@@ -55,6 +56,8 @@ class Supervisor:
             signal.signal(number, self._on_signal)
         if self._launch.scratch:
             return self._run_until_done(Path(self._launch.scratch))
+        if self._launch.folder:
+            self._launch = replace(self._launch, folder=str(claim_run_folder(self._launch)))
         with tempfile.TemporaryDirectory(prefix="offbeat-") as scratch:
             self._launch = replace(self._launch, scratch=scratch)
             return self._run_until_done(Path(scratch))

@@ -3,6 +3,7 @@
 Its experiment.toml has the table ``[training_loop]``. Two files describe its machines.
 """
 
+import re
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -91,3 +92,12 @@ def read_events(folder: Path) -> list[Event]:
         return []
     except (OSError, msgspec.DecodeError) as error:
         raise StorageError(f"{path}: cannot be read ({error}). You can delete it.") from None
+
+
+def name_state_folder(run: str) -> str:
+    """Return the folder for the state of the run with this ``--run``, within its run folder.
+
+    >>> name_state_folder(""), name_state_folder("try 2/b")
+    ('state', 'state-try%202%2Fb')
+    """
+    return "state" + (run and "-" + re.sub(r"[^\w.-]", lambda found: f"%{ord(found[0]):02X}", run))

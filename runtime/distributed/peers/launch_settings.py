@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_SIZE
+from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_NAME, RUN_SIZE
 
 VARIABLE = "OFFBEAT_LAUNCH"
 ENDPOINTS = "endpoints.txt"  # in the scratch folder, where a driver keeps them up to date
@@ -58,7 +58,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     def to_environment(self) -> dict[str, str]:
         """Return the variables that ``read_launch_settings`` and ``find_place`` read."""
         place = {FIRST_RANK: str(self.first_rank), RUN_SIZE: str(self.world_size)}
-        return place | {VARIABLE: msgspec.json.encode(self).decode()}
+        return place | {RUN_NAME: self.run, VARIABLE: msgspec.json.encode(self).decode()}
 
 
 def read_launch_settings() -> LaunchSettings | None:

@@ -30,11 +30,11 @@ from offbeat.runtime.distributed.peers.note_files import CrashLog, NoteFiles
 from offbeat.runtime.distributed.peers.saved_state import (
     DamagedState,
     StateFolder,
-    name_state_folder,
 )
 from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.state.state_codec import StateLayout
 from offbeat.runtime.run.checkpoint import SaveSchedule
+from offbeat.runtime.run.loop_folder import name_state_folder
 
 log = logging.getLogger("offbeat")
 

@@ -7,7 +7,6 @@ file of that form, which is written again only if they have changed.
 import errno
 import hashlib
 import logging
-import re
 import shutil
 import struct
 import threading
@@ -50,15 +49,6 @@ class LastSave(NamedTuple):
 
 class DamagedState(StorageError):
     """A file is not what was written."""
-
-
-def name_state_folder(run: str) -> str:
-    """Return the folder for the state of the run with this ``--run``, within its run folder.
-
-    >>> name_state_folder(""), name_state_folder("try 2/b")
-    ('state', 'state-try%202%2Fb')
-    """
-    return "state" + (run and "-" + re.sub(r"[^\w.-]", lambda found: f"%{ord(found[0]):02X}", run))
 
 
 def write_state_file(

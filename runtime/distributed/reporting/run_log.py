@@ -1,6 +1,8 @@
 """Writes a training loop's progress to a run folder, to trackers and to Prometheus."""
 
+import itertools
 import json
+import os
 import threading
 import tomllib
 from collections import Counter
@@ -12,12 +14,13 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from offbeat.core import clock
+from offbeat.core import clock, system
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.registry import parse_call
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
+from offbeat.runtime.distributed.variables import RUN_NAME
 from offbeat.runtime.experiment.files import describe_differences, flatten
 from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.formats.settings import stamp_settings
@@ -38,6 +41,14 @@ from offbeat.runtime.run.records import AppendOnlyFile, read_lines
 from offbeat.runtime.run.trackers import TRACKERS
 
 STATE_AFTER = {"left": "left", "joined": TRAINING, "paused": "paused", "resumed": TRAINING}
+RUN_FILE = "run-name.txt"
+RECORDS = (
+    "metrics.jsonl",
+    loop_folder.EVENTS,
+    loop_folder.MACHINES,
+    "summary.json",
+    "experiment.toml",
+)
 FIXED_SETTINGS = ("task", "algorithm", "optimizer", "seed", TRAINING_LOOP)
 
 
@@ -73,6 +84,9 @@ class RunLog:
             )
         self._trackers = [TRACKERS[name]() for name in track]
         self._folder = folder
+        self._run = os.environ.get(RUN_NAME)  # None without offbeat launch
+        self._lock = RunLock(None)
+        self._new_settings: bytes | None = None  # until they are written
         self._machines = {name: Machine() for name in names}
         self._announced: set[str] = set()  # the machines whose state an event has set
         self._files: dict[str, AppendOnlyFile] = {}
@@ -100,10 +114,12 @@ class RunLog:
             tracker.start_run(self._name, table, folder)
 
     def _open_folder(self, folder: Path, table: dict[str, Any], resources: ExitStack) -> None:
-        _check_same_run(folder, table)  # first, since the lock changes a file of the run
+        # First, since the lock changes a file of the run.
+        is_same_run = _check_same_run(folder, table, self._run)
         folder.mkdir(parents=True, exist_ok=True)
-        resources.enter_context(closing(RunLock(folder, "script")))
-        write_atomically(folder / "experiment.toml", stamp_settings(tomli_w.dumps(table)).encode())
+        self._lock = resources.enter_context(closing(RunLock(folder, "script")))
+        if not is_same_run:
+            _set_records_aside(folder)
         for name in ("metrics.jsonl", loop_folder.EVENTS):
             file = resources.enter_context(closing(AppendOnlyFile(folder / name)))
             file.cut(file.path.read_bytes().rfind(b"\n") + 1)
@@ -116,7 +132,22 @@ class RunLog:
         for name, machine in loop_folder.read_machines(folder).items():
             machine.state = "left"  # until it reports again
             self._machines[name] = machine
-        (folder / "summary.json").unlink(missing_ok=True)
+        self._new_settings = stamp_settings(tomli_w.dumps(table)).encode()
+        # A launch may yet be refused, and must then leave the records of its run as they are.
+        if self._run is None or not loop_folder.is_loop_folder(folder):
+            self._take_over_folder()
+
+    def _take_over_folder(self) -> None:
+        if self._folder is None or self._new_settings is None:
+            return
+        try:
+            write_atomically(self._folder / "experiment.toml", self._new_settings)
+            if self._run is not None:
+                write_atomically(self._folder / RUN_FILE, self._run.encode())
+            (self._folder / "summary.json").unlink(missing_ok=True)
+        except OSError as error:
+            raise StorageError(f"{self._folder}: cannot be written ({error.strerror})") from None
+        self._new_settings = None
 
     def write(
         self, step: int, statuses: Mapping[str, RankStatus], bytes_sent: Mapping[str, int]
@@ -125,6 +156,9 @@ class RunLog:
         with self._mutex:
             if self._is_closed:
                 return
+            self._lock.check(surely=False)
+            if statuses:
+                self._take_over_folder()
             for name, status in statuses.items():
                 self._update_machine(name, status, bytes_sent.get(name))
             if step:  # a restarted script is at 0 until it has loaded its state
@@ -233,7 +267,7 @@ class RunLog:
             self._files[name].spill()
 
     def _replace_file(self, name: str, data: bytes) -> None:
-        if self._folder is None:
+        if self._folder is None or self._new_settings is not None:
             return
         try:
             write_atomically(self._folder / name, data)
@@ -262,14 +296,18 @@ def describe_loop(settings: Mapping[str, Any], machines: int) -> dict[str, Any]:
     return table | ({"optimizer": {"name": settings["optimizer"]}} if settings["optimizer"] else {})
 
 
-def _check_same_run(folder: Path, table: Mapping[str, Any]) -> None:
-    """Raise ConfigError if ``folder`` has the records of a run with other settings."""
+def _check_same_run(folder: Path, table: Mapping[str, Any], run: str | None) -> bool:
+    """Return whether the records in ``folder`` can be continued.
+
+    Raises:
+        ConfigError: They cannot, and ``run`` is not the name of a new run of offbeat launch.
+    """
     if not loop_folder.is_loop_folder(folder):
         if found := [name for name in FILES_OF_OTHER_RUNS if (folder / name).exists()]:
             raise ConfigError(
                 f"folder: {folder} has the {found[0]} of another kind of run. Use a new folder."
             )
-        return
+        return True
     path = folder / "experiment.toml"
     stored = read_toml(path)
     read_format(path, stored, "run folder", RUN_FORMAT)
@@ -277,7 +315,27 @@ def _check_same_run(folder: Path, table: Mapping[str, Any]) -> None:
         {key: value for key, value in flatten(one) if key.startswith(FIXED_SETTINGS)}
         for one in (stored, tomllib.loads(tomli_w.dumps(table)))
     )
-    if differences := describe_differences(was, now):
+    if not (differences := describe_differences(was, now)):
+        return True
+    problem = f"folder: {folder} has the records of another run: {differences}."
+    if run is None:
+        raise ConfigError(f"{problem} Use a new folder.")
+    if (folder / RUN_FILE).exists():
+        is_new_run = (folder / RUN_FILE).read_text(encoding="utf-8") != run
+    else:  # release 0.6.0 has the name only in the folder of the state
+        is_new_run = not (folder / loop_folder.name_state_folder(run)).exists()
+    if not is_new_run:
         raise ConfigError(
-            f"folder: {folder} has the records of another run: {differences}. Use a new folder."
+            f"{problem} To keep them and begin a new run, pass another --run or --out."
         )
+    return False
+
+
+def _set_records_aside(folder: Path) -> None:
+    paths = (folder / f"records-{number}" for number in itertools.count(1))
+    target = next(path for path in paths if not path.exists())
+    target.mkdir()
+    for name in RECORDS:
+        if (folder / name).exists():
+            system.replace_file(folder / name, target / name)
+    log.warning("%s: the records of the earlier run are now in %s.", folder, target.name)

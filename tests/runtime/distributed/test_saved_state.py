@@ -21,6 +21,7 @@ from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFol
 from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelState
 from offbeat.runtime.distributed.state.state_codec import StateLayout, decode_state, encode_state
 from offbeat.runtime.formats.versions import NewerFormatError
+from offbeat.runtime.join.run_folder import claim_run_folder
 from offbeat.runtime.join.supervisor import Supervisor
 
 STORED = Path(__file__).parents[2] / "compat" / "launch_states"
@@ -275,3 +276,15 @@ def test_an_error_of_a_signal_handler_is_the_scripts():
         error.__traceback__ = error.__traceback__.tb_next  # as if offbeat had made the call
     assert is_raised_by_script(of_handler.value)
     assert not is_raised_by_script(of_torch.value)
+
+
+def test_machines_with_one_out_get_their_own_folders_and_keep_them(tmp_path):
+    def claim(index):
+        names = list("abc")
+        return claim_run_folder(LaunchSettings(names, [], [], index, "", 1, folder=str(tmp_path)))
+
+    shutil.copytree(STORED / "format-1", tmp_path / "state")
+    assert list(map(claim, [1, 0, 2])) == [tmp_path, tmp_path / "a", tmp_path / "c"]
+    assert list(map(claim, [0, 1, 2])) == [tmp_path / "a", tmp_path, tmp_path / "c"]
+    save_weight(StateFolder(tmp_path / "state"), 1.0, 99)
+    assert StateFolder(tmp_path / "a/state").read(checks_sum=True)["of step"]["step"] == 20
