@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, TypedDict, TypeVar, Unpack
 
@@ -48,7 +49,7 @@ Program = Annotated[str, typer.Option(help="The name or path of the offbeat prog
 Image = Annotated[
     str, typer.Option("--image", help="The container image; a Dockerfile for it is written.")
 ]
-Cpus = Annotated[float, typer.Option(help="CPUs per pod; 1 means one per process and loader.")]
+Cpus = Annotated[float, typer.Option(help="CPUs per pod; 1 means enough for its processes.")]
 Memory = Annotated[str, typer.Option(help="Memory per node, such as 16Gi (default: estimated).")]
 ServerMemory = Annotated[str, typer.Option(help="The server's memory, if not that of --memory.")]
 ScriptFile = Annotated[
@@ -67,7 +68,15 @@ Include = Annotated[
 Overrides = Annotated[
     list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a setting.")
 ]
-Storage = Annotated[str, typer.Option(help="The size of the volume for the run folder.")]
+Storage = Annotated[
+    str,
+    typer.Option(
+        help="The size of the run folder's volume. For a script, 10Gi grows with --memory."
+    ),
+]
+Grace = Annotated[
+    int | None, typer.Option(min=1, help="Seconds for a stopped node to save (default: estimated).")
+]
 IMAGE = "offbeat:latest"
 # Where a container finds the experiment file, and the user's files that are shipped with it.
 IN_CONTAINERS: dict[str, Any] = {"experiment": "/config/experiment.toml", "place": f"/{SHIPPED}"}
@@ -119,15 +128,25 @@ class NodeMemoryOption(TypedDict, total=False):
     memory: Annotated[Memory, Default("")]
 
 
+class GraceOption(TypedDict, total=False):
+    """The time for the last save."""
+
+    grace_s: Annotated[Grace, Default(None)]
+
+
 class LauncherOptions(OutputOptions, ScriptOptions, ExperimentOptions):
     """The options of every recipe that can run a script."""
 
 
-class ServiceOptions(LauncherOptions, NodeMemoryOption, ServerMemoryOption):
+class SshOptions(LauncherOptions, GraceOption):
+    """The options of the ssh launcher."""
+
+
+class ServiceOptions(LauncherOptions, NodeMemoryOption, ServerMemoryOption, GraceOption):
     """The options of Slurm, systemd and Compose, which also limit memory."""
 
 
-class KubernetesOptions(LauncherOptions, ServerMemoryOption):
+class KubernetesOptions(LauncherOptions, ServerMemoryOption, GraceOption):
     """The options of Kubernetes. The command declares ``memory`` itself, next to ``cpus``."""
 
 
@@ -136,6 +155,7 @@ class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption, total
 
     script_args: Annotated[ScriptArguments, Default(ADDRESS)]
     nproc_per_node: Annotated[Processes, Default(1)]
+    grace_s: Annotated[Grace, Default(None)]
 
 
 def _add_recipe(command: Command) -> Command:
@@ -156,7 +176,7 @@ def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment
         arguments = "" if options["script_args"] == ADDRESS else options["script_args"]
         script = parse_script(file, arguments, options["nproc_per_node"])
         assert script is not None
-        return plan_script(script, run=options["name"], **settings)
+        return plan_script(script, run=options["name"], grace_s=options["grace_s"], **settings)
     if "script" in options:
         settings["script"] = parse_script(
             options["script"], options["script_args"], options["nproc_per_node"]
@@ -166,7 +186,7 @@ def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment
             f"--script-args and --nproc-per-node apply to a script, but {file} is an experiment. "
             "Leave them out, or write: offbeat deploy kuberay train.py --nodes 4"
         )
-    return plan(file, run=options["name"], **settings)
+    return replace(plan(file, run=options["name"], **settings), grace_s=options["grace_s"])
 
 
 @_add_recipe
@@ -175,7 +195,7 @@ def slurm(
     nodes: Count = None,
     per_machine: Annotated[int, typer.Option(help="Tasks per machine.")] = 1,
     cpus: Annotated[
-        int, typer.Option(min=1, help="CPUs per task; 1 means one per process and loader.")
+        int, typer.Option(min=1, help="CPUs per task; 1 means enough for its processes.")
     ] = 1,
     time: Annotated[str, typer.Option(help="The job's time limit.")] = "1-00:00:00",
     partition: Annotated[str | None, typer.Option(help="The Slurm partition.")] = None,
@@ -279,7 +299,7 @@ def ssh(
         str | None, typer.Option("--dir", help="The folder on the hosts (default: ~/offbeat-NAME).")
     ] = None,
     offbeat: Program = "offbeat",
-    **options: Unpack[LauncherOptions],
+    **options: Unpack[SshOptions],
 ) -> None:
     """Write an ssh launcher with the commands keys, push, start, stop, status and logs."""
     remote_folder = "offbeat-{run}" if folder is None else word(folder, "--dir")
@@ -387,6 +407,13 @@ def _write_recipe(
         )
     if recipe != "ssh":  # which sets no limit
         console.print(f"note: {_describe_memory(deployment)}", soft_wrap=True)
+    if deployment.launch_options:
+        volume = "Each volume (--storage)" if recipe == "kubernetes" else "Each run folder"
+        console.print(
+            f"note: a state takes 12 bytes per parameter with float32 AdamW. {volume} needs room "
+            "for two, and --grace-s must be long enough to write one.",
+            soft_wrap=True,
+        )
     if PUSHED in NEXT[recipe] and "/" not in image:
         console.print("note: to push the image, name a registry: --image REGISTRY/offbeat:TAG")
     console.print(f"{deployment.about}: {len(files)} files in {folder}", soft_wrap=True)

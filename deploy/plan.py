@@ -15,7 +15,13 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Unset
 from offbeat.core.tables import read_text
-from offbeat.deploy.resources import MIN_MEMORY_MB, parse_memory_mb, request_memory_mb
+from offbeat.deploy.resources import (
+    CORES_PER_GPU,
+    MIN_MEMORY_MB,
+    NETWORK_CORES,
+    parse_memory_mb,
+    request_memory_mb,
+)
 from offbeat.deploy.scripts import Script, check_script, ship_loop_module, ship_script
 from offbeat.deploy.shipping import SHIPPED, Shipment, list_tracker_requirements
 from offbeat.runtime.engines.zmq.hosts import (
@@ -75,6 +81,7 @@ class Deployment:
         requirements: The packages that an image needs for the user's code and the trackers.
         loaders: The data loaders that each process starts.
         launch_options: Those of ``offbeat launch``, if the script has a ``DistributedOptimizer``.
+        grace_s: The time from SIGTERM to SIGKILL, for the last save; None for the recipe's default.
     """
 
     name: str
@@ -98,6 +105,7 @@ class Deployment:
     requirements: tuple[str, ...] = ()
     loaders: int = 0
     launch_options: Mapping[str, str] = field(default_factory=dict)
+    grace_s: int | None = None
 
     @property
     def server_mb(self) -> int:
@@ -111,7 +119,9 @@ class Deployment:
 
     @property
     def cores(self) -> int:
-        """The cores that each worker or peer needs: one for every process and data loader."""
+        """The cores that each worker or peer needs for its processes and data loaders."""
+        if self.script is not None and self.cuda:  # it does not show how many loaders it has
+            return self.processes * CORES_PER_GPU + NETWORK_CORES
         return self.processes * (1 + self.loaders)
 
     @property

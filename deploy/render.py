@@ -18,6 +18,12 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.imports import import_optional
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
+from offbeat.deploy.resources import (
+    MIN_MEMORY_MB,
+    estimate_grace_s,
+    parse_memory_mb,
+    request_storage_gb,
+)
 from offbeat.deploy.scripts import ARGUMENT
 from offbeat.runtime.engines.zmq.hosts import THROUGH, Host, Hosts
 
@@ -36,6 +42,9 @@ LINGER_S = 120  # for a server to exit after its workers, or the other way round
 # The folders that a sandboxed systemd unit cannot see.
 HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")
 GRACE_S = 90  # from SIGTERM to SIGKILL: to finish a job and save
+SSH_GRACE_S = 60
+REQUEUE_S = 20  # of Slurm's grace time, which the nodes do not get
+DEFAULT_STORAGE = "10Gi"
 UID = 10001  # of the image's user
 MAX_PODS = 1000  # whose keys fit into one secret of 1 MiB
 
@@ -136,7 +145,7 @@ def slurm(
     machine_mb = plan.memory_mb * min(per_machine, tasks)
     if not plan.peers and not separate_server:
         machine_mb += max(0, plan.server_mb - plan.memory_mb)
-    limit_s = _parse_slurm_time(time)
+    grace_s = _choose_slurm_grace_s(plan, _parse_slurm_time(time))
     commands = {
         "server": plan.serve("$OFFBEAT_PORT", "$keys", "run"),
         "worker": plan.join("tcp://$OFFBEAT_SERVER:$OFFBEAT_PORT", "$name", "$keys"),
@@ -156,7 +165,7 @@ def slurm(
         "layout": f"--distribution=block --cpus-per-task={cpus}",
         "time": time,
         "partition": partition,
-        "grace_s": limit_s // 4 if 0 < limit_s < SHORT_JOB_S else SLURM_GRACE_S,
+        "grace_s": grace_s,
         "linger_s": LINGER_S,
         "first_port": FIRST_PORT,
         "ports": PORTS,
@@ -165,8 +174,30 @@ def slurm(
     return _render_common_files(plan, plan.offbeat) | {
         "offbeat.sbatch": _render("slurm/offbeat.sbatch", **values),
         "task.sh": _render("slurm/task.sh", **values),
-        "keep.sh": _render("shared/keep.sh"),
+        "keep.sh": _render(
+            "shared/keep.sh", plan=plan, patience_s=grace_s - min(REQUEUE_S, grace_s // 4)
+        ),
     }
+
+
+def _choose_grace_s(plan: Deployment, least_s: int, writers: int = 1) -> int:
+    """Return the time for the last save, if so many ``writers`` share a volume."""
+    if plan.grace_s is not None:
+        if plan.grace_s < 1:
+            raise ConfigError(f"--grace-s must be at least 1, not {plan.grace_s}")
+        return plan.grace_s
+    return max(least_s, estimate_grace_s(writers * plan.memory_mb) if plan.launch_options else 0)
+
+
+def _choose_slurm_grace_s(plan: Deployment, limit_s: int) -> int:
+    grace_s = _choose_grace_s(plan, SLURM_GRACE_S, len(plan.participants))
+    if plan.grace_s is None and limit_s:
+        return min(grace_s, max(limit_s // 4, 0 if limit_s < SHORT_JOB_S else SLURM_GRACE_S))
+    if 0 < limit_s <= grace_s:
+        raise ConfigError(
+            f"--grace-s {grace_s} leaves no time to train. Lower it, or raise --time."
+        )
+    return grace_s
 
 
 def _parse_slurm_time(time: str) -> int:
@@ -210,7 +241,7 @@ def systemd(plan: Deployment, *, user: str = "offbeat") -> Files:
         raise ConfigError(f"units cannot see {', '.join(HIDDEN)}, so not {shared}; move it")
     etc = f"/etc/offbeat/{plan.name}"
     values: dict[str, Any] = {"plan": plan, "user": user, "hosts": hosts, "nodes_of": nodes_of}
-    values["shared"] = shared
+    values |= {"shared": shared, "grace_s": _choose_grace_s(plan, GRACE_S)}
     # unit name -> (description, command, environment file, whether it needs a GPU)
     roles: dict[str, tuple[str, list[str], str | None, bool]]
     device = "${OFFBEAT_DEVICE}"
@@ -269,8 +300,12 @@ def kubernetes(
         image: The container image of all pods.
         cpus: CPUs per pod. The default is raised to ``plan.cores``.
         memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
-        storage: The size of each run folder's volume.
+        storage: The size of each run folder's volume. For a script, the default is raised to fit
+            two states that fill its memory.
     """
+    if plan.launch_options and storage == DEFAULT_STORAGE:
+        memory_mb = parse_memory_mb(memory, "--memory") if memory else plan.memory_mb
+        storage = f"{request_storage_gb(max(memory_mb, MIN_MEMORY_MB))}Gi"
     values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     hosts = plan.counted_hosts(lambda node: f"{node}.{plan.name}") if plan.peers else None
     document = _render("kubernetes/offbeat.yaml", **values, hosts=hosts, done="/tmp/done")
@@ -308,7 +343,7 @@ def _make_container_values(plan: Deployment, image: str) -> dict[str, Any]:
         "plan": plan,
         "image": image,
         "uid": UID,
-        "grace_s": GRACE_S,
+        "grace_s": _choose_grace_s(plan, GRACE_S),
         # Health checks: that a server or peer listens, and that a worker is connected.
         "listening": ["python3", "-c", f"import socket; {listening}"],
         "connected": ["python3", "-c", f"import psutil, sys; {connected}"],
@@ -324,6 +359,7 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
             offbeat-NAME.
     """
     machines, hosts, nodes_of = _group_by_host(plan)
+    grace_s = _choose_grace_s(plan, SSH_GRACE_S)
     remotes: dict[str, str] = {}
     commands: dict[str, list[str]] = {}
     for host in hosts:
@@ -345,12 +381,13 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
         status_arguments = ["status", address, *plan.known(keys)]
     return _render_common_files(plan) | {
         "hosts.toml": machines.toml(),
-        "keep.sh": _render("shared/keep.sh"),
+        "keep.sh": _render("shared/keep.sh", plan=plan, patience_s=grace_s),
         "launch.sh": _render(
             "ssh/launch.sh",
             plan=plan,
             dir=folder or f"offbeat-{plan.name}",
             remotes=remotes,
+            grace_s=grace_s,
             commands={node: shlex.join(words) for node, words in commands.items()},
             live=shlex.join(status_arguments),
         ),

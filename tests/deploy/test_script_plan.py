@@ -91,3 +91,37 @@ def test_the_doctor_compares_the_modules_and_counts_machines_and_gpus():
     assert doctor.fingerprint(script) != before
     script.write_text("def")
     assert look()["experiment"] == "wrong"
+
+
+def read_recipe(recipe, *options):
+    out = deploy(recipe, "--overwrite", *options)
+    return "".join(path.read_text() for path in out.rglob("*") if path.is_file())
+
+
+def test_cores_storage_and_the_time_to_save_grow_with_the_job():
+    job = "--device", "cuda", "--nproc-per-node", "2", "--memory", "64Gi"
+    pods = read_recipe("kubernetes", *job)
+    for text in 'cpu: "7"', "storage: 130Gi", "PeriodSeconds: 388", "python3-dev g++":
+        assert text in pods
+    assert "storage: 20Gi" in read_recipe("kubernetes", *job, "--storage", "20Gi")
+    tasks = read_recipe("slurm", *job)  # its three machines write to one volume
+    for text in "--cpus-per-task=7", "USR1@1044", "patience_s=1024":
+        assert text in tasks
+    assert "USR1@300" in read_recipe("slurm", *job, "--time", "20")
+    with pytest.raises(ConfigError, match="no time to train"):
+        deploy("slurm", "--time", "5", "--grace-s", "300")
+
+
+@pytest.mark.parametrize(
+    ("recipe", "text"),
+    [
+        ("slurm", "patience_s=480"),
+        ("ssh", "patience_s=500"),
+        ("systemd", "TimeoutStopSec=500"),
+        ("compose", "stop_grace_period: 500s"),
+        ("kubernetes", "terminationGracePeriodSeconds: 500"),
+        ("kuberay", "terminationGracePeriodSeconds: 500"),
+    ],
+)
+def test_the_time_to_save_can_be_set(recipe, text):
+    assert text in read_recipe(recipe, "--grace-s", "500")

@@ -5,6 +5,7 @@
           metadata: {labels: {{ labels(role) }}}
           spec:
             automountServiceAccountToken: false
+            terminationGracePeriodSeconds: {{ grace_s }}
             securityContext: {{ user() }}
             containers:
               - name: ray-{{ role }}

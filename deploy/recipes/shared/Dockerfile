@@ -10,8 +10,9 @@ FROM {{ cuda_base }} AS cuda
 # torch includes the CUDA libraries; the base image has what the driver needs. Keep the CUDA
 # versions of both equal: the image decides which drivers it starts on.
 ENV TORCH_INDEX=https://download.pytorch.org/whl/{{ cuda_build }}
+# Triton and torch.compile build their kernels' launchers with a compiler and Python's headers.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends python3 python3-venv \
+    && apt-get install --yes --no-install-recommends python3 python3-venv python3-dev g++ \
     && rm -rf /var/lib/apt/lists/* \
     && python3 -m venv /opt/venv
 ENV PATH=/opt/venv/bin:$PATH

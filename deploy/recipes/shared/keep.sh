@@ -2,10 +2,10 @@
 # keep.sh COMMAND...: runs COMMAND, and restarts it when it dies, after 1, 2, 4, ... 32 seconds.
 # It does not restart after these exit codes: 0 finished, 130 interrupted, 2 invalid settings,
 # 3 replaced by another process, 4 refused, 7 diverged, 126 and 127 no such program.
-# SIGTERM is forwarded once; whatever still runs a minute later is killed.
+# SIGTERM is forwarded once; whatever still runs patience_s later is killed.
 set -uo pipefail
 
-patience_s=60
+patience_s={{ patience_s }}
 most_tries=20  # in a row; a try that lasts a minute resets the count
 ulimit -Sn "$(ulimit -Hn)"  # each connection needs a file descriptor
 child='' stopping='' pause_s=1 tries=0
@@ -39,6 +39,9 @@ while [ -z "$stopping" ]; do
     child=''
     case $status in
         0 | 2 | 3 | 4 | 7 | 126 | 127 | 130) exit "$status" ;;
+{% if plan.launch_options %}
+        1 | 6) exit "$status" ;;  # the launcher has used up its own restarts, or cannot save
+{% endif %}
     esac
     if ((SECONDS - began_s >= 60)); then
         tries=0 pause_s=1

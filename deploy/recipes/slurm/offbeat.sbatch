@@ -164,6 +164,11 @@ if (($(count_ended '*.0') == {{ tasks }})); then
 if (($(count_ended server.0))); then
 {% endif %}
     exit 0  # the run is complete
+{% if plan.launch_options %}
+elif (($(count_ended '*.6') && !$(count_ended '*.130'))); then
+    echo "offbeat.sbatch: no machine could save its state, so the job is not requeued" >&2
+    exit 6
+{% endif %}
 elif [ "$stopping" = limit ]; then
     rm -rf "$OFFBEAT_ENDED"
     scontrol requeue "$SLURM_JOB_ID"  # resumes from its checkpoint

@@ -19,7 +19,7 @@ cd "$(dirname "$0")"
 dir='{{ dir }}'  # on the hosts, relative to the home folder
 at_a_time=16
 lines=20
-stop_s=70  # keep.sh kills after 60
+stop_s={{ grace_s + 10 }}  # keep.sh kills after {{ grace_s }}
 
 nodes=({{ plan.nodes|join(" ") }})
 declare -A remote=(
