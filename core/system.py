@@ -22,6 +22,7 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -704,3 +705,10 @@ def limit_unsent_bytes(descriptor: int, nbytes: int) -> None:
             socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as copy,
         ):
             copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, nbytes)
+
+
+def is_in_signal_handler() -> bool:
+    """Return whether the handler of some signal is among the callers."""
+    handlers = (signal.getsignal(number) for number in signal.valid_signals())
+    codes = {getattr(getattr(one, "func", one), "__code__", None) for one in handlers}
+    return any(frame.f_code in codes for frame, _ in traceback.walk_stack(sys._getframe()))

@@ -86,10 +86,11 @@ def _build_machine_table(status: dict[str, Any]) -> Table:
             f"{row['steps']:,}",
             f"{row['seconds_waited']:.1f}",
             f"{row['bytes'] / 1e6:,.1f}",
+            "-" if row.get("save_age_s") is None else f"{row['save_age_s']:,.0f} s ago",
         ]
         for row in status["machines"]
     ]
-    heads = ("machine", "state", "why", "steps", "waited s", "MB sent")
+    heads = ("machine", "state", "why", "steps", "waited s", "MB sent", "saved")
     return build_table(heads, rows, 3, replace_unprintable(title))
 
 

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
-from offbeat.core.system import retain_freed_memory
+from offbeat.core.system import is_in_signal_handler, retain_freed_memory
 from offbeat.runtime.distributed import checkpoints
 from offbeat.runtime.distributed.data.sampler import check_count
 from offbeat.runtime.distributed.launchers import find_backend
@@ -376,9 +376,17 @@ class DistributedOptimizer(Optimizer):
         """Whether ``batches`` gives fast ranks more batches than slow ones."""
         return self._replica.setup.is_asynchronous
 
-    def request_stop(self) -> None:
-        """Ask all ranks to stop within a few steps. Any rank may, also in a signal handler."""
-        self._replica.loop.position.wants_stop = True
+    def request_stop(self, *, resumable: bool | None = None) -> None:
+        """Ask all ranks to stop within a few steps. Any rank may, also in a signal handler.
+
+        Args:
+            resumable: Whether the next ``offbeat launch`` trains on from its saved state, as after
+                a time limit. By default it does only if a signal handler has made this call.
+                Otherwise the run is finished once it is closed.
+        """
+        position = self._replica.loop.position
+        position.wants_stop = True
+        position.is_stop_final |= not (is_in_signal_handler() if resumable is None else resumable)
 
     @property
     def should_stop(self) -> bool:

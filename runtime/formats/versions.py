@@ -10,7 +10,7 @@ from offbeat.core.errors import StorageError
 CHECKPOINT_FORMAT = 5
 RUN_FORMAT = 2
 STUDY_FORMAT = 2
-LAUNCH_STATE_FORMAT = 1
+LAUNCH_STATE_FORMAT = 2
 FORMAT_KEY = "format"  # of experiment.toml and study.toml; a file without it has format 1
 
 

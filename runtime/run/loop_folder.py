@@ -4,8 +4,9 @@ Its experiment.toml has the table ``[training_loop]``. Two files describe its ma
 """
 
 import re
+import time
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -101,3 +102,17 @@ def name_state_folder(run: str) -> str:
     ('state', 'state-try%202%2Fb')
     """
     return "state" + (run and "-" + re.sub(r"[^\w.-]", lambda found: f"%{ord(found[0]):02X}", run))
+
+
+class LastSave(NamedTuple):
+    """The step of the state on disk, and the Unix time at which it was written."""
+
+    step: int
+    time_s: float
+
+
+def describe_save(save: LastSave | None) -> dict[str, float | None]:
+    """Return a machine's entries for ``offbeat status`` and Prometheus."""
+    if save is None:
+        return {"saved_step": None, "save_age_s": None}
+    return {"saved_step": save.step, "save_age_s": max(time.time() - save.time_s, 0.0)}

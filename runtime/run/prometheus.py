@@ -71,6 +71,8 @@ MEMBERS = {
             "steps": ("steps", "Optimiser steps of the machine."),
             "seconds_waited": ("waited_seconds", "Time that it has waited for others."),
             "bytes": ("sent_bytes", "Bytes that it has sent."),
+            "saved_step": ("saved_step", "Step of the state on its disk."),
+            "save_age_s": ("save_age_seconds", "Time since it has last saved its state."),
         },
     ),
     "neighbours": (
@@ -185,7 +187,7 @@ class Exporter(Collector):
             if not (rows := status.get(key)):
                 continue
             for column, (name, help_) in columns.items():
-                values = {row["node"]: row[column] for row in rows if row[column] is not None}
+                values = {row["node"]: row[column] for row in rows if row.get(column) is not None}
                 yield _make_labelled_metric(
                     GaugeMetricFamily, f"{label}_{name}", help_, label, values
                 )

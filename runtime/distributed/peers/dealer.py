@@ -9,6 +9,7 @@ import itertools
 import logging
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 from torch.utils.data import DistributedSampler
@@ -22,6 +23,7 @@ from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.peers.ledger import NEVER
+from offbeat.runtime.distributed.peers.loader_positions import keeping_place
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.member import TakenBatch
 from offbeat.runtime.distributed.peers.session import PeerSession
@@ -136,7 +138,7 @@ class LedgerDealer:
         self._monitor.loop = "batches()"
         self._monitor.is_out_of_step = True
         self._session.has_dealt = True
-        self._session.script.note_step()
+        self._session.script.begin_step()
         with self._session.requesting() as requests:
             requests.step = self.position.step
             requests.place = self._meetings.pass_place(is_last=True)
@@ -145,7 +147,7 @@ class LedgerDealer:
 
     def _iterate_shares(self, feed: Feed, request: StepRequest) -> Shares:
         session, state, transport = self._session, self._state, self._connection.transport
-        step = self.position.step
+        step, has_stepped = self.position.step, False
         if not self._has_had_batch and self._has_missed_step():
             yield from self._give_void_batch(feed, request.size)
         while (numbers := self._take_batch(feed, request)) is not None:
@@ -159,11 +161,14 @@ class LedgerDealer:
                     self._stepper.expect_step(False)
                     if session.applied.version == version:
                         state.turn_step, state.unfinished_step = step - 1, step
+                    session.script.end_step(state.turn_step == step, is_interrupted=True)
                 raise
+            has_stepped = True
             self._stepper.expect_step(False)
             state.finish_batch()
             with session.requesting() as requests:
                 requests.durations_s.append(clock.read_s() - transport.waited_s - began_s)
+        session.script.end_step(has_stepped, is_interrupted=False)
 
     def _has_missed_step(self) -> bool:
         """Return whether the model that the machine has copied is beyond the script's step."""
@@ -174,7 +179,7 @@ class LedgerDealer:
             return session.script.is_behind or self._state.turn_step >= step
         # A batch now would take the model past a meeting, at which all must evaluate the same.
         has_met = session.island.share(lambda: session.member.ledger.met > step)
-        return session.script.is_behind or has_met
+        return session.script.is_behind or session.script.repeats_step or has_met
 
     def _give_void_batch(self, feed: Feed, count: int) -> Shares:
         """Yield a batch whose result is undone, since a script may need one in its first step."""
@@ -186,7 +191,8 @@ class LedgerDealer:
             feed.expect(numbers := numbers[island.rank :: island.size])
         self._has_had_batch = True
         self._stepper.expect_step(True)
-        yield numbers
+        with keeping_place(feed) if self._session.script.repeats_step else nullcontext():
+            yield numbers
         self._stepper.expect_step(False)
         files.note_batches(())
 
@@ -349,7 +355,8 @@ class LedgerDealer:
         state = self._state
         if any(one is feed.loader for one in self.position.objects.values()):
             return
-        if state.files.loaders.restore(feed, state.applied.position.run, state.script.step):
+        run, script = state.applied.position.run, state.script
+        if state.files.loaders.restore(feed, run, script.step, script.repeats_step):
             return
         feed.is_restored = state.has_checkpoint
         if feed.has_loader_state and state.has_checkpoint:

@@ -32,6 +32,7 @@ from offbeat.runtime.gossip.quorum import snapshots
 from offbeat.runtime.gossip.quorum.attempt import InvalidMessage, RoundValues
 from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, decode_item
 from offbeat.runtime.network.links import CLOSED, LinkEvent
+from offbeat.runtime.run.loop_folder import describe_save
 
 log = logging.getLogger("offbeat")
 
@@ -378,7 +379,7 @@ class PeerExchange:
         ledger = member.ledger
         statuses = dict(ledger.statuses)
         present = self._rounds.members or (launch.index, *self._rounds.views.own.links)
-        machines = []
+        machines, saves = [], member.list_saves()
         for node, name in enumerate(launch.names):
             status = statuses.get(node, RankStatus())
             state = "training" if node in ledger.sources else "catching up"
@@ -392,6 +393,7 @@ class PeerExchange:
                     "steps": status.steps,
                     "seconds_waited": status.seconds_waited,
                     "bytes": status.bytes_sent,
+                    **describe_save(saves.get(name)),
                 }
             )
         return {

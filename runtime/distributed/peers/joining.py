@@ -43,6 +43,7 @@ class Start(NamedTuple):
         digest: Is equal on machines with equal states.
         is_saved: Whether the state is one that ``offbeat launch`` has saved, and not the script.
         lost: If it has no model, what its earlier processes have known of the run.
+        is_stopped: Whether a stop has finished the run in that step.
     """
 
     step: int
@@ -50,6 +51,7 @@ class Start(NamedTuple):
     digest: bytes
     is_saved: bool
     lost: Attempt | None
+    is_stopped: bool = False
 
 
 def connect_machine(
@@ -114,7 +116,11 @@ def _find_place(launch: LaunchSettings, start: Start) -> tuple[Ledger, Position]
     if start.is_saved:  # also after only one round, it has trained
         progress = max(progress, 1)
     starts = {name: one["used"] for name, one in saved["feeds"].items() if "used" in one}
-    return Ledger(batches, start.step, starts), Position(run, digest, progress)
+    ledger = Ledger(batches, start.step, starts)
+    if start.is_stopped:
+        ledger.is_stopping = ledger.is_stop_final = True
+        ledger.stop_step = start.step + 1
+    return ledger, Position(run, digest, progress)
 
 
 def _describe_run(launch: LaunchSettings) -> str:

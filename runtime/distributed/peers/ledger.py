@@ -10,6 +10,7 @@ from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.data.sampler import Ranges, merge_ranges
 from offbeat.runtime.distributed.rounds.notes import RoundNote
 from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, count_votes, find_winning_group
+from offbeat.runtime.run.loop_folder import LastSave
 
 COMPARED_VERSIONS = 64  # of the model, whose fingerprints are remembered for stragglers
 OUTLIER_FACTOR = 10  # times the longest of the others, from which a long update is corrupt
@@ -63,6 +64,7 @@ class MemberNote(msgspec.Struct, array_like=True):
     restarting: list[int] = []  # the absent machines whose scripts it takes to have crashed
     has_spare: bool = False  # a sound model, also if it has given that up or is rejected now
     step: int = 0  # the last that its script has begun
+    is_stop_final: bool = False  # whether its script has asked to finish the run
     # Of its update:
     batches: float = 0  # of all its processes; with ``balance``, a share may be a part of one
     used: dict[str, list[int]] = {}
@@ -71,6 +73,7 @@ class MemberNote(msgspec.Struct, array_like=True):
     fingerprint: Fingerprint | None = None
     distance: Distance | None = None
     update: RoundNote = msgspec.field(default_factory=RoundNote)
+    last_save: LastSave | None = None  # of the state on its disk
 
 
 class Ledger(msgspec.Struct):
@@ -90,6 +93,7 @@ class Ledger(msgspec.Struct):
     postings: dict[int, Posting] = {}  # that wait for other machines
     gathered: list[Gathered] = []
     is_stopping: bool = False
+    is_stop_final: bool = False
     stop_step: int = NEVER
     has_ended: bool = False
 
@@ -153,6 +157,7 @@ class Ledger(msgspec.Struct):
         if self.is_choosing_stop:  # a script may have begun one more step since its note
             self.stop_step = max(note.step for note in notes.values()) + 2
         self.is_stopping |= any(note.wants_stop for note in notes.values())
+        self.is_stop_final |= any(note.is_stop_final for note in notes.values())
         is_closed = any(note.is_closed for note in notes.values())
         self.has_ended |= is_closed and (
             all((one.is_closed and one.has_model) or one.is_overdue for one in notes.values())

@@ -4,12 +4,14 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 from offbeat.core.errors import ConfigError, PeerError
-from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, find_length
 from offbeat.runtime.distributed.peers.note_files import NoteFiles
 from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
 
@@ -53,7 +55,7 @@ class LoaderPositions:
         self._durations_s.append(time.monotonic() - began_s)
         self._next_s = began_s + min(self._durations_s) / MAX_TIME_SHARE
 
-    def restore(self, feed: LoaderFeed, run: str, step: int) -> bool:
+    def restore(self, feed: LoaderFeed, run: str, step: int, is_at_end: bool) -> bool:
         """Move a feed to its last place up to a ``step``, and return whether one is known."""
         found: list[tuple[int, Any]] = []
         for path in filter(Path.exists, map(self._notes.find, [self._with_state, self._latest])):
@@ -66,8 +68,23 @@ class LoaderPositions:
                 found.append((saved_step, positions[feed.name]))
         if not found:
             return False
-        of_feed, of_loader = max(reversed(found), key=lambda one: one[0])[1]
+        # Only the place that came with the state can be at the end of the step.
+        of_feed, of_loader = max(found if is_at_end else reversed(found), key=lambda one: one[0])[1]
         feed.restore(of_feed)
         if of_loader is not None:
             feed.loader.load_state_dict(of_loader)
         return True
+
+
+@contextmanager
+def keeping_place(feed: Feed) -> Iterator[None]:
+    """Have a process's own loader give the batches of the block once more, if it can."""
+    if not isinstance(feed, LoaderFeed) or not (feed.has_loader_state or find_length(feed.loader)):
+        yield
+        return
+    of_feed, of_loader = deepcopy((feed.state(), feed.read_loader_state()))
+    yield
+    feed.restart()
+    feed.restore(of_feed)
+    if of_loader is not None:
+        feed.loader.load_state_dict(of_loader)

@@ -38,6 +38,9 @@ from offbeat.runtime.run.loop_folder import name_state_folder
 
 log = logging.getLogger("offbeat")
 
+NEW_RUN_ADVICE = "To keep that state and begin a new run, pass another --run or --out."
+STOPPED = "stopped.json"  # the stage and the step at which a stop has finished the run
+
 
 class CopyFailed(OffbeatError):
     """A state could not be copied. The script is as it was."""
@@ -197,5 +200,5 @@ def check_same_settings(path: Path, saved: Mapping[str, str], own: Mapping[str, 
         if saved.get(key) != value:
             raise ConfigError(
                 f"{path} has the state of a run with {key} = {saved.get(key)}, but this script has "
-                f"{value}. To keep that state and begin a new run, pass another --run or --out."
+                f"{value}. {NEW_RUN_ADVICE}"
             )

@@ -16,11 +16,13 @@ from torch import Tensor
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round, load_round
-from offbeat.runtime.distributed.peers.attempts import Attempt
+from offbeat.runtime.distributed.peers.attempts import Attempt, encode_line, read_line
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.joining import SAVED, Start, describe_stage
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.machine_files import (
+    NEW_RUN_ADVICE,
+    STOPPED,
     MachineFiles,
     check_same_settings,
     pack_state,
@@ -28,8 +30,10 @@ from offbeat.runtime.distributed.peers.machine_files import (
 from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.model_state import BufferBackup
 from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.script_setup import describe_changes, show_value
 from offbeat.runtime.distributed.state.script_state import ScriptState
 from offbeat.runtime.distributed.state.state_codec import StateLayout
 
@@ -52,6 +56,7 @@ class MachineState:
         has_loaded: Whether a peer's or a saved state has replaced that of the script.
         has_checkpoint: Whether the script had loaded a checkpoint of its own before that.
         has_ended: Whether the script has left its loop for good, and without an error.
+        has_stopped: Whether that is after a stop which finishes the run.
         settings: Those of the stage. They exist from ``prepare_start`` on, as ``files`` do.
     """
 
@@ -79,8 +84,9 @@ class MachineState:
         self.turn_step = self.unfinished_step = -1
         self.batches = 0
         self.is_in_batch = self.has_loaded = self.has_checkpoint = self.has_ended = False
+        self.has_stopped = self._was_stopped = False
         self._is_changing = False  # also if that has failed halfway
-        self._saved_mark = 0.0, 0  # the batches and the step of the saved state
+        self._saved_mark = 0.0, 0, False  # ``_mark_progress`` of the saved state
 
     # -- The start -------------------------------------------------------------------------------
 
@@ -94,6 +100,7 @@ class MachineState:
         self.files = files = MachineFiles(launch, self._island, len(self._island.zeros))
         self.turn_step = position.step - 1
         self._method.load_shared(None)
+        script.start()
         script.model.update_frozen_digests()
         saved, stage = files.read_state(), position.stage or 0
         later_ends = saved["ends"] if saved and saved["stage"] > stage else None
@@ -106,10 +113,12 @@ class MachineState:
         place = script.pending["of step"]["position"] if script.pending else position.state()
         digest = secrets.token_bytes(16)
         if len(launch.names) > 1 and lost is None:  # machines with equal states need no copy
-            digest = StateLayout(
-                self._read_comparable(script.model.frozen_digests)
-            ).compute_digest()
-        return Start(script.step, place, digest, self.has_loaded, lost), later_ends
+            state = self._read_comparable(script.model.frozen_digests)
+            compared = state, script.setup["functions"], self._was_stopped
+            digest = StateLayout(compared).compute_digest()
+        return Start(
+            script.step, place, digest, self.has_loaded, lost, self._was_stopped
+        ), later_ends
 
     def _load_saved(self, saved: dict[str, Any]) -> None:
         path, step = self.files.states.path, saved["of step"]["step"]
@@ -117,12 +126,45 @@ class MachineState:
         self.files.has_own_state = True
         if step <= self._position.step and self._has_resumed_itself and not history.lacks_model:
             return
+        saved["of step"]["is from disk"] = True
+        has_checkpoint = self._position.is_resumed
+        try:
+            settings = self.script.compare_with(saved)
+            settings.apply()
+            self.load(saved)
+        except ConfigError as error:
+            raise ConfigError(f"{path} cannot be continued: {error} {NEW_RUN_ADVICE}") from error
+        stop = self._island.share(lambda: read_line(path / STOPPED, list[int]))
+        is_at_stop = stop == [saved["stage"], step + saved["of step"]["is repeated"]]
+        if is_at_stop and not (settings.changes or has_checkpoint):
+            self._was_stopped, saved["turn"], self.turn_step = True, step, step
+            saved["of step"] |= {"is in step": True, "is repeated": True}
+        self._saved_mark = self._mark_progress()
         if not self._island.rank:
-            text = f"{self._launch.name} has loaded its state of step {step} from {path}."
-            advice = " To begin at step 0 or from an older checkpoint, pass another --run or --out."
-            log.warning("%s%s", text, advice if self.files.keeps_state else "")
-        self.load(saved)
-        self._saved_mark = self.applied.batches, step
+            self._report_load(saved, settings)
+
+    def _report_load(self, saved: dict[str, Any], settings: ChangedSettings) -> None:
+        path, step = self.files.states.path, saved["of step"]["step"]
+        text = f"{self._launch.name} has loaded its state of step {step} from {path}."
+        advice = " To begin at step 0 or from an older checkpoint, pass another --run or --out."
+        log.warning("%s%s", text, advice if self.files.keeps_state else "")
+        if settings.changes:
+            rate = saved["of step"]["groups"][0].get("lr")
+            now = "" if rate is None else f" The rate is now {show_value(float(rate))}."
+            text = "from step %d on, the script changes %s.%s"
+            log.warning(text, step, describe_changes(settings.changes), now)
+        if settings.unclear:
+            log.warning(
+                "the script would change %s, but that may be the run's progress, so the saved "
+                "state counts. To change it, set it in the loop, or pass another --run.",
+                describe_changes(settings.unclear),
+            )
+        if self._was_stopped:
+            log.warning(
+                "the run was finished by request_stop(), and takes no further step. To train on, "
+                "delete %s on all machines. For a pause, call request_stop(resumable=True).",
+                path / STOPPED,
+            )
 
     @property
     def _has_resumed_itself(self) -> bool:
@@ -154,11 +196,11 @@ class MachineState:
         place, size = outcome.position, self._launch.world_size
         self._position.history = place.run, place.progress, outcome.batches, size
         if is_start and not self.has_loaded:
-            self._saved_mark = outcome.batches, self._position.step
+            self._saved_mark = outcome.batches, self._position.step, False
 
     def apply(self, outcome: AppliedRound, mean: Tensor | None) -> None:
         """Apply a round, with this process's part of its ``mean``."""
-        with self._changing():
+        with self._changing(), self.script.applying_round():
             if outcome.is_restored:
                 self._method.load_shared(self._method.read_shared())
                 self.script.reset_bad_moments()
@@ -210,17 +252,26 @@ class MachineState:
 
     # -- Copies ----------------------------------------------------------------------------------
 
+    @property
+    def _repeats_step(self) -> bool:
+        """Whether a script that loads a copy has to repeat the code after the last step."""
+        if not self.script.can_repeat_step:
+            return False
+        is_unfinished = self.unfinished_step == self._position.step - 1
+        return is_unfinished or self.has_stopped or self.script.is_pass_incomplete(self.has_ended)
+
+    def _mark_progress(self) -> tuple[float, int, bool]:
+        repeats = self._repeats_step
+        return self.applied.batches, self.script.step - repeats, repeats or self.script.repeats_step
+
     def _read_comparable(self, known: Mapping[str, bytes]) -> dict[str, Any]:
         """Return the state, without what differs between machines that have the same model."""
-        position, script = self._position, self.script
+        script = self.script
         shared = self._method.read_shared()  # its collectives come before the script's own code
-        step, is_in_step = position.step, position.is_in_step
-        if not is_in_step and (script.is_schedule_behind or self.unfinished_step == step - 1 >= 0):
-            step, is_in_step = step - 1, True
         # In a batch, it is copied only before the batch has changed the model.
         turn = script.pending["turn"] if script.pending else self.turn_step - self.is_in_batch
         method = {"method": shared, "keys": sorted(self._method.state_keys), "turn": turn}
-        return script.read(step, is_in_step, known) | method
+        return script.read(self._repeats_step, known) | method
 
     def _read(self, known: Mapping[str, bytes] | None) -> dict[str, Any]:
         """Return it without the ``known`` frozen parameters; with None, without any."""
@@ -230,11 +281,25 @@ class MachineState:
             "stage": history.count - 1,
             "ends": history.ends,
             "settings": self.settings,
+            "setup": self.script.setup,
+            "loop": self.script.history.read(),
         }
 
     def pack(self, known: Mapping[str, bytes]) -> NDArray[np.uint8] | None:
         """Return a copy for a peer that has the ``known`` frozen parameters, as ``pack_state``."""
         return pack_state(lambda: self._read(known), self._island)
+
+    def load_copy(self, state: dict[str, Any]) -> None:
+        """Load a peer's state, and name the settings of this script that it replaces."""
+        changes = self.script.compare_with(state).changes
+        if changes and not self._island.rank:
+            log.warning(
+                "%s has another script than the run: it changes %s. It continues from the run's "
+                "state. To change a setting, stop all machines, and change it on each.",
+                self._launch.name,
+                describe_changes(changes),
+            )
+        self.load(state)
 
     def load(self, state: dict[str, Any]) -> None:
         """Continue from a peer's or a saved state, which is pending from now on."""
@@ -267,12 +332,12 @@ class MachineState:
     @property
     def has_unsaved_progress(self) -> bool:
         """Whether it is intact, and further than at the last save. That is no collective call."""
-        mark = self.applied.batches, self.script.step
+        mark = self._mark_progress()
         return self.is_intact and self.applied.batches > 0 and mark > self._saved_mark
 
     def save(self, in_background: bool, is_alone: bool = False) -> None:
         """Save it, or warn. If the first process ``is_alone``, the others do not call this."""
-        self._saved_mark = self.applied.batches, self.script.step
+        self._saved_mark = self._mark_progress()
         states, frozen = self.files.states, self._setup.parameters.frozen
         if obstacle := self._find_obstacle(is_alone):
             states.wait()
@@ -313,10 +378,13 @@ class MachineState:
         if is_due() if is_alone else self._island.share(is_due):
             self.save(in_background=False, is_alone=is_alone)
         tell_supervisor(shortage or files.states.failure)
+        if self.has_stopped and not self._island.rank:
+            files.notes.write(STOPPED, encode_line([history.count - 1, self._position.step]))
         files.notes.flush()
 
     def write_loader_positions(self, is_with_state: bool = False) -> None:
         """Note where this process's own loaders are. That is no collective call."""
-        if self.script.pending is None:
-            place = self.applied.position.run, self._position.step
+        is_batch_lost = self.unfinished_step == self._position.step - 1 and self._repeats_step
+        if self.script.pending is None and not is_batch_lost:
+            place = self.applied.position.run, self._position.step - self._repeats_step
             self.files.loaders.write(self._position.feeds, *place, is_with_state)

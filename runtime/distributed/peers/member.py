@@ -7,7 +7,7 @@ import logging
 import math
 import secrets
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from statistics import median_high
@@ -41,6 +41,7 @@ from offbeat.runtime.gossip.quorum.healing import Healer
 from offbeat.runtime.gossip.quorum.rounds import RoundResult, decode_item
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotExchange, SnapshotRequest
 from offbeat.runtime.gossip.quorum.views import Position
+from offbeat.runtime.run.loop_folder import LastSave
 from offbeat.runtime.run.loop_graphs import GRAPH
 
 log = logging.getLogger("offbeat")
@@ -119,6 +120,7 @@ class ScriptRequests:
     is_closed: bool = False
     has_exited: bool = False
     wants_stop: bool = False
+    is_stop_final: bool = False
 
 
 class RunMember:
@@ -129,6 +131,7 @@ class RunMember:
         requests: What its script asks for.
         model_round: The last round that its own model has; None if it has no sound model.
         notes: Those of the last round.
+        read_last_save: Returns that of its own disk.
         round_s: The time between the last two rounds.
         reasons: Why machines have left.
         restarting: Until when those that have crashed keep their batches.
@@ -157,6 +160,7 @@ class RunMember:
         self.healer = Healer[AppliedRound](mailbox.outcomes, position, snapshots, mailbox.max_means)
         self.model_round: AppliedRound | None = self.describe_round()
         self.notes: dict[int, MemberNote] = {}
+        self.read_last_save: Callable[[], LastSave | None] = lambda: None
         self.round_s = 0.0
         self.restarting: dict[int, float] = {}
         self.is_paused = False
@@ -318,8 +322,10 @@ class RunMember:
             [node for node, end_s in sorted(self.restarting.items()) if now_s < end_s],
             self.model_round is not None,
             requests.step,
+            requests.is_stop_final,
             batches=shares * self._launch.processes[self._me],
             update=update,
+            last_save=self.read_last_save(),
         )
         for batch in requests.batches[:count]:
             note.used.setdefault(batch.sampler, []).extend(batch.numbers)
@@ -336,6 +342,11 @@ class RunMember:
     def merge_own_status(self) -> RankStatus:
         """Return the script's status, with the counts of this machine's earlier processes."""
         return merge_statuses([self.requests.status], self._earlier or ())
+
+    def list_saves(self) -> dict[str, LastSave | None]:
+        """Return the last save of each machine of the last round. It needs no lock."""
+        saves = {self._launch.names[node]: note.last_save for node, note in self.notes.items()}
+        return saves | {self._launch.name: self.read_last_save()}
 
     def count_work(self) -> int:
         """Return the batches that the run has trained on."""

@@ -2,6 +2,9 @@
 
 ``state.bin`` has a preamble and the bytes of ``state_codec``. The frozen parameters are in a second
 file of that form, which is written again only if they have changed.
+
+Format 2 adds the script's setup, the history of its loop, the devices of the objects' tensors, and
+what a script needs to repeat the code after a step.
 """
 
 import errno
@@ -14,7 +17,7 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -26,6 +29,7 @@ from offbeat.core.errors import PeerError, StorageError
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.formats.versions import LAUNCH_STATE_FORMAT, check_not_newer
 from offbeat.runtime.run.checkpoint import stream_atomically
+from offbeat.runtime.run.loop_folder import LastSave
 
 log = logging.getLogger("offbeat")
 
@@ -38,13 +42,6 @@ ROOM_ADVICE = (
     "A save needs room beside the earlier state. Enlarge the volume (--storage of offbeat deploy), "
     "pass another --out, or train without a saved state by --save-every-s 0."
 )
-
-
-class LastSave(NamedTuple):
-    """The step of the state on disk, and the Unix time at which it was written."""
-
-    step: int
-    time_s: float
 
 
 class DamagedState(StorageError):
@@ -82,11 +79,23 @@ def read_state_file(path: Path, checks_sum: bool = True) -> Any:
         data = whole[PREAMBLE.size :]
         if len(data) != length or (checks_sum and zlib.crc32(data.data) != checksum):
             raise ValueError("its length or its checksum is wrong")
-        return decode_state(data)
+        state = decode_state(data)
+        return migrate_from_format_1(state) if version == 1 and path.name == STATE_FILE else state
     except (FileNotFoundError, ValueError, struct.error, PeerError) as error:
         raise DamagedState(f"{path} is damaged: {error}") from None
     except OSError as error:
         raise StorageError(f"{path}: cannot be read ({error.strerror})") from None
+
+
+def migrate_from_format_1(state: dict[str, Any]) -> dict[str, Any]:
+    """Return a state of release 0.6.0 in format 2. Its loop may have edited any setting."""
+    groups = state["of step"]["groups"]
+    edits: dict[tuple[int, str], list[float]] = {
+        (index, key): [] for index, group in enumerate(groups) for key in group
+    }
+    flags = {"is from disk": False, "is repeated": False}
+    state["of step"] |= flags | {"on device": {}, "ahead": [], "before batch": {}, "owed": []}
+    return state | {"setup": None, "loop": {"moved": ["lr"], "moves": {}, "edits": edits}}
 
 
 class StateFolder:

@@ -60,6 +60,7 @@ from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.script_setup import list_shared_settings
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.emulation.waiting import EmulatedCondition
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
@@ -150,11 +151,19 @@ class PeerSession:
     def _connect(self, start: Start) -> AppliedRound:
         self.mailbox.ended_s = clock.read_s()
         settings, files = join_lines(self.state.settings), self.state.files
-        stage = StageInfo(self._position.stage or 0, settings, dict(history.ends))
+        stage = StageInfo(
+            self._position.stage or 0,
+            settings,
+            dict(history.ends),
+            list_shared_settings(self.script.setup),
+        )
         parts = stage, self.island, self.mailbox, self.updates, start
         self.member, self.exchange = connect_machine(
             self.launch, *parts, lambda: files.has_own_state
         )
+        self.member.read_last_save = lambda: files.states.last_save
+        if self._position.log is not None:
+            self._position.log.run_log.list_saves = self.member.list_saves
         first_round = self.member.describe_round()
         self._thread = RoundThread(self.mailbox, self.updates, self.exchange)
         self._thread.start()
@@ -302,7 +311,7 @@ class PeerSession:
         data = map_file(duty.path)
         self.island.gather(None)  # all processes have opened it
         duty.snapshot.take()
-        self.state.load(decode_state(data))
+        self.state.load_copy(decode_state(data))
         if not self.island.rank:
             with self.mailbox.changed:
                 self.member.finish_loading(self.applied)
@@ -372,12 +381,17 @@ class PeerSession:
         if not self.has_started or self.is_over:
             return
         self._is_outside_loop = self.state.has_ended = True
+        self.script.end_pass()
+        is_final, is_terminated = self.island.find_maxima(
+            self._position.is_stop_final, self.terminated_s < math.inf
+        )
         with self.requesting() as requests:
-            requests.is_closed = True
+            requests.is_closed, requests.is_stop_final = True, is_final > is_terminated
         self.wait(lambda: None, is_for_batch=True, is_turn=True)
         if not self.is_over:
             history.ends[history.count - 1] = self._position.step
             self._disconnect("the run has ended")
+            self.state.has_stopped = self.island.share(lambda: self.member.ledger.is_stop_final)
             self.state.save_last(self._has_sound_model, is_alone=False)
             self.state.note_attempt(has_ended=True)
         self._position.stage = history.count

@@ -7,6 +7,7 @@ the first stage again, learns that the others have left that behind, and passes 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from pathlib import Path
 
 import msgspec
@@ -21,6 +22,7 @@ from offbeat.runtime.network.protocol.peer import DIFFER_S, describe_difference
 log = logging.getLogger("offbeat")
 
 STAGE = "stage"  # the first message on each link
+MAX_NAMED_SETTINGS = 3
 
 
 @dataclass
@@ -49,6 +51,7 @@ class StageInfo(msgspec.Struct, array_like=True):
     number: int
     settings: str  # one per line
     ends: dict[int, int]  # of the earlier ones
+    script: dict[str, str] = {}  # the settings of its optimisers and schedulers, by name
 
 
 class StageIsOver(ComputeError):
@@ -157,15 +160,23 @@ class StageLinks:
         own = self._stage
         if theirs.number > own.number and not self.is_leaving:
             raise StageIsOver(theirs)
-        if theirs.number == own.number and theirs.settings != own.settings:
-            difference = describe_difference(
-                own.settings.splitlines(), theirs.settings.splitlines()
+        if theirs.number != own.number:
+            return False
+        names = [name for name in own.script if name in theirs.script]
+        here, there = (
+            [*one.settings.splitlines(), *(f"{name} = {one.script[name]}" for name in names)]
+            for one in (own, theirs)
+        )
+        if here != there and self._difference is None:
+            pairs = [pair for pair in zip_longest(here, there, fillvalue="") if len(set(pair)) > 1]
+            mine, others = zip(*pairs[:MAX_NAMED_SETTINGS], strict=True)
+            text = (
+                f"{self._names[node]} runs another experiment: {describe_difference(mine, others)}"
+                ". Give all machines the same script. To change a setting, stop all of them first."
             )
-            text = f"{self._names[node]} runs another experiment: {difference}"
-            if self._difference is None:
-                self._difference = now_s, text
-                log.warning("%s", text)
-        return (theirs.number, theirs.settings) == (own.number, own.settings)
+            self._difference = now_s, text
+            log.warning("%s", text)
+        return here == there
 
     def close(self) -> None:
         """Deliver the queued messages, tell the peers, and close the sockets."""

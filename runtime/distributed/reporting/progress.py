@@ -30,7 +30,7 @@ class ProgressWriter:
     """Writes what ``read`` returns to ``run_log``, until it is closed or the script ends."""
 
     def __init__(self, run_log: "RunLog", read: Callable[[], Progress]) -> None:
-        self._log = run_log
+        self.run_log = run_log
         self.read = read
         self._has_warned = False
         self._stopped = threading.Event()
@@ -46,9 +46,9 @@ class ProgressWriter:
         try:
             progress = self.read()
             for event in progress.events:
-                self._log.add_event(*event)
+                self.run_log.add_event(*event)
             sent = {name: one.bytes_sent for name, one in progress.statuses.items()}
-            self._log.write(progress.step, progress.statuses, sent)
+            self.run_log.write(progress.step, progress.statuses, sent)
         except OffbeatError as error:
             if not self._has_warned:
                 log.warning("log_to(): the run's records are behind: %s", error)
@@ -60,7 +60,7 @@ class ProgressWriter:
         self._stopped.set()
         self._thread.join()
         self._write()
-        self._log.close(is_finished)
+        self.run_log.close(is_finished)
 
     def _close_at_exit(self) -> None:
         self.close(is_finished=not hasattr(sys, "last_value"))

@@ -6,7 +6,7 @@ import os
 import threading
 import tomllib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,7 @@ from offbeat.runtime.run.loop_folder import (
     ROW_SPACING,
     TRAINING,
     Event,
+    LastSave,
     Machine,
 )
 from offbeat.runtime.run.records import AppendOnlyFile, read_lines
@@ -97,6 +98,7 @@ class RunLog:
         self._mutex = threading.Lock()
         self._is_closed = self._has_warned = False
         self.exporter = None
+        self.list_saves: Callable[[], Mapping[str, LastSave | None]] = dict  # by machine
         table = describe_loop(settings, len(names))
         with ExitStack() as resources:
             if metrics:
@@ -253,8 +255,10 @@ class RunLog:
     def _publish_machines(self) -> None:
         self._replace_file(loop_folder.MACHINES, msgspec.json.encode(self._machines))
         if self.exporter is not None:
+            saves = self.list_saves()
             machines = [
                 {"node": name, "up": one.is_training, **msgspec.structs.asdict(one)}
+                | loop_folder.describe_save(saves.get(name))
                 for name, one in self._machines.items()
             ]
             status = {key: self._row.get(key) for key in ("step", "time_s", "loss", "alive")}

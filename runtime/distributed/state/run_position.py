@@ -5,6 +5,7 @@ import logging
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from typing import Any
+from weakref import WeakSet
 
 from offbeat.runtime.distributed.data.feeds import BatchFunction, Feed, FunctionFeed, SamplerFeed
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
@@ -45,6 +46,10 @@ class RunPosition:
         objects: Those of the script that a machine copies from a peer, by name.
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
         stage: There, the number of the stage that a loaded state is of.
+        has_started: There, whether a stage has begun in this process.
+        used_optimizers: There, those of all stages so far.
+        moved_settings: There, the keys of their groups that the loop has changed.
+        is_stop_final: Whether the requested stop finishes the run, and is no pause.
     """
 
     def __init__(self) -> None:
@@ -65,6 +70,9 @@ class RunPosition:
         self.objects: dict[str, Any] = {}
         self.history: tuple[str, int, float, int] | None = None
         self.stage: int | None = None
+        self.has_started = self.is_stop_final = False
+        self.used_optimizers: WeakSet[object] = WeakSet()
+        self.moved_settings: set[str] = set()
         self._lacks_data_position = False  # after a resume at a step that the script has given
         self._saved: dict[str, Any] = {}  # the positions of loaders without a feed, by name
 
@@ -125,11 +133,15 @@ class RunPosition:
         """Let the feed that will get this ``name`` begin after that many ``samples``."""
         self._saved[name] = {"used": [(0, samples)]}
 
-    def state(self) -> str:
-        """Return it as JSON, which no library for checkpoints takes apart."""
+    def state(self, epochs: EpochHistory | None = None) -> str:
+        """Return it as JSON, which no library for checkpoints takes apart.
+
+        Args:
+            epochs: An earlier history of the epochs, in place of the current one.
+        """
         feeds = self._saved | {feed.name: feed.state() for feed in self.feeds}
         step = self.step + self.is_in_step  # its batch has been taken
-        state = {"step": step, "epochs": asdict(self.epochs), "feeds": feeds}
+        state = {"step": step, "epochs": asdict(epochs or self.epochs), "feeds": feeds}
         return json.dumps(
             state | ({"history": self.history, "stage": self.stage} if self.history else {})
         )

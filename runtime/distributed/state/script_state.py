@@ -1,8 +1,10 @@
 """What a machine copies from a peer or from its disk: model, optimisers and registered objects."""
 
 import logging
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,16 +13,52 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.parameter_vector import get_local
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
+from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
+from offbeat.runtime.distributed.state.loop_history import LoopHistory
 from offbeat.runtime.distributed.state.model_state import ModelState
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.run_position import EpochHistory, RunPosition
+from offbeat.runtime.distributed.state.schedulers import (
+    can_step_alone,
+    find_scheduled_groups,
+    unwrap_scheduler,
+)
+from offbeat.runtime.distributed.state.script_setup import (
+    ScriptSetup,
+    describe_changes,
+    find_group_changes,
+    read_setup,
+)
 from offbeat.runtime.distributed.state.shards import shard_like
 from offbeat.runtime.distributed.state.state_codec import LARGE_BYTES, StateLayout
+from offbeat.runtime.distributed.state.step_end import (
+    ObjectSnapshots,
+    copy_cheaply,
+    is_trainer_progress,
+)
+from offbeat.runtime.distributed.state.trees import (
+    Group,
+    copy_containers,
+    list_device_paths,
+    load_settings,
+    place_tree_like,
+    select_settings,
+)
 from offbeat.runtime.distributed.torch_internals import map_leaves
 
 log = logging.getLogger("offbeat")
+
+
+class StepEnd(NamedTuple):
+    """The script when the batches of a ``step`` had ended. ``ObjectSnapshots`` has its objects."""
+
+    step: int
+    groups: list[Group]
+    epochs: EpochHistory
+    before_batch: dict[str, Any]  # the states of the schedulers that the batch itself steps
+    owed: list[str]  # those of them that an error has kept from following the optimiser's step
 
 
 class ScriptState:
@@ -34,7 +72,13 @@ class ScriptState:
     Attributes:
         model: The model's part.
         pending: What ``read`` has returned elsewhere, while it is pending.
+        setup: What the script had set up, from ``start`` on.
+        history: What its loop has changed since.
     """
+
+    setup: ScriptSetup
+    history: LoopHistory
+    _snapshots: ObjectSnapshots
 
     def __init__(
         self, parameters: LoopParameters, optimizers: OptimizerSet, position: RunPosition
@@ -46,7 +90,9 @@ class ScriptState:
         self._randomness = optimizers.randomness = StepRandomness(parameters.device)
         self.pending: dict[str, Any] | None = None
         self._has_jumped = False  # to the pending state's step
-        self._marks: list[object] = []  # of the schedulers in the last two steps
+        self._schedulers: dict[str, Any] = {}
+        self._step_end: StepEnd | None = None
+        self._is_between_steps = False
 
     def _list_optimizers(self) -> list[Optimizer]:
         return list(self._optimizers.in_use.values())
@@ -57,24 +103,96 @@ class ScriptState:
     def _name_parameters(self) -> dict[str, Tensor]:
         return {**self._parameters.trainable, **self._parameters.frozen}
 
-    # -- Reading ---------------------------------------------------------------------------------
+    # -- The script's settings ---------------------------------------------------------------------
 
-    def _mark_schedulers(self) -> list[object]:
-        return [getattr(one, "last_epoch", None) for one in self._position.objects.values()]
+    def start(self) -> None:
+        """Note what the script has set up, before any state is loaded."""
+        position, optimizers = self._position, self._list_optimizers()
+        for name, one in position.objects.items():
+            if find_scheduled_groups(unwrap_scheduler(one), optimizers):
+                self._schedulers[name] = unwrap_scheduler(one)
+        own = {name: one for name, one in position.objects.items() if not is_trainer_progress(one)}
+        states = {name: one.state_dict() for name, one in own.items()}
+        is_new = position.used_optimizers.isdisjoint(optimizers)
+        has_checkpoint = not position.has_started and bool(position.step or position.is_resumed)
+        is_fresh = is_new and not (has_checkpoint or any(map(is_trained, optimizers)))
+        position.used_optimizers.update(optimizers)
+        position.has_started = True
+        if is_new:
+            position.moved_settings = set()
+        groups = self._list_groups()
+        self.setup = read_setup(groups, self._schedulers, states, position.step, is_fresh)
+        self.history = LoopHistory(self._list_groups, self._schedulers, position.moved_settings)
+        self._snapshots = ObjectSnapshots(dict(position.objects), states, self._schedulers)
 
-    def note_step(self) -> None:
-        """Note where the schedulers are at the beginning of a step of the run."""
-        self._marks = [*self._marks[-1:], self._mark_schedulers()]
+    def compare_with(self, state: dict[str, Any]) -> ChangedSettings:
+        """Return how this script's settings differ from those of a state."""
+        groups, optimizers = self._list_groups(), self._list_optimizers()
+        indices = {id(group): index for index, group in enumerate(groups)}
+        scheduled = {
+            name: [indices[id(group)] for group in find_scheduled_groups(one, optimizers)]
+            for name, one in self._schedulers.items()
+        }
+        objects = self._position.objects | self._schedulers
+        return ChangedSettings(state, self.setup, groups, objects, scheduled)
+
+    # -- Following the loop ------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """Note that the script has done all that follows the last step."""
+        self.end_pass()
+        self._snapshots.ahead, self._is_between_steps = set(), False
+        self.history.compare(self._position.step, True, self.pending is not None)
+
+    def end_pass(self) -> None:
+        """Undo what repeated code has done twice, before the next step or the end of the run."""
+        if self._is_between_steps:
+            self._snapshots.undo_repeated_updates()
+
+    def end_step(self, has_stepped: bool, is_interrupted: bool) -> None:
+        """Note that a step's batches have ended, and whether the model ``has_stepped`` in them."""
+        position, history, snapshots = self._position, self.history, self._snapshots
+        if has_stepped and not is_interrupted:
+            history.note_batch()
+        in_batch = history.stepped_in_batch or set()
+        owed = in_batch - history.list_stepped() if has_stepped else set()
+        history.compare(position.step + 1, False, self.pending is not None)
+        self._is_between_steps = self.pending is None
+        if self._is_between_steps:
+            before = {name: one for name, one in snapshots.states.items() if name in in_batch}
+            groups = [copy_cheaply(select_settings(group)) for group in self._list_groups()]
+            epochs = replace(position.epochs)
+            self._step_end = StepEnd(position.step, groups, epochs, before, sorted(owed))
+            snapshots.take(position.objects)
+
+    @contextmanager
+    def applying_round(self) -> Iterator[None]:
+        """What the optimiser's hooks do in the block belongs to the model, and is not repeated."""
+        watched = self._snapshots.list_watched() if self._is_between_steps else ()
+        yield
+        self._snapshots.take(watched)
 
     @property
-    def is_schedule_behind(self) -> bool:
-        """Between two steps, whether a scheduler that moves with each has yet to do so."""
-        marks = self._marks
-        return len(marks) == 2 and marks[0] != marks[1] == self._mark_schedulers()
+    def can_repeat_step(self) -> bool:
+        """Whether a state can be that of the end of the last step's batches."""
+        end = self._step_end
+        return self._is_between_steps and end is not None and end.step == self._position.step - 1
 
-    def read(self, step: int, is_in_step: bool, known: Mapping[str, bytes]) -> dict[str, Any]:
-        """Return it as of a place before or in a ``step``, without ``known`` frozen parameters."""
-        position, optimizers = self._position, self._list_optimizers()
+    def is_pass_incomplete(self, has_ended: bool) -> bool:
+        """Between two steps, return whether the script may not have done all that follows one."""
+        if has_ended:  # it may have left its loop before the scheduler's step
+            return self.history.is_schedule_due(self._position.step)
+        # An object that cannot be taken back may count epochs. If all have moved, it need not be.
+        snapshots = self._snapshots
+        waiting = snapshots.list_unchanged() - self.history.list_stepped()
+        is_set_by_hand = "lr" in self.history.moved and not self._schedulers
+        return bool(waiting or is_set_by_hand or snapshots.ahead or not snapshots.list_ahead())
+
+    # -- Reading ---------------------------------------------------------------------------------
+
+    def read(self, repeats_step: bool, known: Mapping[str, bytes]) -> dict[str, Any]:
+        """Return it without ``known`` frozen parameters: as of now, or of the last step's end."""
+        optimizers = self._list_optimizers()
         names = {id(p): name for name, p in self._name_parameters().items()}
         of_step = self.pending and self.pending["of step"]
         return {
@@ -85,14 +203,40 @@ class ScriptState:
                 for one in optimizers
             ],
             "randomness": self._randomness.read(optimizers),
-            "of step": of_step
-            or {
-                "step": step,
-                "is in step": is_in_step,
-                "position": position.state(),
-                "groups": list(map(_select_settings, self._list_groups())),
-                "objects": {name: one.state_dict() for name, one in position.objects.items()},
-            },
+            "of step": of_step or self._read_step(self._step_end if repeats_step else None),
+        }
+
+    def _read_step(self, end: StepEnd | None) -> dict[str, Any]:
+        position, snapshots = self._position, self._snapshots
+        groups = list(map(select_settings, self._list_groups()))
+        copies = snapshots.states if end else {}
+        objects = {
+            name: copies[name] if name in copies else one.state_dict()
+            for name, one in position.objects.items()
+        }
+        state = {
+            "step": position.step,
+            "is in step": position.is_in_step,
+            "position": position.state(end.epochs if end else None),
+            "groups": groups,
+            "objects": objects,
+            "on device": {name: list_device_paths(one) for name, one in objects.items()},
+            "is from disk": False,
+            "is repeated": False,
+            "ahead": sorted(snapshots.ahead) if position.is_in_step else [],
+            "before batch": {},
+            "owed": [],
+        }
+        if end is None:
+            return state
+        return state | {
+            "step": end.step,
+            "is in step": True,
+            "groups": [*end.groups, *groups[len(end.groups) :]],
+            "is repeated": True,
+            "ahead": sorted(snapshots.list_ahead()),
+            "before batch": end.before_batch,
+            "owed": end.owed,
         }
 
     def check_encodable(self) -> None:
@@ -124,7 +268,8 @@ class ScriptState:
             _load_optimizer(one, saved, set(state["keys"]))
         self._randomness.load(state["randomness"], optimizers)
         self._has_jumped &= state is self.pending
-        self.pending = state
+        self.pending, self._is_between_steps = state, False
+        self.history.load(state["loop"])
 
     def _add_missing_groups(
         self, optimizer: Optimizer, saved: dict[str, Any], names: list[list[str]]
@@ -142,7 +287,7 @@ class ScriptState:
             group = saved["param_groups"][index]
             labels = group.get("param_names")
             members = list(zip(labels, theirs[index], strict=True)) if labels else theirs[index]
-            optimizer.add_param_group(_select_settings(group) | {"params": members})
+            optimizer.add_param_group(select_settings(group) | {"params": members})
             self._optimizers.copied_groups.append(set(map(id, theirs[index])))
 
     @property
@@ -154,6 +299,11 @@ class ScriptState:
     def is_behind(self) -> bool:
         """Whether the script has yet to reach the step of the state that it has copied."""
         return self._position.step < self.step
+
+    @property
+    def repeats_step(self) -> bool:
+        """Whether the pending state is of a step whose batches had ended."""
+        return self.pending is not None and self.pending["of step"]["is repeated"]
 
     def jump_to_step(self, may_go_back: bool) -> bool:
         """Between two steps, continue at that of the pending state. Return whether it has."""
@@ -168,7 +318,7 @@ class ScriptState:
             position.restore(of_step["position"])
             position.step, (position.history, position.stage) = step, history
         self._has_jumped = True
-        self._load_objects()
+        self._load_objects(of_step["objects"] | of_step["before batch"])
         if not of_step["is in step"]:
             self.pending = None
         return True
@@ -199,17 +349,42 @@ class ScriptState:
                 f"{self._position.step} already. It must be restarted, and begin its loop at "
                 "optimizer.run_step."
             )
-        self._load_objects()
+        assert self.pending is not None
+        of_step = self.pending["of step"]
+        if of_step["is from disk"]:
+            self._keep_own_settings(of_step["groups"])
+        self._load_objects(of_step["objects"])
+        for name in of_step["owed"]:
+            if can_step_alone(self._schedulers[name]):
+                self._schedulers[name].step()
+        self._snapshots.ahead = set(of_step["ahead"])
         self.pending = None
 
-    def _load_objects(self) -> None:
+    def _keep_own_settings(self, groups: list[Group]) -> None:
+        """Write what a changed loop has set on its way to the run's step into saved ``groups``."""
+        before = copy_containers(groups)
+        for (index, key), value in self.history.find_own_values(groups, self._has_jumped).items():
+            groups[index][key] = copy_containers(value)
+        if changes := find_group_changes(before, groups):
+            self.history.moved.update(one.path[0] for one in changes)
+            log.warning("at step %d, the loop changes %s.", self.step, describe_changes(changes))
+
+    def _load_objects(self, states: Mapping[str, Any]) -> None:
         assert self.pending is not None
         of_step, keys = self.pending["of step"], set(self.pending["keys"])
         for name, one in self._position.objects.items():
-            saved = _copy_containers(of_step["objects"][name])
-            one.load_state_dict(_shard_tree_like(saved, one.state_dict()))
+            state = place_tree_like(
+                states[name],
+                one.state_dict(),
+                self._parameters.device,
+                set(of_step["on device"].get(name, ())),
+                copies=getattr(type(one), "load_state_dict", None)
+                is not torch.nn.Module.load_state_dict,
+            )
+            one.load_state_dict(state)
         for group, saved in zip(self._list_groups(), of_step["groups"], strict=False):
-            group.update({k: one for k, one in _copy_containers(saved).items() if k not in keys})
+            load_settings(group, {key: one for key, one in saved.items() if key not in keys})
+        self.history.restart()
 
     def reset_bad_moments(self) -> None:
         """Start the optimisers' states afresh for the parameters where they are not finite."""
@@ -224,32 +399,10 @@ def _is_scheduler(one: object) -> bool:
     return isinstance(one, LRScheduler) or hasattr(one, "optimizer")
 
 
-def _select_settings(group: dict[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in group.items() if key not in ("params", "param_names")}
-
-
-def _copy_containers(tree: Any) -> Any:
-    """Return a copy that shares only the large tensors, since a state may be loaded twice."""
-    if isinstance(tree, Tensor):
-        return tree if tree.is_sparse or tree.nbytes >= LARGE_BYTES else tree.clone()
-    if isinstance(tree, dict):
-        copy = tree.copy()
-        dict.update(copy, {key: _copy_containers(value) for key, value in tree.items()})
-        return copy
-    return type(tree)(map(_copy_containers, tree)) if type(tree) in (list, tuple, set) else tree
-
-
-def _shard_tree_like(whole: Any, example: Any) -> Any:
-    if isinstance(whole, dict) and isinstance(example, dict):
-        for key, value in whole.items():
-            whole[key] = _shard_tree_like(value, example.get(key))
-    return shard_like(whole, example)
-
-
 def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any], state_keys: set[str]) -> None:
     """Load its state, but leave the settings with which the script's scheduler goes on."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    saved = _copy_containers(saved)
+    saved = copy_containers(saved)
     if "state" in saved:
         getattr(optimizer, "state", {}).clear()  # so that there is room for the new one
     for index, state in saved.get("state", {}).items():

@@ -1,0 +1,168 @@
+"""Recognises the schedulers among the registered objects, and moves them to a saved position."""
+
+import hashlib
+import heapq
+import inspect
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from offbeat.runtime.distributed.state.trees import Group, iterate_leaves
+
+MAX_FUNCTION_DEPTH = 4  # of the calls and attributes behind a schedule's function
+MAX_LISTED_NUMBERS = 64
+CODE = "code"
+
+
+def unwrap_scheduler(one: Any) -> Any:
+    """Return the scheduler in a wrapper of Accelerate, and anything else as it is."""
+    return one.scheduler if type(one).__name__ == "AcceleratedScheduler" else one
+
+
+def find_scheduled_groups(one: object, optimizers: Iterable[Optimizer]) -> list[Group]:
+    """Return the parameter groups that an object schedules; none if it is no scheduler."""
+    if isinstance(one, Optimizer) or not hasattr(one, "step"):
+        return []
+    held = [value for value in _read_attributes(one).values() if isinstance(value, Optimizer)]
+    for optimizer in optimizers:
+        if any(value.param_groups is optimizer.param_groups for value in held):
+            return optimizer.param_groups
+    return []
+
+
+def _read_attributes(one: object) -> dict[str, Any]:
+    return dict(getattr(one, "__dict__", {}))
+
+
+def list_parts(scheduler: Any) -> list[Any]:
+    """Return a scheduler, and those that it chains or runs in sequence."""
+    inner = getattr(scheduler, "_schedulers", ())
+    return [scheduler, *(part for one in inner for part in list_parts(one))]
+
+
+def mark_position(scheduler: Any) -> list[object]:
+    """Return a value that each step of a scheduler changes."""
+    if isinstance(scheduler, LRScheduler):
+        return [getattr(one, "last_epoch", None) for one in list_parts(scheduler)]
+    return [one for one in _read_attributes(scheduler).values() if type(one) in (int, float)]
+
+
+def can_step_alone(scheduler: Any) -> bool:
+    """Return whether its ``step`` needs no argument, such as a metric."""
+    try:
+        inspect.signature(scheduler.step).bind()
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+# -- Replaying -----------------------------------------------------------------------------------
+
+
+def _read_last_epoch(state: Any) -> int | None:
+    if not isinstance(state, dict):
+        return None
+    if "last_epoch" not in state and state.get("_schedulers"):
+        return _read_last_epoch(state["_schedulers"][0])
+    return state.get("last_epoch")
+
+
+def count_steps_to(scheduler: Any, saved: Any) -> int | None:
+    """Return its steps up to a ``saved`` state; None if that is unknown. It may take a step."""
+    if not can_step_alone(scheduler):
+        return None
+    own, target = _read_last_epoch(scheduler.state_dict()), _read_last_epoch(saved)
+    if own is not None and target is not None:
+        return int(target - own)
+    before, targets = dict(iterate_leaves(scheduler.state_dict())), dict(iterate_leaves(saved))
+    scheduler.step()  # which shows its counter
+    for path, value in iterate_leaves(scheduler.state_dict()):
+        if type(value) is int and before.get(path) == value - 1 and path in targets:
+            return int(targets[path] - before[path])
+    return None
+
+
+def replay_steps(
+    schedulers: Mapping[str, Any], counts: Mapping[str, int], moves: Mapping[str, Sequence[int]]
+) -> None:
+    """Take so many steps of each, spread between the first and the last of its ``moves``."""
+
+    def list_turns(order: int, name: str) -> Iterator[tuple[float, int, str]]:
+        first, *_, last = moves.get(name, (0, 1))
+        for turn in range(counts[name]):
+            yield first + (last - first) * turn / max(counts[name] - 1, 1), order, name
+
+    turns = [list_turns(order, name) for order, name in enumerate(counts)]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)  # of steps before the optimiser's first
+        for _, _, name in heapq.merge(*turns):
+            schedulers[name].step()
+
+
+# -- Functions -----------------------------------------------------------------------------------
+
+
+def describe_functions(scheduler: Any) -> dict[str, Any]:
+    """Return the numbers that its functions refer to, and a digest of their ``CODE``.
+
+    A state dict has nothing of a ``LambdaLR``'s closure. The functions are not called, since they
+    may count their calls, or be undefined beyond the run's end.
+    """
+    found: dict[str, Any] = {}
+    digest = hashlib.blake2b(digest_size=4)
+
+    def visit(label: str, value: Any, used: Sequence[str], depth: int) -> None:
+        if _is_numeric(value):
+            while found.get(label, value) != value:  # another group's function has that name too
+                label += "'"
+            found[label] = value
+            return
+        if isinstance(value, FunctionType | MethodType) and hasattr(value, "__code__"):
+            code = value.__code__
+            constants = [one for one in code.co_consts if isinstance(one, str) or _is_numeric(one)]
+            used = [*code.co_names, *(one for one in constants if isinstance(one, str))]
+            digest.update(code.co_code + repr((code.co_names, constants)).encode())
+        for name, member in _list_members(label, value, used) if depth else ():
+            visit(name, member, used, depth - 1)
+
+    for part in list_parts(scheduler):
+        values = [*getattr(part, "lr_lambdas", ()), *_read_attributes(part).values()]
+        for value in values:
+            if isinstance(value, FunctionType | MethodType | partial):
+                visit("", value, (), MAX_FUNCTION_DEPTH)
+                found[CODE] = digest.hexdigest()
+    return found
+
+
+def _is_numeric(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return len(value) <= MAX_LISTED_NUMBERS and all(map(_is_numeric, value))
+    return type(value) in (int, float) and value == value
+
+
+def _list_members(label: str, value: Any, used: Sequence[str]) -> list[tuple[str, Any]]:
+    """Return what a function can read of a value, if its code has the ``used`` names."""
+    if isinstance(value, partial):
+        given = [(f"argument {index}", one) for index, one in enumerate(value.args)]
+        return [(label, value.func), *given, *value.keywords.items()]
+    if isinstance(value, MethodType):
+        return [("self", value.__self__), *_list_members(label, value.__func__, used)]
+    if isinstance(value, FunctionType):
+        code = value.__code__
+        members = {name: value.__globals__.get(name) for name in code.co_names}
+        arguments = reversed(code.co_varnames[: code.co_argcount])
+        members |= zip(arguments, reversed(value.__defaults__ or ()), strict=False)
+        for name, cell in zip(code.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):  # the variable has no value yet
+                members[name] = cell.cell_contents
+        return [*members.items(), *(value.__kwdefaults__ or {}).items()]
+    # A property is not called either, but its value often has its name behind an underscore.
+    members = value if isinstance(value, dict) else _read_attributes(value)
+    named = ((name, members.get(name, members.get(f"_{name}"))) for name in used)
+    return [(f"{label}.{name}", one) for name, one in named if one is not None]

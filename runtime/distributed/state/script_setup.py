@@ -1,0 +1,169 @@
+"""What a script has set up when it joins the run: the settings of its optimisers and objects."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypedDict
+
+from offbeat.runtime.distributed.state.schedulers import CODE, describe_functions, list_parts
+from offbeat.runtime.distributed.state.trees import (
+    Group,
+    KeyPath,
+    convert_to_plain,
+    copy_containers,
+    iterate_leaves,
+    select_settings,
+)
+
+# The entries of torch's schedulers that are progress, and not settings.
+PROGRESS_KEYS = {
+    *("last_epoch", "_step_count", "_last_lr", "_is_initial", "_get_lr_called_within_step"),
+    *("T_cur", "T_i", "best", "num_bad_epochs", "cooldown_counter"),
+}
+# These suit a machine's hardware or place, and so may differ between machines.
+LOCAL_NAMES = re.compile(r"fused|foreach|capturable|verbose|rank", re.IGNORECASE)
+UNIX_TIME = 1e9  # a schedule by the clock has a float above this
+MAX_SHOWN_CHARACTERS = 60
+MAX_SHOWN_CHANGES = 8
+
+
+class ScriptSetup(TypedDict):
+    """It is part of a saved state. All dictionaries are by the name of a registered object."""
+
+    is_fresh: bool  # whether no checkpoint or earlier stage had touched the optimisers
+    step: int
+    groups: list[Group]  # of all optimisers
+    schedulers: dict[str, Any]  # their state dicts
+    classes: dict[str, str]  # of the schedulers
+    functions: dict[str, dict[str, Any]]  # ``describe_functions`` of the schedulers
+    values: dict[str, dict[str, Any]]  # the plain entries in the state dicts of other objects
+
+
+class Change(NamedTuple):
+    """A setting of an ``owner`` that differs between two setups."""
+
+    owner: str
+    path: KeyPath
+    old: Any
+    new: Any
+
+    @property
+    def label(self) -> str:
+        """Its name, such as "betas[1] of group 0"."""
+        return name_setting(self.owner, self.path)
+
+
+def name_setting(owner: str, path: KeyPath) -> str:
+    """Return a setting's name in messages.
+
+    >>> name_setting("scheduler", ("_schedulers", 1, "T_max"))
+    'schedulers[1].T_max of scheduler'
+    """
+    parts = (f".{key.lstrip('_')}" if isinstance(key, str) else f"[{key}]" for key in path)
+    return f"{''.join(parts).lstrip('.')} of {owner}"
+
+
+def show_value(value: object) -> str:
+    """Return a setting's value in messages."""
+    text = f"{value:.10g}" if isinstance(value, float) else str(value)
+    return text if len(text) <= MAX_SHOWN_CHARACTERS else text[:MAX_SHOWN_CHARACTERS] + "..."
+
+
+def describe_changes(changes: Sequence[Change]) -> str:
+    """Return them as one line, in which many groups do not hide another setting."""
+    distinct = {one.path: one for one in reversed(changes)}
+    shown = changes if len(changes) <= MAX_SHOWN_CHANGES else [*distinct.values()][::-1]
+    shown = shown[: 2 * MAX_SHOWN_CHANGES]
+    parts = [f"{one.label} from {show_value(one.old)} to {show_value(one.new)}" for one in shown]
+    hidden = len(changes) - len(shown)
+    return ", ".join(parts) + (f", and {hidden} more" if hidden else "")
+
+
+def read_setup(
+    groups: Sequence[Group],
+    schedulers: Mapping[str, Any],
+    states: Mapping[str, Any],
+    step: int,
+    is_fresh: bool,
+) -> ScriptSetup:
+    """Return the setup of a script whose objects have these ``states``."""
+    others = {name: one for name, one in states.items() if name not in schedulers}
+    return {
+        "is_fresh": is_fresh,
+        "step": step,
+        "groups": [copy_containers(select_settings(group)) for group in groups],
+        "schedulers": {name: copy_containers(states[name]) for name in schedulers},
+        "classes": {
+            name: "+".join(type(part).__name__ for part in list_parts(one))
+            for name, one in schedulers.items()
+        },
+        "functions": {
+            name: copy_containers(describe_functions(one)) for name, one in schedulers.items()
+        },
+        "values": {
+            name: {key: one for key, one in state.items() if type(one) in (bool, int, float, str)}
+            for name, state in others.items()
+            if isinstance(state, dict)
+        },
+    }
+
+
+def has_named_entries(*trees: object) -> bool:
+    """Return whether all are dictionaries by name, unlike the milestones of ``MultiStepLR``."""
+    return all(isinstance(one, dict) and all(isinstance(key, str) for key in one) for one in trees)
+
+
+def find_changes(owner: str, old: Any, new: Any) -> list[Change]:
+    """Return the differing settings. One that only one version of torch has is none."""
+
+    def compare(path: KeyPath, first: Any, second: Any) -> Iterator[Change]:
+        if has_named_entries(first, second):
+            for key in second:
+                if key in first and key not in PROGRESS_KEYS:
+                    yield from compare((*path, key), first[key], second[key])
+        elif isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
+            for index, pair in enumerate(zip(first, second, strict=True)):
+                yield from compare((*path, index), *pair)
+        elif first != second:
+            yield Change(owner, path, first, second)
+
+    return list(compare((), convert_to_plain(old), convert_to_plain(new)))
+
+
+def find_group_changes(old: Sequence[Group], new: Sequence[Group]) -> list[Change]:
+    """Return the differing settings of the parameter groups that both have."""
+    pairs = enumerate(zip(old, new, strict=False))
+    return [one for index, pair in pairs for one in find_changes(f"group {index}", *pair)]
+
+
+def describe_schedule(setup: ScriptSetup, name: str) -> dict[str, Any]:
+    """Return all that a setup knows of one scheduler."""
+    state = setup["schedulers"][name]
+    entries = state if has_named_entries(state) else {"state": state}
+    return {"class": setup["classes"][name], **entries, "function": setup["functions"][name]}
+
+
+def list_shared_settings(setup: ScriptSetup) -> dict[str, str]:
+    """Return those in which all machines must agree. After a checkpoint they are not known."""
+    if not setup["is_fresh"]:
+        return {}
+    owners = {f"group {index}": group for index, group in enumerate(setup["groups"])}
+    owners |= {name: describe_schedule(setup, name) for name in setup["schedulers"]}
+    settings = {"the number of parameter groups": str(len(setup["groups"]))}
+    for owner, tree in convert_to_plain(owners).items():
+        by_name: dict[KeyPath, list[str]] = {}
+        for path, value in iterate_leaves(_list_milestones(tree)):
+            names = path[:-1] if isinstance(path[-1], int) else path
+            is_time = isinstance(value, float) and value > UNIX_TIME
+            is_local = is_time or LOCAL_NAMES.search(str(names[-1])) or names[-1] == CODE
+            if not is_local and PROGRESS_KEYS.isdisjoint(path):
+                by_name.setdefault(names, []).append(show_value(value))
+        for names, values in by_name.items():
+            settings[name_setting(owner, names)] = " ".join(values[:MAX_SHOWN_CHARACTERS])
+    return settings
+
+
+def _list_milestones(tree: Any) -> Any:
+    """Return it with the keys of dictionaries by number as values."""
+    if has_named_entries(tree):
+        return {key: _list_milestones(value) for key, value in tree.items()}
+    return list(map(_list_milestones, tree)) if isinstance(tree, dict | list) else tree

@@ -1,0 +1,106 @@
+"""Copies, compares and places the nested values of state dicts and parameter groups."""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
+from offbeat.runtime.distributed.state.state_codec import LARGE_BYTES
+
+Group = dict[str, Any]
+KeyPath = tuple[Any, ...]  # the keys and indices that lead to a leaf
+
+
+def select_settings(group: Group) -> Group:
+    """Return a parameter group without its parameters."""
+    return {key: value for key, value in group.items() if key not in ("params", "param_names")}
+
+
+def load_settings(group: Group, settings: Mapping[str, Any]) -> None:
+    """Update a parameter group. A tensor, which a compiled step may refer to, is written to."""
+    for key, value in copy_containers(dict(settings)).items():
+        own = group.get(key)
+        if isinstance(own, Tensor) and isinstance(value, float):
+            own.data.fill_(value)
+        elif isinstance(own, Tensor) and isinstance(value, Tensor) and own.shape == value.shape:
+            own.data.copy_(value)
+        else:
+            group[key] = place_tree_like(value, own)
+
+
+def copy_containers(tree: Any) -> Any:
+    """Return a copy that shares only the large tensors, since a state may be loaded twice."""
+    if isinstance(tree, Tensor):
+        return tree if tree.is_sparse or tree.nbytes >= LARGE_BYTES else tree.clone()
+    if isinstance(tree, dict):
+        copy = tree.copy()
+        dict.update(copy, {key: copy_containers(value) for key, value in tree.items()})
+        return copy
+    return type(tree)(map(copy_containers, tree)) if type(tree) in (list, tuple, set) else tree
+
+
+def iterate_leaves(tree: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+    """Yield what is in nested dictionaries, lists and tuples."""
+    if not isinstance(tree, dict | list | tuple):
+        yield path, tree
+        return
+    for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+        yield from iterate_leaves(value, (*path, key))
+
+
+def convert_to_plain(tree: Any) -> Any:
+    """Return it with numbers and lists in place of tensors and tuples, so that ``==`` works."""
+    if isinstance(tree, Tensor | np.ndarray | np.generic):
+        return convert_to_plain(tree.tolist())
+    if isinstance(tree, dict):
+        return {key: convert_to_plain(value) for key, value in tree.items()}
+    if isinstance(tree, list | tuple):
+        return list(map(convert_to_plain, tree))
+    return "nan" if tree != tree else tree
+
+
+def list_device_paths(tree: Any) -> list[KeyPath]:
+    """Return where it has tensors that are not on the host."""
+    leaves = iterate_leaves(tree)
+    return [path for path, one in leaves if isinstance(one, Tensor) and one.device.type != "cpu"]
+
+
+def place_tree_like(
+    tree: Any,
+    example: Any,
+    device: torch.device | None = None,
+    device_paths: Collection[KeyPath] = (),
+    copies: bool = True,
+) -> Any:
+    """Return a state with the devices and the sharding of the same entries of an ``example``.
+
+    Args:
+        tree: A state on the host.
+        example: It may lack entries, as that of an average does before its first update.
+        device: Where such entries go if they are among the ``device_paths``.
+        device_paths: What ``list_device_paths`` had returned for the state.
+        copies: Whether the receiver may keep the tensors. If not, they are only sharded.
+    """
+
+    def place(value: Any, like: Any, path: KeyPath) -> Any:
+        if isinstance(value, dict | list) or type(value) is tuple:
+            likes = dict(enumerate(like)) if isinstance(like, list | tuple) else like
+            likes = likes if isinstance(likes, dict) else {}
+            items = value.items() if isinstance(value, dict) else enumerate(value)
+            placed = {key: place(one, likes.get(key), (*path, key)) for key, one in items}
+            if not isinstance(value, dict):
+                return type(value)(placed.values())
+            dict.update(result := value.copy(), placed)
+            return result
+        if not isinstance(value, Tensor) or is_sharded(value):
+            return copy_containers(value)
+        if is_sharded(like) or not copies:
+            return shard_like(copy_containers(value), like)
+        if isinstance(like, Tensor) and like.device.type != "cpu":
+            return value.to(like.device, copy=True)
+        return value.to(device if path in device_paths else value.device, copy=True)
+
+    return place(tree, example, ())
