@@ -224,7 +224,7 @@ class SharedSteps:
         granted = {name for name in votes if len(by_rank) in (votes[name], votes[STOP])}
         self._pending -= granted
         if STOP in self._pending:
-            optimizer.request_stop()
+            optimizer.request_stop(resumable=True)  # the trainer's own state has its stop
         if reasons := granted & {COMMUNICATES, SETS_RATE}:
             self.is_lock_step = True
             self._pending -= {COMMUNICATES, SETS_RATE}

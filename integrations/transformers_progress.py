@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from dataclasses import asdict
+from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +17,15 @@ __all__: list[str] = []
 log = logging.getLogger("offbeat")
 
 OWN_FIELDS = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
+# These follow from the script's arguments, which a saved state must not overrule.
+SETTINGS = (
+    "max_steps",
+    "num_train_epochs",
+    "logging_steps",
+    "eval_steps",
+    "save_steps",
+    "train_batch_size",
+)
 
 
 class TrainerProgress:
@@ -29,6 +38,8 @@ class TrainerProgress:
         logged: Those at the last log.
         loss: That of the last log.
     """
+
+    is_trainer_progress = True  # so its state is copied in every step
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
@@ -47,10 +58,10 @@ class TrainerProgress:
     def state_dict(self) -> dict[str, Any]:
         """Return it as of the beginning of the current step."""
         trainer = self._trainer
-        fields = asdict(trainer.state)
+        values = {one.name: getattr(trainer.state, one.name) for one in fields(trainer.state)}
         return {
             "loop": (self.epoch, self.batches, self.counted, self.logged, self.loss),
-            "state": {name: one for name, one in fields.items() if name not in OWN_FIELDS},
+            "state": {name: one for name, one in values.items() if name not in OWN_FIELDS},
             "callbacks": [one.state()["attributes"] for one in self._list_stateful_callbacks()],
             "last logged": trainer._globalstep_last_logged,
             "has stopped": trainer.control.should_training_stop,
@@ -62,11 +73,19 @@ class TrainerProgress:
         self.epoch, self.batches, counted, logged, self.loss = saved["loop"]
         self.counted, self.logged = defaultdict(float, counted), defaultdict(float, logged)
         callbacks = zip(self._list_stateful_callbacks(), saved["callbacks"], strict=True)
-        for owner, attributes in [(trainer.state, saved["state"]), *callbacks]:
+        progress = {name: one for name, one in saved["state"].items() if name not in SETTINGS}
+        for owner, attributes in [(trainer.state, progress), *callbacks]:
             for name, value in attributes.items():
                 setattr(owner, name, value)
         trainer._globalstep_last_logged = saved["last logged"]
-        trainer.control.should_training_stop = saved["has stopped"]
+        state = trainer.state
+        was_complete = state.global_step >= saved["state"]["max_steps"]
+        has_stopped_early = saved["has stopped"] and not was_complete
+        trainer.control.should_training_stop = (
+            has_stopped_early or state.global_step >= state.max_steps
+        )
+        if was_complete and state.epoch == self.epoch + 1:  # it has also evaluated that epoch
+            self.epoch, self.batches = self.epoch + 1, 0
         if (best := trainer.state.best_model_checkpoint) and not Path(best).is_dir():
             log.warning(
                 "DistributedTrainer: %s was saved without this machine, so load_best_model_at_end "

@@ -41,11 +41,10 @@ class ForkedLaunches:
         )
 
     def run(self, folder, function, /, *options, max_restarts=0, **settings):
-        """Call ``function(name, **own)`` as machine a, b, ... and return the exit codes."""
+        """Call ``module.function(name, **own)`` as machine a, b, ... and return the exit codes."""
         request = (
             str(folder),
-            function.__module__,
-            function.__name__,
+            *function.split("."),
             options,
             max_restarts,
             settings,

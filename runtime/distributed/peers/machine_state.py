@@ -127,7 +127,7 @@ class MachineState:
         if step <= self._position.step and self._has_resumed_itself and not history.lacks_model:
             return
         saved["of step"]["is from disk"] = True
-        has_checkpoint = self._position.is_resumed
+        has_checkpoint = self._position.is_resumed and self._position.step > 0
         try:
             settings = self.script.compare_with(saved)
             settings.apply()

@@ -114,7 +114,9 @@ class ScriptState:
         own = {name: one for name, one in position.objects.items() if not is_trainer_progress(one)}
         states = {name: one.state_dict() for name, one in own.items()}
         is_new = position.used_optimizers.isdisjoint(optimizers)
-        has_checkpoint = not position.has_started and bool(position.step or position.is_resumed)
+        has_checkpoint = not position.has_started and bool(
+            position.step or position.has_plain_state
+        )
         is_fresh = is_new and not (has_checkpoint or any(map(is_trained, optimizers)))
         position.used_optimizers.update(optimizers)
         position.has_started = True

@@ -30,7 +30,9 @@ def launch(launches, tmp_path, monkeypatch):
     def launch(*options, script=scripts.train, **settings):
         for path in tmp_path.glob("?.jsonl"):
             path.unlink()
-        return launches.run(tmp_path, script, *options, **settings)
+        return launches.run(
+            tmp_path, f"{script.__module__}.{script.__name__}", *options, **settings
+        )
 
     monkeypatch.chdir(tmp_path)
     return launch
