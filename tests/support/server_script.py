@@ -28,7 +28,9 @@ def make_model():
     return model, torch.optim.AdamW(model.parameters(), LR)
 
 
-def train(method, steps, wrap="", batch_s=0.002, meets_every=0, bad_batch=-1, **options):
+def train(
+    method, steps, wrap="", batch_s=0.002, meets_every=0, bad_batch=-1, decay=DECAY, **options
+):
     """Return the final weights, the arrivals, and the step and batches of each own gradient."""
     size = dist.get_world_size() if wrap else 1
     node, n = offbeat.get_rank() // size, offbeat.get_world_size() // size
@@ -41,7 +43,7 @@ def train(method, steps, wrap="", batch_s=0.002, meets_every=0, bad_batch=-1, **
         fully_shard(model)
     adamw = torch.optim.AdamW(model.parameters(), LR)
     optimizer = offbeat.DistributedOptimizer(model, adamw, method, **options)
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, DECAY)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, decay)
     optimizer.register_state(scheduler=scheduler)
     accumulate, draw = 4 if "balance" in options else 1, count().__next__
     own, evaluated, first_step = [], [], optimizer.run_step

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
+from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooResult
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.network.links import LinkEvent
 
@@ -174,7 +175,7 @@ class Gloo:
             index: torch.stack([one[index] for one in edited if index in one]).mean(0)
             for index in set().union(*edited)
         }
-        return sum(sent) / self._size if sent else None, deepcopy(notes), means, 0
+        return GlooResult(sum(sent) / self._size if sent else None, deepcopy(notes), means, 0)
 
     def gather_messages(self, own, notes):
         parts = self._rounds[next(self._numbers)]

@@ -126,7 +126,7 @@ def test_a_run_survives_the_loss_of_the_first_machine_and_then_of_all(stage, tmp
     rows = ", ".join("{{worker = {}, from_s = {}, to_s = {}}}".format(*one) for one in outages)
     fleet = tmp_path / "fleet.toml"
     fleet.write_text(f"[fleet]\nworkers = 3\nspeeds = 0.1\noutages = [{rows}]")
-    stage = stage | {"steps": 160, "meets_every": 20}
+    stage = stage | {"steps": 160, "meets_every": 20, "decay": 1.0}  # so that it can converge
     (ends,) = launch(tmp_path, fleet, [stage], "--save-every-s", 0.5)
     assert [end["final"] for end in ends] == [ends[0]["final"]] * 3
     assert min(end["first"] for end in ends) > 25  # beyond the first loss
@@ -245,6 +245,25 @@ def test_a_checkpoint_has_the_server(method, pool):
     first, *others = pool.run(resume_batches, method)
     assert others == [first] * (N - 1)
     assert first[:2] == (10 * N, 20)
+
+
+def resume_on_two_ranks(rank, method):
+    script = Script(rank, method)
+    script.train(10)
+    state, saved = save_and_load(script.optimizer.state_dict()), script.finish()[2]
+    pairs = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])]
+    script = Script(rank, method, group=pairs[rank // 2])
+    script.optimizer.load_state_dict(state)
+    assert np.asarray(flatten(script.model)).tolist() == saved
+    script.train(10)
+    return script.finish()
+
+
+@pytest.mark.parametrize("method", [f"{name}(compressor=int8)" for name in BOTH])
+def test_a_checkpoint_loads_on_fewer_ranks(method, pool):
+    ends = pool.run(resume_on_two_ranks, method)
+    assert ends[0] == ends[1] != ends[2] == ends[3]
+    assert ends[0][:2] == (10 * 2, 20)
 
 
 def load_weights(rank, method, synchronizes):
