@@ -26,7 +26,8 @@ class Rates:
         host_sparsify: Encoding a vector with top-k or any other compressor.
         gpu_copy: Copying between a GPU and pageable memory of the host. Assumed.
         gpu_pass: As ``host_pass``, on a GPU. Assumed.
-        gpu_quantise: As ``host_quantise``, on a GPU. Assumed.
+        gpu_quantise: As ``host_quantise``, on a GPU: the counted memory traffic of int4 for Adam,
+            at the default of ``gpu_pass``.
         gpu_sparsify: As ``host_sparsify``, on a GPU. Assumed.
     """
 
@@ -37,7 +38,7 @@ class Rates:
     host_sparsify: Rate = 1e9
     gpu_copy: Rate = 2.5e9
     gpu_pass: Rate = 7e11
-    gpu_quantise: Rate = 3e10
+    gpu_quantise: Rate = 8e9
     gpu_sparsify: Rate = 1e10
 
 
