@@ -222,3 +222,13 @@ def test_max_grad_norm_clips_the_mean(pool, tmp_path):
     ours = run(pool, tmp_path, options={"lock_step": True}, **settings)[0]
     theirs = run(pool, tmp_path, options={"algorithm": "allreduce"}, **settings)[0]
     np.testing.assert_allclose(ours.model, theirs.model, rtol=0, atol=1e-6)
+
+
+def test_launch_names_the_version_that_it_needs(monkeypatch):
+    transformers = pytest.importorskip("transformers")
+    from offbeat.integrations.transformers import DistributedTrainer
+
+    for name in "_run_epoch", "get_total_train_batch_size":  # 4.50 has neither
+        monkeypatch.delattr(transformers.Trainer, name, raising=False)
+    with pytest.raises(offbeat.ConfigError, match=r"transformers>=5\.3"):
+        object.__new__(DistributedTrainer)._span_machines()

@@ -219,8 +219,10 @@ def test_an_actor_that_reserves_no_gpu_sees_its_device(name, monkeypatch):
     ray = pytest.importorskip("ray")
     monkeypatch.setenv("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "1")  # as in older versions of Ray
     monkeypatch.setattr(ray, "init", partial(ray.init, num_gpus=torch.cuda.device_count()))
+    every_gpu = ",".join(map(str, range(torch.cuda.device_count())))
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", every_gpu)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     device = f"cuda:{torch.cuda.device_count() - 1}"
     with count_in_children(name) as children:
         offbeat.run(make_task(), fleet=1, engine=f"ray(device='{device}')", **SERVER)
-    (child,) = children.read()
-    assert child.visible == os.environ.get("CUDA_VISIBLE_DEVICES")
+    assert [child.visible for child in children.read()] == [visible]
