@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-REVISION = 7  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
+REVISION = 8  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
 LAST_UNRECORDED_REVISION = 3
 TASKS_WITHOUT_LAYERS = ("quadratic", "least-squares")
@@ -173,6 +173,15 @@ def _steps_unused_parameters(settings: Settings) -> bool:
     return bool(settings.get("weight_decay")) or _get_option(settings, "work", "name") != "gradient"
 
 
+def _clips_quantised_mean(settings: Settings) -> bool:
+    norms = (
+        _get_option(settings, "algorithm", "max_grad_norm"),
+        _get_option(settings, "work", "clip"),
+    )
+    is_quantised = _uses("int4", "int8", "bf16")(settings)
+    return _is_method("allreduce", "async-allreduce")(settings) and is_quantised and any(norms)
+
+
 CORRECTIONS = (
     Correction(
         2,
@@ -274,6 +283,11 @@ CORRECTIONS = (
         7,
         "optimisers and weight decay now skip parameters that have no gradient",
         _steps_unused_parameters,
+    ),
+    Correction(
+        8,
+        "the rounding errors of a clipped spike are no longer added to later gradients",
+        _clips_quantised_mean,
     ),
 )
 

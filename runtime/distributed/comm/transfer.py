@@ -73,7 +73,8 @@ class CollectiveTransfer:
     def divide(self, fragments: Sequence[Sequence[int]]) -> None:
         """Expect updates of these ``fragments`` in turn, each given by its tensors' sizes."""
         if self._network.partition is not None:
-            layouts = [Layout(self._network.method.compressor, sizes) for sizes in fragments]
+            compressor, clips = self._network.method.compressor, self._network.settings.clips_mean
+            layouts = [Layout(compressor, sizes, may_be_clipped=clips) for sizes in fragments]
             form = self._network.dtype, len(self._side.ranks)
             partitions = [layout.make_partition(layout.sizes, *form) for layout in layouts]
             self._by_parts = [PartitionedMean(self._side, one) for one in partitions]

@@ -11,6 +11,7 @@ from offbeat.core.tensors import get_device
 from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.run_length import RunLength
+from offbeat.runtime.experiment.training import has_gradient_rounds, is_all_reduce_sgd
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 from offbeat.workers.layout import find_tensor_shapes
@@ -58,6 +59,14 @@ class ExperimentNetwork(Network):
                 self._algorithm.work_lr = work.follow_run(first, progress).rate(first + last, last)
 
 
+def _clips_mean(experiment: Experiment) -> bool:
+    method = experiment.algorithm
+    if getattr(method, "max_grad_norm", None) is not None:
+        return True
+    steps_on_mean = is_all_reduce_sgd(method) or has_gradient_rounds(method)
+    return steps_on_mean and getattr(innermost(experiment.given_work), "clip", None) is not None
+
+
 def _make_settings(experiment: Experiment, is_scheduled: bool) -> NetworkSettings:
     assert experiment.topology is not None
     assert isinstance(experiment.algorithm, Gossip)
@@ -73,6 +82,7 @@ def _make_settings(experiment: Experiment, is_scheduled: bool) -> NetworkSetting
         find_device=partial(_find_job_device, experiment),
         mean_optimizer=experiment.mean_optimizer,
         mean_clip=experiment.mean_clip,
+        clips_mean=_clips_mean(experiment),
         task=task,
         work=experiment.work,
         first_progress=RunLength(experiment).plan_round(0, 0.0) if follows_run else None,

@@ -330,7 +330,13 @@ class Network:
         dim = self.settings.model.dim
         sizes = [math.prod(shape) for shape in self.settings.shapes]
         sizes = sizes if sum(sizes) == dim else [dim]  # a task need not list its tensors
-        return Partition(method.compressor, sizes, self.dtype, self.topology.n)
+        return Partition(
+            method.compressor,
+            sizes,
+            self.dtype,
+            self.topology.n,
+            may_be_clipped=self.settings.clips_mean,
+        )
 
     def is_partitioned(self, k: int) -> bool:
         """Return whether round ``k`` uses ``partition``. A warm-up is not compressed."""

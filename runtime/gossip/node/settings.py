@@ -35,6 +35,7 @@ class NetworkSettings:
             called only when needed, because it may initialise a GPU.
         mean_optimizer: The optimiser, if the method takes its steps.
         mean_clip: The clipping and weight decay of the mean gradient, without an optimiser.
+        clips_mean: Whether the run clips the mean gradient, with or without an optimiser.
         task: The task on which the nodes compute their jobs; None if their caller does that.
         work: The update rule of a job.
         first_progress: The run's progress at its start, if the schedule follows the run.
@@ -54,6 +55,7 @@ class NetworkSettings:
     find_device: Callable[[], "torch.device | None"]
     mean_optimizer: MeanStepper | None = None
     mean_clip: "MeanClip | None" = None
+    clips_mean: bool = False
     task: Task | None = None
     work: Work = field(default_factory=gradient)
     first_progress: RunProgress | None = None

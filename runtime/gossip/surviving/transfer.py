@@ -132,7 +132,7 @@ class QuorumTransfer(Stateful):
             self._needed_replicas,
             self.healer.latest,
             int.from_bytes(hashlib.blake2b(process, digest_size=7).digest()),  # as in a replay
-            [Layout(self._compressor, sizes)],
+            [Layout(self._compressor, sizes, may_be_clipped=network.settings.clips_mean)],
             network.dtype,
         )
         self.healer.snapshots = SnapshotExchange(self.max_item_bytes)

@@ -8,6 +8,7 @@ import torch
 from devices import DEVICES, count_transfers, simulate_named_device  # noqa: F401
 from quantised_reference import PlainMean, run_round
 
+import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.partition import HOST_PIECE, Partition, PartReducer
 from offbeat.core.tensors import to_numpy
@@ -231,3 +232,21 @@ def test_a_format_rounds_blocks_in_place_as_it_decodes_them(name):
     np.testing.assert_array_equal(
         partition.join_blocks(blocks), reducer.decode(reducer.encode(values))
     )
+
+
+@pytest.mark.parametrize(
+    ("method", "work"),
+    [
+        ("allreduce(lr=0.1, compressor=int4)", "local-steps(steps=1, clip=1.0)"),
+        ("async-allreduce(lr=0.1, compressor=int4, max_grad_norm=1.0)", None),
+    ],
+)
+def test_a_simulated_run_takes_one_clipped_step_for_a_spike(method, work):
+    inputs, targets = torch.tensor(draw(64, 50)), torch.zeros(64, 1)
+    targets[5] = 1e12
+    model = torch.nn.Linear(50, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    data = torch.utils.data.TensorDataset(inputs / 100, targets)
+    task = offbeat.TorchTask(model, torch.nn.functional.mse_loss, data, batch=2, sampling="passes")
+    result = offbeat.run(task, method, 2, work=work, stop={"steps": 16}, progress=False)
+    assert np.linalg.norm(result.x) == pytest.approx(0.1, rel=0.01)
