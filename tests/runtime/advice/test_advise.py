@@ -81,16 +81,16 @@ def test_equal_workers_on_free_links_get_ddp_without_training(advise, tmp_path):
 @pytest.mark.parametrize(
     ("fleet", "name", "ddp_s", "batch_s"),
     [
-        ("stragglers=1x4", "allreduce with micro-batches", 4 + PASS_S, 5 / 4 + PASS_S),
+        ("1s stragglers=1x4", "allreduce with micro-batches", 4 + PASS_S, 5 / 4 + PASS_S),
         # The ring carries 42 GB, and begins a third into DDP's step. int4 sends an eighth,
         # which the backward pass hides.
-        ("bandwidth=84Gbit/s", "allreduce(compressor=int4)", 1 / 3 + 4 + PASS_S, 1 + INT4_S),
-        ("bandwidth=84GB/s", "allreduce", 1 + PASS_S, 1 + PASS_S),
-        ("links=direct(bandwidth=84GB/s)", "allreduce", 1 + PASS_S, 1 + PASS_S),
+        ("4s bandwidth=21Gbit/s", "allreduce(compressor=int4)", 4 / 3 + 16 + PASS_S, 4 + INT4_S),
+        ("1s bandwidth=84GB/s", "allreduce", 1 + PASS_S, 1 + PASS_S),
+        ("1s links=direct(bandwidth=84GB/s)", "allreduce", 1 + PASS_S, 1 + PASS_S),
     ],
 )
 def test_the_clock_answers_for_a_count_of_parameters(advise, fleet, name, ddp_s, batch_s):
-    advice = advise("7B", f"4 1s {fleet}", minutes=0)
+    advice = advise("7B", f"4 {fleet}", minutes=0)
     assert advice.winner.name == name
     assert advice.reference.batch_s == pytest.approx(ddp_s, rel=0.01)
     assert advice.winner.batch_s == pytest.approx(batch_s, rel=0.03)
