@@ -34,13 +34,21 @@ FIELD = [
     "allreduce",
     "allreduce, balance",
     "allreduce, int4",
+    "allreduce, int4, balance",
     "async-allreduce",
     "async-allreduce, balance",
     "async-allreduce, int4",
+    "async-allreduce, int4, balance",
     "async-diloco, int4",
+    "shuffled-auto, int4",
+    "shuffled-auto, int4, balance",
+    "delayed-nesterov-auto, int4",
+    "motef-auto",
+    "motef-auto, balance",
+    "motef-auto, int1",
 ]
 CHOICES = [name for name, one in CONTENDERS.items() if not one.is_launched and name != POWER_SGD]
-QUICK_FIELD = [FLOAT16, "allreduce, balance", "async-allreduce"]
+QUICK_FIELD = [FLOAT16, "allreduce, int4, balance", "async-allreduce"]
 
 
 def read_command(*command: str) -> str:

@@ -1,6 +1,7 @@
 """The race of `make gpu`, on the CPU with gloo and on simulated GPUs."""
 
 import os
+import re
 import subprocess
 import sys
 import warnings
@@ -45,6 +46,15 @@ def test_the_table_has_the_hardware_the_speeds_and_the_failures(gpu_race, monkey
     for part in ("2 x Test GPU (80 GiB), with peer access", "NCCL 2.27.5", torch.__version__):
         assert part in output
     assert read_rows(output)["allreduce"] == ["0.250", "0.80", "3.000", "failed", "", ""]
+
+
+def test_the_race_has_every_method_of_the_readme_in_all_its_settings(gpu_race):
+    readme = (SCRIPT.parents[1] / "README.md").read_text()
+    tables = "".join(line for line in readme.splitlines() if line.startswith("|"))
+    methods = set(re.findall(r'`"?([\w-]+)', tables))
+    rows = {name for name in gpu_race.CHOICES if name.split(",")[0] in methods}
+    assert "allreduce, int4, balance" in rows
+    assert rows <= set(gpu_race.FIELD)
 
 
 def run_race(*options):
