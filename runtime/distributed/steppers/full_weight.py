@@ -14,9 +14,18 @@ class FullWeight:
 
     It does so in the backward pass, so that the script clips the gradient which is applied. That
     pass does not reach a sharded parameter, whose gradient is corrected at the step.
+
+    If it ``weighs_samples``, it corrects only a rank with its own data. With a shared sampler, a
+    gradient then counts by its micro-batches.
     """
 
-    def __init__(self, parameters: LoopParameters, divider: MicroBatchDivider | None) -> None:
+    def __init__(
+        self,
+        parameters: LoopParameters,
+        divider: MicroBatchDivider | None,
+        weighs_samples: bool = False,
+    ) -> None:
+        self._weighs_samples = weighs_samples
         self._divider = divider
         self._parameters = parameters
         tensors = [] if divider is None else parameters.parameters()
@@ -26,7 +35,9 @@ class FullWeight:
     @property
     def _factor(self) -> float:
         divider = self._divider
-        return divider.nominal / divider.taken if divider and divider.is_dividing else 1.0
+        if divider is None or not divider.is_dividing:
+            return 1.0
+        return divider.scale if self._weighs_samples else divider.nominal / divider.taken
 
     def _scale(self, gradient: Tensor) -> Tensor | None:
         return None if self._factor == 1 else gradient * self._factor

@@ -39,6 +39,7 @@ from offbeat.runtime.distributed.steppers.base import (
     RoundStepper,
     evaluate_closure,
 )
+from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.tracked_step import TrackedStep
 from offbeat.runtime.gossip.node.network import Network
@@ -84,6 +85,7 @@ class GossipStepper(RoundStepper):
         super().__init__(setup, connection, optimizers)
         self._optimizer = optimizer
         self.divider = divider
+        self._full_weight = FullWeight(setup.parameters, divider, weighs_samples=True)
         self._method = setup.method
         self._unwritten: Collection[int] = ()  # frozen parameters, which differ from the point
         self._held_point: Array | None = None  # of the parameters, if the node has moved on
@@ -143,8 +145,7 @@ class GossipStepper(RoundStepper):
         def compute_and_weigh() -> Any:
             loss = evaluate_closure(closure)
             divider.end_work()
-            for gradient in self._parameters.list_gradients() if divider.scale != 1 else ():
-                gradient.mul_(divider.scale)
+            self._full_weight.prepare_step(range(len(self._parameters.sizes)))
             return loss
 
         if closure is None and not divider.has_sent:  # else an earlier optimiser has done it
@@ -278,6 +279,7 @@ class GossipStepper(RoundStepper):
         self.node.discard_messages()
 
     def close(self) -> None:
+        self._full_weight.close()
         if hasattr(self, "node"):
             vars(self.node).clear()
 

@@ -286,6 +286,23 @@ def test_a_rank_with_its_own_data_keeps_its_full_weight(pool):
     assert pool.run(train_on_own_data) == [5, 5, 5, 1]
 
 
+def clip_own_gradient(rank, method):
+    loader, models = [make_data()[list(range(3 * rank, 3 * rank + 3))]], []
+    for balance in None, "micro-batches":
+        script = Script(method, loader=loader, balance=balance, topology="ring")
+        script.max_norm = 0.5
+        script.run_until(8).optimizer.close()
+        models.append(flatten(script.model))
+    np.testing.assert_allclose(*models, rtol=0, atol=1e-10)
+    return script.counts[-1]
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("method", ["dsgd", "motef-auto(compressor=identity)"])
+def test_with_gossip_a_script_clips_the_gradient_at_its_full_weight(method, pool):
+    assert pool.run(clip_own_gradient, method) == [5, 5, 5, 1]
+
+
 def weigh_own_tokens(rank, method, options):
     """Each rank repeats one batch of another size, so its share must not change the model."""
 
