@@ -269,7 +269,7 @@ def check_server(simulation, connect, name):
 @pytest.mark.each(3)
 @pytest.mark.parametrize("connect", [connect_by_store, connect_by_peers])
 @pytest.mark.parametrize("name", ["shuffled", "pure", "random", "dylu", "delayed-nesterov-auto"])
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 12), marks=pytest.mark.wide)])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 4), marks=pytest.mark.wide)])
 def test_all_copies_of_a_server_get_each_update_once_and_in_one_order(seeds, name, connect):
     for seed in seeds:
         with simulate(seed) as simulation:

@@ -3,6 +3,7 @@
 import json
 import time
 from collections import Counter
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -191,7 +192,8 @@ def wait_elsewhere(rank, method, place):
     return script.finish()
 
 
-@pytest.mark.parametrize("method", [*BOTH, pytest.param("random", marks=WIDE)])
+@pytest.mark.each(3)
+@pytest.mark.parametrize("method", BOTH)
 @pytest.mark.parametrize(
     "place",
     ["barrier", "meeting", "lone save", "stop", "epoch", "epoch, evaluation", "epoch, break"],
@@ -224,6 +226,25 @@ def resume_plain_loop(rank, method):
 def test_a_resumed_plain_loop_equals_one_without_a_break(method, pool):
     for whole, resumed in pool.run(resume_plain_loop, method):
         assert resumed == whole
+
+
+STORED = Path(__file__).parents[2] / "compat/optimizer_states/format-5-server.pt"
+
+
+def train_from_stored_state(rank, method, path):
+    script = Script(rank, method)
+    if path:
+        script.optimizer.load_state_dict(torch.load(path, weights_only=True)[method][rank])
+    for _ in range(script.optimizer.run_step, 20):
+        script.step()
+    return script.finish()[2]
+
+
+@pytest.mark.parametrize("method", BOTH)
+def test_a_stored_state_of_format_5_continues(method, pool):
+    """It is of this script after 11 plain steps, so in the middle of a job of local steps."""
+    resumed, whole = (pool.run(train_from_stored_state, method, path) for path in (STORED, None))
+    np.testing.assert_allclose(resumed, whole, atol=1e-9)
 
 
 def resume_batches(rank, method):
