@@ -1,7 +1,10 @@
 """``offbeat demo``: what the project is for, in about a minute and without downloads."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from importlib.util import find_spec
+from logging import LogRecord
 from pathlib import Path
 from shlex import quote
 from typing import Annotated, Any, NamedTuple
@@ -9,6 +12,7 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from offbeat.core.install import describe_install_command
+from offbeat.core.logs import log
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.demo_results import report_results
 from offbeat.runtime.cli.runs import (
@@ -31,24 +35,68 @@ class Part(NamedTuple):
     lesson: str
     target: float  # the loss to which its runs are timed
     experiment: dict[str, Any]
+    runs: tuple[dict[str, Any], ...] = ({},)  # what each of its runs adds to the experiment
 
 
 DIGITS = {"name": "logistic", "data": "digits", "batch": 16, "l2": 0.001, "holdout": 0.2}
-SHUFFLING = {
-    "seed": 1,
-    "task": DIGITS | {"partition": "sorted"},
-    "algorithm": ["pure(lr=0.05)", "shuffled(lr=0.05)"],
-}
+SHUFFLING = {"seed": 1, "task": DIGITS | {"partition": "sorted"}}
 ADAMW = {"seed": 1, "task": "mlp:digits", "optimizer": "AdamW(lr=0.01)"}
 TO_TARGET = {"stop": {"loss": 0.1, "seconds": 5000}, "evaluate": {"steps": 1}}
 
 PARTS = (
     Part(
+        "asgrad",
+        "AsGrad, when stragglers have data of their own",
+        "Eight workers with different classes take 1 s per gradient, and two of them 4 s.",
+        "allreduce trains as DistributedDataParallel does, and waits for the stragglers. Plain "
+        "asynchronous SGD (pure) does not wait, but neglects their classes. shuffled-auto gives "
+        "all workers equally many jobs, with fewer micro-batches in those of the stragglers.",
+        0.4,
+        SHUFFLING | {"fleet": "8 1s stragglers=2x4 fixed_cost=0", "stop": {"seconds": 800}},
+        (
+            {"algorithm": ["allreduce(lr=0.8)", "pure(lr=0.1)"]},
+            {"algorithm": "shuffled-auto(lr=0.8)", "balance": "micro-batches"},
+        ),
+    ),
+    Part(
+        "delayed-nesterov",
+        "Delayed Nesterov, with stragglers and slow links",
+        "Eight workers take 1 s per AdamW step, two of them 4 s, and an all-reduce takes 4 s.",
+        "delayed-nesterov-auto sends once in eight local steps, of which the stragglers take only "
+        "two. It has the optimiser and the learning rate of allreduce.",
+        0.1,
+        ADAMW
+        | TO_TARGET
+        | {
+            "algorithm": ["allreduce", "delayed-nesterov-auto"],
+            "fleet": {"workers": 8, "stragglers": "2x4", "bandwidth": 8400},
+        },
+    ),
+    Part(
+        "motef",
+        "MoTEF on a ring and on a changing graph",
+        "Eight nodes with two classes each take 1 s per AdamW step, and an all-reduce takes 8 s.",
+        "motef-auto sends four bits per entry, and only to a node's neighbours: two on the ring, "
+        "and one on the changing graph. It needs more steps than allreduce, but less time.",
+        0.2,
+        ADAMW
+        | {
+            "task": "mlp(digits, partition=classes(2))",
+            "fleet": {"workers": 8, "bandwidth": 4200},
+            "stop": {"loss": 0.2, "seconds": 5000},
+            "evaluate": {"steps": 2},
+        },
+        (
+            {"algorithm": "allreduce"},
+            {"algorithm": "motef-auto", "topology": ["ring", "one-peer-exponential"]},
+        ),
+    ),
+    Part(
         "async-allreduce",
-        "Stragglers and slow links",
+        "An all-reduce that does not wait",
         "Eight nodes take 1 s per step, two of them 4 s, and an all-reduce takes another 4 s.",
-        "allreduce trains as DistributedDataParallel does. async-allreduce does not wait for the "
-        "stragglers, and int4 shortens its transfers. All three have the same learning rate.",
+        "async-allreduce does not wait for the stragglers, and int4 shortens its transfers. "
+        "All three have the same learning rate.",
         0.1,
         ADAMW
         | TO_TARGET
@@ -87,52 +135,6 @@ PARTS = (
             "evaluate": {"steps": 1},
         },
     ),
-    Part(
-        "stragglers",
-        "AsGrad shuffling, when a straggler has data of its own",
-        "Ten workers with non-IID data take 1 to 9 s per gradient, and one straggler takes 100 s.",
-        "Plain asynchronous SGD (pure) makes far more steps, but fast workers dominate its model. "
-        "Shuffled job assignment weights all workers equally and reaches a lower loss.",
-        0.5,
-        SHUFFLING
-        | {
-            "fleet": {"workers": 10, "speeds": "1..10", "stragglers": "1x10"},
-            "stop": {"seconds": 20_000},
-        },
-    ),
-    Part(
-        "local-sgd",
-        "Asynchronous Local-SGD with delayed Nesterov momentum, beside DiLoCo",
-        "Four devices train a small PyTorch language model, at 0.58 to 3.33 s per AdamW step.",
-        "DiLoCo waits for the slowest device in every round. Delayed Nesterov gives slower devices "
-        "fewer local steps, keeps all of them busy, and gets much further in the same time.",
-        3.0,
-        {
-            "seed": 1,
-            "task": "lm(length=32, batch=8, evaluated=64)",
-            "algorithm": ["diloco", "delayed-nesterov(lr=0.4, dylu=true)"],
-            "work": "local-steps(adamw(lr=0.003, weight_decay=0.1), steps=20, warmup=20)",
-            "fleet": {"workers": 4, "speeds": [0.58, 0.75, 1.51, 3.33]},
-            "stop": {"seconds": 270},
-            "evaluate": {"seconds": 27},
-        },
-    ),
-    Part(
-        "gossip",
-        "MoTEF on a ring and on a time-varying graph",
-        "Sixteen nodes with two classes each train without a server, by gossip on slow links.",
-        "MoTEF sends the largest tenth of two vectors. It ends at a lower loss than uncompressed "
-        "D-SGD with a quarter of the traffic. The time-varying graph halves the traffic again.",
-        0.45,
-        {
-            "seed": 1,
-            "task": DIGITS | {"partition": "classes(2)"},
-            "algorithm": ["dsgd(lr=0.1)", "motef(lr=0.1, gamma=0.2, compressor='topk(0.1)')"],
-            "topology": ["ring", "one-peer-exponential"],
-            "fleet": {"workers": 16, "bandwidth": 2000},
-            "stop": {"steps": 1000},
-        },
-    ),
 )
 
 ON_RAY = Part(
@@ -144,7 +146,7 @@ ON_RAY = Part(
     1.0,
     SHUFFLING
     | {
-        "algorithm": "shuffled(lr=0.5)",
+        "algorithm": "shuffled-auto(lr=2)",
         "engine": "ray",
         "pace": 0.01,
         "fleet": {"workers": 4, "speeds": "1..4", "stragglers": "1x4"},
@@ -172,21 +174,38 @@ def demo(
     if ray and not has_ray:
         print_plain(f"\nTo see it on real Ray actors too: {describe_install_command('ray')}")
     print_plain(f"\nAn interactive report: offbeat report {quote(str(out / PARTS[0].name))}")
-    print_plain("An experiment to start from: offbeat new experiment first")
+    print_plain("A training script to start from: offbeat new script")
     print_plain("The method for your cluster, from your model's size or from its file:")
     print_plain('  offbeat advise 125M "8 200ms stragglers=2x4 bandwidth=10Gbit/s"')
 
 
 def run_part(part: Part, folder: Path) -> None:
     """Run one comparison into ``folder``, and print its table."""
-    experiments = from_table(part.experiment)
+    experiments = [one for run in part.runs for one in from_table(part.experiment | run)]
     for index, one in enumerate(experiments):
         if one.fleet.outages and one.has_gradient_rounds:  # allreduce can only wait for the node
             experiments[index] = replace(one, fleet=replace(one.fleet, on_outage="lose"))
-    with replace_run(folder):
+    notes = [note for one in experiments for note in one.notes]
+    with replace_run(folder), _print_notes_once(notes):
         results = {}
         for label, run_folder in prepare_comparison(experiments, folder).items():
             results[label] = api.resume(run_folder)
             if results[label].reason == "interrupted":
                 raise typer.Exit(INTERRUPTED)
         report_results(results, part.target, folder / "picture.png")
+
+
+@contextmanager
+def _print_notes_once(notes: list[str]) -> Iterator[None]:
+    """Print what the presets have derived, in place of the same warning from each run."""
+
+    def is_new(record: LogRecord) -> bool:
+        return record.getMessage() not in notes
+
+    for note in dict.fromkeys(notes):
+        console.print(note, style="dim", highlight=False, markup=False)
+    log.addFilter(is_new)
+    try:
+        yield
+    finally:
+        log.removeFilter(is_new)

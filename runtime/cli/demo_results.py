@@ -13,7 +13,7 @@ from offbeat.runtime.api.plots import draw_timeline
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.api.trace_summary import summarize_timeline
 from offbeat.runtime.cli.runs import console, print_plain
-from offbeat.runtime.experiment.settings import Stop
+from offbeat.runtime.experiment.settings import Evaluate, Stop
 
 TIMED_ROUNDS = 200
 ACTIVITIES = {"computing": COLOURS[0], "communicating": COLOURS[4], "idle": "silver"}
@@ -31,7 +31,8 @@ def divide_time(result: api.Result) -> list[float]:
     if fleet.bandwidth or fleet.latency_s:
         free_fleet = replace(fleet, bandwidth=None, latency_s=0.0)
         stop = Stop(steps=min(TIMED_ROUNDS, int(result.final["step"])))
-        free = api.execute(replace(result.experiment, fleet=free_fleet, stop=stop))
+        once = Evaluate(steps=stop.steps)
+        free = api.execute(replace(result.experiment, fleet=free_fleet, stop=stop, evaluate=once))
         if free.reason == "interrupted":
             raise KeyboardInterrupt
         communicating = max(0.0, 1 - busy / free.final["busy"])

@@ -28,10 +28,10 @@ def run_part(name, folder):
 
 
 @pytest.mark.wide
-def test_shuffling_reaches_a_lower_loss_with_fewer_steps(tmp_path):
-    ends = run_part("stragglers", tmp_path)
-    assert ends["shuffled"]["loss"] < 0.8 * ends["pure"]["loss"]
-    assert ends["pure"]["step"] > 10 * ends["shuffled"]["step"]
+def test_shuffling_reaches_the_lowest_loss_without_waiting(tmp_path):
+    plain, pure, shuffled = run_part("asgrad", tmp_path).values()
+    assert shuffled["loss"] < plain["loss"] < demo.PARTS[0].target < pure["loss"]
+    assert shuffled["busy"] > 0.9 > 0.5 > plain["busy"]
 
 
 @pytest.mark.wide
@@ -60,24 +60,21 @@ def test_the_others_go_on_while_a_machine_is_dead(tmp_path):
 
 
 @pytest.mark.wide
-def test_delayed_nesterov_keeps_devices_busy_and_gets_further(tmp_path):
-    ends = run_part("local-sgd", tmp_path)
-    assert ends["delayed-nesterov"]["busy"] > 0.9 > 0.5 > ends["diloco"]["busy"]
-    assert ends["delayed-nesterov"]["perplexity"] < 0.7 * ends["diloco"]["perplexity"]
+def test_delayed_nesterov_needs_less_than_half_the_time(tmp_path):
+    plain, delayed = run_part("delayed-nesterov", tmp_path).values()
+    assert 2 * delayed["time_s"] < plain["time_s"]
 
 
 @pytest.mark.wide
-def test_motef_beats_dsgd_with_a_quarter_of_the_traffic(tmp_path):
-    ends = run_part("gossip", tmp_path)
-    for graph in ("ring", "one-peer-exponential"):
-        assert ends[f"motef {graph}"]["loss"] < ends[f"dsgd {graph}"]["loss"]
-        assert ends[f"motef {graph}"]["bytes"] < 0.26 * ends[f"dsgd {graph}"]["bytes"]
-    assert ends["motef one-peer-exponential"]["bytes"] < 0.51 * ends["motef ring"]["bytes"]
+def test_motef_needs_more_steps_and_less_time(tmp_path):
+    plain, ring, changing = run_part("motef", tmp_path).values()
+    assert changing["time_s"] < ring["time_s"] < plain["time_s"]
+    assert min(changing["step"], ring["step"]) > plain["step"]
 
 
 @pytest.mark.soak
 def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
-    assert run_part("ray", tmp_path)["shuffled"]["accuracy"] > 0.85
+    assert run_part("ray", tmp_path)["shuffled-auto"]["accuracy"] > 0.85
     assert "bitwise identical" in invoke("replay", str(tmp_path))
 
 
