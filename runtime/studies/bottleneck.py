@@ -37,7 +37,9 @@ def find_bottleneck(table: Table, steps: int, busy: float) -> str:
     def simulate(*keys: str, **changes: float) -> Mapping[str, float]:
         reduced = {key: fleet[key] for key in keys if key in fleet} | changes
         stop = {"gradients": JOBS * steps * workers}
-        return api.execute(build_experiment(table | {"fleet": reduced, "stop": stop})).final
+        experiment = build_experiment(table | {"fleet": reduced, "stop": stop})
+        experiment.notes.clear()  # they are about a fleet that the user has not asked for
+        return api.execute(experiment).final
 
     final = simulate(*SPEED_KEYS)
     shares = {STRAGGLERS: final["busy"]}
