@@ -268,7 +268,21 @@ def check_readme(text, output, folder):
     assert split_numbers(output) == pytest.approx(list(map(float, stated)), abs=0.01)
 
 
+def check_stragglers(text, output, folder):
+    rows = re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \| ([\d.]+) \|", text, re.MULTILINE)
+    assert len(rows) == 6
+    for name, seconds, loss in rows:
+        summary = read_summary(folder / "runs" / name)
+        assert summary["time_s"] == pytest.approx(float(seconds), rel=0.05), name
+        assert summary["loss"] == pytest.approx(float(loss), abs=0.04), name  # arrivals may differ
+
+
 def check_topologies(text, output, folder):
+    dense, sparse = (
+        read_summary(folder / "runs" / x) for x in ("complete", "one-peer-exponential")
+    )
+    assert sparse["loss"] == pytest.approx(dense["loss"], rel=0.05)
+    assert 2 * sparse["time_s"] < dense["time_s"]
     ring, hypercube, cycle = map(float, re.findall(r"^gap +([\d.]+)", output, re.MULTILINE))
     assert re.findall(r"the gap is (0\.\d+)", text) == [f"{ring:.3f}", f"{hypercube:.3f}"]
     assert cycle == 1
@@ -283,9 +297,9 @@ def check_prediction(text, output, folder):
 
 
 def check_deployment(text, output, folder):
-    torchrun, *machines = map(float, re.findall(r"test accuracy ([\d.]+)", output))
+    first, second, *machines = map(float, re.findall(r"final loss ([\d.e-]+)", output))
     assert machines == 3 * machines[:1]
-    assert min(torchrun, machines[0]) > 0.9
+    assert machines[0] < first == second < 0.3
     assert re.search(r"paris-1 left at step \d+: its connection was closed", output)
     assert re.search(r"paris-1 +absent", output)
     assert re.search(r"paris-1 joined at step \d+: it copies the model", output)
@@ -301,6 +315,7 @@ def check_real_processes(text, output, folder):
 # What a page claims outside its output blocks.
 CLAIMS = {
     "README.md": check_readme,
+    "docs/tutorials/emulate-stragglers.md": check_stragglers,
     "docs/tutorials/study-topologies.md": check_topologies,
     "docs/howto/advise.md": check_prediction,
     "docs/tutorials/deploy-gpu-nodes.md": check_deployment,
@@ -316,7 +331,9 @@ def choose_suite(page):
     """Return a page's marks. Those that start clusters of processes take up to minutes each."""
     if page == ROOT / "README.md":
         return ()
-    starts_cluster = re.search(r"torchrun|--engine|offbeat (calibrate|demo)", read_code(page))
+    starts_cluster = re.search(
+        r"torchrun|--engine|offbeat (calibrate|demo|launch)", read_code(page)
+    )
     return pytest.mark.soak if starts_cluster else pytest.mark.wide
 
 
@@ -331,6 +348,13 @@ def test_a_page_runs_in_an_empty_folder_and_agrees_with_its_output(page, tmp_pat
     assert find_unprinted_lines(page.read_text(), output) == [], output
     if check_claims := CLAIMS.get(relative(page)):
         check_claims(page.read_text(), output, tmp_path)
+
+
+@pytest.mark.wide
+def test_the_simulations_of_the_tutorial_on_graphs_print_what_it_shows(tmp_path):
+    page = DOCS / "tutorials" / "study-topologies.md"
+    output = blocks.run_page(page, tmp_path, with_commands=False)
+    assert find_unprinted_lines(page.read_text(), output) == [], output
 
 
 @pytest.mark.brief

@@ -28,10 +28,6 @@ IMAGES = DOCS / "images"
 PART = re.compile(r"^(<!-- generated: (.*?) -->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 # Page -> the files that its code writes -> their names in docs/images.
 PAGE_PICTURES = {
-    "docs/tutorials/emulate-stragglers.md": {
-        "methods.png": "tutorial-stragglers",
-        "local-sgd.png": "tutorial-local-sgd",
-    },
     "docs/howto/parameter-sweeps.md": {"accuracy.png": "paper-figure"},
     "docs/tutorials/study-topologies.md": {
         "exponential.png": "tutorial-graph",
@@ -88,6 +84,9 @@ def draw_pictures() -> None:
         save_panels(panels, IMAGES / f"{name}.png")
     methods.draw_pictures(IMAGES / "methods")
     draw_page_pictures()
+    with tempfile.TemporaryDirectory() as folder:
+        blocks.run_page(DOCS / "tutorials" / "emulate-stragglers.md", Path(folder))
+        save_panels(pictures.draw_script_timelines(Path(folder, "runs")), IMAGES / "timeline.png")
 
 
 def draw_page_pictures() -> None:

@@ -12,6 +12,8 @@ from drawing import COLOURS, GROUND, INK, SOFT, Panels, panel
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.api.graph_plots import draw_class_counts
+from offbeat.runtime.api.plots import draw_timeline
+from offbeat.runtime.report.script_timeline import summarize_script_timeline
 from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks import logistic
 
@@ -191,6 +193,25 @@ def partitions(panels: Panels) -> None:
         with panel(panels) as axes:
             draw_class_counts(axes, logistic("digits", partition=text).held(), color=COLOURS[at])
             axes.set(title=text)
+
+
+def draw_script_timelines(runs: Path) -> Panels:
+    """Draw the same two seconds of four runs of the tutorial on stragglers."""
+    titles = {
+        "ddp": "allreduce, as DDP",
+        "shuffled-auto": "shuffled-auto --balance",
+        "delayed-nesterov-auto": "delayed-nesterov-auto",
+        "motef-auto": "motef-auto --balance",
+    }
+    panels: Panels = []
+    for name, title in titles.items():
+        timeline = summarize_script_timeline(runs / name / "timeline.jsonl", 4)
+        with panel(panels, 4.4, 1.6) as axes:
+            draw_timeline(axes, timeline, timeline["until_s"])
+            axes.set(xlim=(5, 7), xticks=[5, 6, 7], yticks=range(4))
+            axes.set_xlabel("emulated seconds (blue: computing)")
+            axes.set_title(f"{title}: busy {timeline['shares']['compute']:.0%}")
+    return panels
 
 
 PICTURES = {

@@ -1,13 +1,55 @@
-"""``offbeat new``: a starter experiment, or a custom method with its tests."""
+"""``offbeat new``: a training script, an experiment, or a custom method with its tests."""
 
 import re
 from pathlib import Path
+from shlex import quote
 from typing import Annotated
 
 import typer
 
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 
+SCRIPT = """\
+import argparse
+from contextlib import nullcontext
+
+import torch
+from sklearn.datasets import load_digits
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import offbeat
+
+parser = argparse.ArgumentParser()
+parser.add_argument("algorithm")
+parser.add_argument("--topology")
+parser.add_argument("--balance", action="store_const", const="micro-batches")
+parser.add_argument("--steps", type=int, default=100)
+options = vars(parser.parse_args())
+steps = options.pop("steps")
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+x, y = load_digits(return_X_y=True)
+data = TensorDataset(torch.tensor(x / 16).float(), torch.tensor(y))
+loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, batch_size=8))
+model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+
+optimizer = offbeat.DistributedOptimizer(model, optimizer, **options)
+for step in range(optimizer.run_step, steps):
+    for micro_batches in optimizer.batches(loader, accumulate=4):  # this rank's share of the step
+        optimizer.zero_grad()
+        for index, (inputs, targets) in enumerate(micro_batches):
+            with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
+                loss = nn.functional.cross_entropy(model(inputs), targets)
+                (loss / 4).backward()
+            optimizer.record(loss=loss)
+        optimizer.step()
+optimizer.close()
+print(f"final loss {nn.functional.cross_entropy(model(data[:][0]), data[:][1]):.3g}")
+torch.distributed.destroy_process_group()
+"""
 METHOD = '''"""{name}: which paper it is, and which algorithm box."""
 
 from offbeat.extend import Algorithm, Positive
@@ -108,12 +150,20 @@ KINDS = {  # the template, its test class, and further arguments of offbeat.run
 
 
 def new(
-    kind: Annotated[str, typer.Argument(help=f"experiment, {', '.join(KINDS)}")],
+    kind: Annotated[str, typer.Argument(help=f"script, experiment, {', '.join(KINDS)}")],
     name: Annotated[
-        str, typer.Argument(help="An experiment's file name, or a method's class, as MyMethod.")
+        str, typer.Argument(help="The file's name, or a method's class, as MyMethod.")
     ] = "",
 ) -> None:
-    """Write a starter experiment, or a custom method with its tests."""
+    """Write a training script, an experiment, or a custom method with its tests."""
+    if kind == "script":
+        path = Path(f"{name.removesuffix('.py') or 'train'}.py")
+        _create(path, SCRIPT)
+        typer.echo(
+            f'{path}: run it with: offbeat launch --fleet "4 20ms stragglers=1x4" '
+            f"--script {quote(str(path))} -- shuffled-auto --balance"
+        )
+        return
     if kind == "experiment":
         name = name or "experiment"
         path = Path(name if name.lower().endswith(".toml") else f"{name}.toml")
@@ -121,7 +171,8 @@ def new(
         typer.echo(f"{path}: run it with: offbeat run {path}")
         return
     if kind not in KINDS:
-        raise ConfigError(f'cannot make a new "{kind}"{suggest_name(kind, ["experiment", *KINDS])}')
+        known = ["script", "experiment", *KINDS]
+        raise ConfigError(f'cannot make a new "{kind}"{suggest_name(kind, known)}')
     if not name.isidentifier():
         raise ConfigError(f'"{name}" is not a Python name. Name the class, as in MyMethod.')
     words = re.findall(r"[A-Z]*[a-z0-9]*", name.replace("_", " "))

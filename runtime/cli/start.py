@@ -8,13 +8,16 @@ from textwrap import fill
 from offbeat.runtime.cli import ABOUT
 
 GROUPS = {  # heading -> command -> the first line of its help, which a test keeps in step
-    "First steps": {
-        "advise": "Find the method and settings that train your model soonest on your cluster.",
-        "demo": "Race the methods with stragglers, slow links and a failure, in about a minute.",
-        "new": "Write a starter experiment, or a custom method with its tests.",
-    },
-    "Single runs": {
+    "Train": {
+        "launch": "Run a training script as one machine of a run, or on a whole fleet of machines.",
         "run": "Run an experiment from a file or from options, and plot its results.",
+    },
+    "First steps": {
+        "demo": "Race the methods with stragglers, slow links and a failure, in about a minute.",
+        "new": "Write a training script, an experiment, or a custom method with its tests.",
+        "advise": "Find the method and settings that train your model soonest on your cluster.",
+    },
+    "Recorded runs": {
         "resume": "Continue a stopped run from its last checkpoint.",
         "replay": "Recompute a run from its trace, and check that the model is bitwise identical.",
         "watch": "Show the progress of a run or study, until it ends or you press Ctrl-C.",
@@ -40,7 +43,6 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
     "Clusters": {
         "serve": "Start or resume a parameter server that workers join.",
         "join": "Work for a server until its run ends, reconnecting if needed.",
-        "launch": "Run a training script as one machine of a run, or on a whole fleet of machines.",
         "peer": "Run one node of a gossip run. After a restart it rejoins the run.",
         "relay": "Forward encrypted traffic between machines that cannot accept connections.",
         "status": "Show the progress of a server and its workers, or of a peer and its neighbours.",
@@ -51,15 +53,10 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
 }
 COMMANDS = {name: about for group in GROUPS.values() for name, about in group.items()}
 USAGE = """
-Usage: offbeat COMMAND ...
-
-  offbeat COMMAND --help   its options
-  offbeat --version        the version
-  offbeat --install-completion, --show-completion   for your shell
-
-Start with advise, or without a model of your own with demo:
-
-  offbeat advise model.py "8 50ms stragglers=2x4 bandwidth=1Gbit/s\""""
+Usage: offbeat launch --fleet "4 20ms stragglers=1x4" --script train.py
+       offbeat run --task mlp:digits --algorithm motef-auto --topology ring:16
+       offbeat COMMAND --help"""
+FLAGS = "\nAlso: offbeat --version, --install-completion and --show-completion"
 
 
 def main() -> None:
@@ -84,7 +81,7 @@ def _print_help() -> None:
         lines.append(f"\n{group}")
         for name, about in commands.items():
             lines.append(fill(f"  {name:<11}{about}", width, subsequent_indent=" " * 13))
-    sys.stdout.write("\n".join(lines) + "\n")
+    sys.stdout.write("\n".join([*lines, FLAGS]) + "\n")
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ def run_offbeat(system, folder, *arguments):
 
 
 def test_every_cluster_command_is_refused_on_windows():
-    assert GROUPS["Clusters"].keys() == POSIX_COMMANDS
+    assert {"launch", *GROUPS["Clusters"]} == POSIX_COMMANDS
 
 
 @pytest.mark.wide

@@ -1,41 +1,59 @@
 """The commands of the README that start processes, which CI leaves out."""
 
-import json
 import re
 from pathlib import Path
 
 import pytest
 from test_docs import blocks
 
+from offbeat.runtime.cli.new import new
+from offbeat.runtime.report.report import collect_data
+
 README = Path(__file__).parents[2] / "README.md"
 MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
 
 
-def run_marked_block(folder, word):
-    """Return what the marked block with this ``word`` prints, beside the README's files."""
-    text = README.read_text()
+def run_marked_blocks(folder, word, method="shuffled-auto"):
+    """Return what the marked blocks with this ``word`` print, beside the README's files."""
+    text = README.read_text().replace("shuffled-auto --steps", f"{method} --steps")
     parts = re.findall(r"<!-- file: .*?\n```\n", text, re.DOTALL)
     marked = re.findall(f"{MARK}(```sh\n.*?```\n)", text, re.DOTALL)
-    (command,) = (one for one in marked if word in one)
     page = folder / "page.md"
-    page.write_text("\n".join([*parts, command]))
+    page.write_text("\n".join([*parts, *(one for one in marked if word in one)]))
     return blocks.run_page(page, folder)
 
 
-@pytest.mark.wide
-def test_the_script_learns_its_weights(tmp_path, monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    output = run_marked_block(tmp_path, "torchrun")
-    assert sorted(re.findall(r"rank (\d): mean weight (\d\.\d\d)", output)) == [
-        ("0", "1.00"),
-        ("1", "1.00"),
-    ]
+def read_losses(output):
+    return [float(loss) for loss in re.findall(r"final loss ([\d.e-]+)", output)]
+
+
+def test_offbeat_new_writes_the_script_of_the_readme(tmp_path):
+    new("script", str(tmp_path / "mine"))
+    (shown,) = (one.text for one in blocks.find_blocks(README) if one.argument == "train.py")
+    assert (tmp_path / "mine.py").read_text() == shown
 
 
 @pytest.mark.soak
-def test_the_core_methods_learn_on_ray(tmp_path):
+def test_the_core_methods_learn_on_emulated_ray_actors(tmp_path):
     pytest.importorskip("ray")
-    run_marked_block(tmp_path, "--engine ray")
-    ends = [json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json")]
-    assert len(ends) == 3
-    assert min(end["accuracy"] for end in ends) > 0.85
+    losses = read_losses(run_marked_blocks(tmp_path, "--engine ray"))
+    assert len(losses) == 3
+    assert max(losses) < 0.3
+    settings = dict(collect_data([tmp_path / "runs" / "asgrad"])["configuration"])
+    assert settings["clock"] == "emulated"
+    assert "lr" not in settings["algorithm"]
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        pytest.param("shuffled-auto", marks=pytest.mark.wide),
+        pytest.param("delayed-nesterov-auto", marks=pytest.mark.soak),
+        pytest.param("motef-auto --topology ring", marks=pytest.mark.soak),
+    ],
+)
+def test_two_machines_finish_with_one_model_after_the_third_is_killed(method, tmp_path):
+    output = run_marked_blocks(tmp_path, "hosts.toml", method)
+    assert re.search(r"m3 left at step \d+: its connection was closed", output), output
+    first, second = read_losses(output)
+    assert first == second < 0.05

@@ -380,6 +380,7 @@ def test_help_and_version_avoid_slow_imports():
     own = typer.main.get_command(cli.app).commands
     about = {name: " ".join(one.help.split("\n\n")[0].split()) for name, one in own.items()}
     assert about == start.COMMANDS
+    assert list(start.COMMANDS)[:2] == ["launch", "run"]
 
 
 @pytest.mark.wide
