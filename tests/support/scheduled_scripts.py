@@ -156,8 +156,14 @@ def train(
     loader = DataLoader(data, 4)
     batches = iter(loader)
     if method:
-        options = {"dsgd": {"topology": "ring"}, "async-diloco": {"local_steps": 2}}
-        optimizer = offbeat.DistributedOptimizer(model, inner, method, **options.get(method, {}))
+        options = {
+            "dsgd": {"topology": "ring"},
+            "async-diloco": {"local_steps": 2},
+            "delayed-nesterov-auto": {"local_steps": 2},
+        }
+        optimizer = offbeat.DistributedOptimizer(
+            model, inner, method, **options.get(method.partition("(")[0], {})
+        )
         named = {f"scheduler{index}": one for index, one in enumerate(schedulers)}
         optimizer.register_state(**tallies, **({} if schedule == "unregistered" else named))
     owners, path = [optimizer, model, *schedulers], Path(f"{name}.pt")

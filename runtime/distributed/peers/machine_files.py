@@ -32,6 +32,7 @@ from offbeat.runtime.distributed.peers.saved_state import (
     StateFolder,
 )
 from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS, parse_algorithm
 from offbeat.runtime.distributed.state.state_codec import StateLayout
 from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.loop_folder import name_state_folder
@@ -88,6 +89,7 @@ class MachineFiles:
         is_new_launch: Whether the supervisor has not restarted the script yet.
         states: The saved state.
         keeps_state: Whether that is in a run folder.
+        must_save: Whether that outlasts the launch, which then fails if it cannot save.
         notes: The small files beside it.
         earlier: How far the earlier processes of this launch have come.
         loaders: The places of this process's own loaders.
@@ -100,6 +102,7 @@ class MachineFiles:
         self._island = island
         self.is_new_launch = os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
         self.keeps_state = history.folder is not None and launch.save_every_s > 0
+        self.must_save = self.keeps_state and not launch.has_driver
         parent = history.folder if history.folder and self.keeps_state else Path(launch.scratch)
         self.states = StateFolder(parent / name_state_folder(launch.run))
         self.notes = NoteFiles(Path(launch.scratch), self.states.path)
@@ -154,7 +157,7 @@ class MachineFiles:
         Raises:
             StorageError: The first save of a launch has shown that later ones would fail.
         """
-        if self.states.shortage and self.is_new_launch:
+        if self.states.shortage and self.must_save and self.is_new_launch:
             self.earlier.save_failure = self.states.shortage
             self.note_attempt(self.earlier)
             raise StorageError(self.states.shortage)
@@ -194,10 +197,16 @@ class MachineFiles:
         self._next_save_s = clock.read_s() + (wait_s if is_first else self._schedule.wait_s)
 
 
+def _describe_fixed(algorithm: str) -> object:
+    name, options = parse_algorithm(algorithm)
+    return name, {key: one for key, one in options.items() if key not in TUNABLE_OPTIONS}
+
+
 def check_same_settings(path: Path, saved: Mapping[str, str], own: Mapping[str, str]) -> None:
     """Raise ConfigError if the state at ``path`` is of a run with other settings."""
     for key, value in own.items():
-        if saved.get(key) != value:
+        is_tuned = key == "algorithm" and _describe_fixed(saved[key]) == _describe_fixed(value)
+        if saved.get(key) != value and not is_tuned:
             raise ConfigError(
                 f"{path} has the state of a run with {key} = {saved.get(key)}, but this script has "
                 f"{value}. {NEW_RUN_ADVICE}"

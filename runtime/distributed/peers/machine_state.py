@@ -28,12 +28,17 @@ from offbeat.runtime.distributed.peers.machine_files import (
     pack_state,
 )
 from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS, parse_algorithm
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.model_state import BufferBackup
 from offbeat.runtime.distributed.state.run_position import RunPosition
-from offbeat.runtime.distributed.state.script_setup import describe_changes, show_value
+from offbeat.runtime.distributed.state.script_setup import (
+    describe_changes,
+    find_changes,
+    show_value,
+)
 from offbeat.runtime.distributed.state.script_state import ScriptState
 from offbeat.runtime.distributed.state.state_codec import StateLayout
 
@@ -134,6 +139,11 @@ class MachineState:
             self.load(saved)
         except ConfigError as error:
             raise ConfigError(f"{path} cannot be continued: {error} {NEW_RUN_ADVICE}") from error
+        old, new = (
+            dict.fromkeys(TUNABLE_OPTIONS, "its default") | parse_algorithm(one["algorithm"])[1]
+            for one in (saved["settings"], self.settings)
+        )
+        settings.changes += find_changes("the method", old, new)
         stop = self._island.share(lambda: read_line(path / STOPPED, list[int]))
         is_at_stop = stop == [saved["stage"], step + saved["of step"]["is repeated"]]
         if is_at_stop and not (settings.changes or has_checkpoint):
@@ -370,7 +380,7 @@ class MachineState:
             return is_wanted and bool(files.states.failure)
 
         def tell_supervisor(failure: str) -> None:
-            files.earlier.save_failure = failure if files.keeps_state else ""
+            files.earlier.save_failure = failure if files.must_save else ""
             files.note_attempt(files.earlier)
 
         shortage = files.earlier.save_failure  # if that has ended the script

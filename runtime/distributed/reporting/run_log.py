@@ -50,6 +50,7 @@ RECORDS = (
     "summary.json",
     "experiment.toml",
 )
+TUNABLE_OPTIONS = "lr", "max_grad_norm", "compressor"  # of a method; no saved state depends on them
 FIXED_SETTINGS = ("task", "algorithm", "optimizer", "seed", TRAINING_LOOP)
 
 
@@ -282,13 +283,18 @@ class RunLog:
             self._has_warned = True
 
 
+def parse_algorithm(text: str) -> tuple[str, dict[str, Any]]:
+    """Return the name and the options of the method in ``Setup.settings``."""
+    try:
+        name, _, options = parse_call(text, "algorithm")
+    except ConfigError:  # an object, which has only a description
+        name, options = text, {}
+    return name, {key: value for key, value in options.items() if value is not None}
+
+
 def describe_loop(settings: Mapping[str, Any], machines: int) -> dict[str, Any]:
     """Return the experiment.toml of a training loop with these ``Setup.settings``."""
-    try:
-        name, _, options = parse_call(settings["algorithm"], "algorithm")
-    except ConfigError:  # an object, which has only a description
-        name, options = settings["algorithm"], {}
-    options = {key: value for key, value in options.items() if value is not None}
+    name, options = parse_algorithm(settings["algorithm"])
     table = {
         "seed": settings["seed"],
         "clock": "real",
@@ -315,8 +321,13 @@ def _check_same_run(folder: Path, table: Mapping[str, Any], run: str | None) -> 
     path = folder / "experiment.toml"
     stored = read_toml(path)
     read_format(path, stored, "run folder", RUN_FORMAT)
+    tunable = () if run is None else tuple(f"algorithm.{key}" for key in TUNABLE_OPTIONS)
     was, now = (
-        {key: value for key, value in flatten(one) if key.startswith(FIXED_SETTINGS)}
+        {
+            key: value
+            for key, value in flatten(one)
+            if key.startswith(FIXED_SETTINGS) and not key.startswith(tunable)
+        }
         for one in (stored, tomllib.loads(tomli_w.dumps(table)))
     )
     if not (differences := describe_differences(was, now)):

@@ -15,7 +15,7 @@ import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.state.schedulers import count_steps_to, replay_steps
+from offbeat.runtime.distributed.state.schedulers import count_steps_to, replay_steps, replaying
 from offbeat.runtime.distributed.state.script_setup import (
     PROGRESS_KEYS,
     Change,
@@ -186,10 +186,13 @@ class ChangedSettings:
         schedulers = {name: self._objects[name] for name in self._scheduled}
         try:
             self._load_setup(setup)
-            found = {n: count_steps_to(one, self._run_objects[n]) for n, one in schedulers.items()}
-            counts = {name: count for name, count in found.items() if count is not None}
-            self._load_setup(setup)
-            replay_steps(schedulers, counts, self._state["loop"]["moves"])
+            with replaying(schedulers.values()):
+                found = {
+                    n: count_steps_to(one, self._run_objects[n]) for n, one in schedulers.items()
+                }
+                counts = {name: count for name, count in found.items() if count is not None}
+                self._load_setup(setup)
+                replay_steps(schedulers, counts, self._state["loop"]["moves"])
             groups = copy_containers(list(map(select_settings, self._groups)))
             states = {name: copy_containers(one.state_dict()) for name, one in schedulers.items()}
         except Exception as error:  # in the script's own scheduler too

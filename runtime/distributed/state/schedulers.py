@@ -5,11 +5,13 @@ import heapq
 import inspect
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import FunctionType, MethodType
 from typing import Any
+from unittest.mock import patch
 
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -25,15 +27,23 @@ def unwrap_scheduler(one: Any) -> Any:
     return one.scheduler if type(one).__name__ == "AcceleratedScheduler" else one
 
 
-def find_scheduled_groups(one: object, optimizers: Iterable[Optimizer]) -> list[Group]:
+def find_scheduled_groups(one: Any, optimizers: Iterable[Optimizer]) -> list[Group]:
     """Return the parameter groups that an object schedules; none if it is no scheduler."""
     if isinstance(one, Optimizer) or not hasattr(one, "step"):
         return []
-    held = [value for value in _read_attributes(one).values() if isinstance(value, Optimizer)]
+    held = _list_held_optimizers(one)
+    # A wrapper such as Lookahead holds the optimiser too, but has weights in its state.
+    leaves = iterate_leaves(one.state_dict()) if held and not isinstance(one, LRScheduler) else ()
+    if any(isinstance(leaf, Tensor) and leaf.ndim for _, leaf in leaves):
+        return []
     for optimizer in optimizers:
         if any(value.param_groups is optimizer.param_groups for value in held):
             return optimizer.param_groups
     return []
+
+
+def _list_held_optimizers(one: object) -> list[Optimizer]:
+    return [value for value in _read_attributes(one).values() if isinstance(value, Optimizer)]
 
 
 def _read_attributes(one: object) -> dict[str, Any]:
@@ -63,6 +73,16 @@ def can_step_alone(scheduler: Any) -> bool:
 
 
 # -- Replaying -----------------------------------------------------------------------------------
+
+
+@contextmanager
+def replaying(schedulers: Iterable[object]) -> Iterator[None]:
+    """In the block, a scheduler that also steps its optimiser, as Noam's does, only sets rates."""
+    with warnings.catch_warnings(), ExitStack() as patches:
+        warnings.simplefilter("ignore", UserWarning)  # of steps before the optimiser's first
+        for optimizer in {held for one in schedulers for held in _list_held_optimizers(one)}:
+            patches.enter_context(patch.object(optimizer, "step", lambda *_, **__: None))
+        yield
 
 
 def _read_last_epoch(state: Any) -> int | None:
@@ -99,10 +119,8 @@ def replay_steps(
             yield first + (last - first) * turn / max(counts[name] - 1, 1), order, name
 
     turns = [list_turns(order, name) for order, name in enumerate(counts)]
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # of steps before the optimiser's first
-        for _, _, name in heapq.merge(*turns):
-            schedulers[name].step()
+    for _, _, name in heapq.merge(*turns):
+        schedulers[name].step()
 
 
 # -- Functions -----------------------------------------------------------------------------------

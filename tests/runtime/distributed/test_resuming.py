@@ -109,7 +109,7 @@ def test_an_error_after_the_last_step_does_not_overrun_the_schedule(launch):
     check_like_plain_loop(options, has_same_weights=True)
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", [*METHODS, "shuffled", "delayed-nesterov-auto"])
 def test_machines_with_a_new_script_return_with_and_without_their_disks(launch, method):
     options = {"method": method, "schedule": "sequential", "batch_s": 0.02}
     assert launch(options, options) == [0, 0]
@@ -160,7 +160,7 @@ def test_what_cannot_continue_overwrites_nothing_and_begins_under_another_name(l
     assert check_like_plain_loop(options | change) == 0
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", [*METHODS, "shuffled", "delayed-nesterov-auto"])
 def test_a_run_that_has_stopped_early_is_finished(launch, method):
     options = {"method": method, "length": 30, "batch_s": 0.02}
     assert launch(options | {"event": [4, "at the end", "stop"]}, options) == [0, 0]
@@ -215,3 +215,20 @@ def test_status_and_metrics_show_the_last_saves_of_machines_with_one_out(launch,
         for cell in map(str, _build_machine_table(row["status"]).columns[-1].cells)
     )
     assert len(list(tmp_path.glob("shared/**/state.bin"))) == 2
+
+
+def test_a_methods_rate_and_compressor_can_change(launch):
+    assert launch({"method": "async-diloco(lr=0.7)"}) == [0]
+    weights = read_rows("a")[-1]["weights"]
+    assert launch({"method": "async-diloco(lr=1e-9, compressor=int8)", "length": 21}) == [0]
+    assert read_rows("a")[-1]["weights"] == pytest.approx(weights, abs=1e-6)
+    assert "lr of the method from 0.7 to 1e-09" in read_log("a")
+
+
+@pytest.mark.parametrize("change", [{}, {"length": 21, "lr": 0.003}])
+def test_the_stored_state_of_format_2_continues(launch, change):
+    """It is of these options, after an error "after a scheduler" in step 8."""
+    shutil.copytree(Path(__file__).parents[2] / "compat/launch_states/format-2", "a/state")
+    options = {"method": "allreduce", "schedule": "two"} | change
+    assert launch(options) == [0]
+    assert check_like_plain_loop(options, has_same_weights=not change) == 8

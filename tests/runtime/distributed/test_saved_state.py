@@ -18,7 +18,9 @@ from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, write_l
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.note_files import CrashLog, NoteFiles
 from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFolder
+from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelState
+from offbeat.runtime.distributed.state.script_setup import read_setup
 from offbeat.runtime.distributed.state.state_codec import StateLayout, decode_state, encode_state
 from offbeat.runtime.formats.versions import NewerFormatError
 from offbeat.runtime.join.run_folder import claim_run_folder
@@ -288,3 +290,26 @@ def test_machines_with_one_out_get_their_own_folders_and_keep_them(tmp_path):
     assert list(map(claim, [0, 1, 2])) == [tmp_path / "a", tmp_path, tmp_path / "c"]
     save_weight(StateFolder(tmp_path / "state"), 1.0, 99)
     assert StateFolder(tmp_path / "a/state").read(checks_sum=True)["of step"]["step"] == 20
+
+
+def change_state(state, optimizer, scheduler):
+    groups, objects = optimizer.param_groups, {"scheduler": scheduler}
+    setup = read_setup(groups, objects, {"scheduler": scheduler.state_dict()}, 0, is_fresh=True)
+    settings = ChangedSettings(state, setup, groups, objects, {"scheduler": [0]})
+    settings.apply()
+    return settings.changes
+
+
+@pytest.mark.parametrize(
+    ("lr", "gamma", "decay", "changes"),
+    [(0.01, 0.999, 0.01, 0), (0.05, 0.999, 0.01, 2), (0.01, 0.9, 0.01, 1), (0.01, 0.999, 0.3, 1)],
+)
+def test_a_state_without_a_setup_takes_the_scripts_changes(lr, gamma, decay, changes):
+    state = StateFolder(STORED / "0.6.0/allreduce/state").read(checks_sum=True)
+    optimizer = torch.optim.AdamW(nn.Linear(1, 1).parameters(), lr, weight_decay=decay)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma)
+    assert len(change_state(state, optimizer, scheduler)) == changes
+    (group,), saved = state["of step"]["groups"], state["of step"]["objects"]["scheduler"]
+    assert (group["lr"], group["weight_decay"]) == pytest.approx((lr * gamma**20, decay))
+    assert (saved["gamma"], saved["last_epoch"]) == (gamma, 20)
+    assert (optimizer.param_groups[0]["lr"], scheduler.last_epoch) == (lr, 0)
