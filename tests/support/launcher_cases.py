@@ -81,7 +81,8 @@ def make_network(has_norm=False):
 
 
 def compute_loss(network, input_ids, labels, reduction="mean", **_):
-    logits = network(input_ids).flatten(0, 1)
+    device = next(network.parameters()).device
+    logits, labels = network(input_ids.to(device)).flatten(0, 1), labels.to(device)
     return nn.functional.cross_entropy(logits, labels.flatten(), reduction=reduction)
 
 
@@ -91,6 +92,7 @@ def make_optimizer(model):
 
 
 def flatten(tensors):
+    tensors = [one.full_tensor() if hasattr(one, "full_tensor") else one for one in tensors]
     return [x for one in tensors if one.is_floating_point() for x in one.flatten().tolist()]
 
 
@@ -105,25 +107,37 @@ def note_batch(folder, step, indices, rate):
     note(folder, "batches", step=step, indices=indices.tolist(), rate=rate)
 
 
-def run_loop(folder, has_norm=False, accumulate=1, uses_epoch=False, then=None, **method):
+def run_loop(
+    folder,
+    has_norm=False,
+    accumulate=1,
+    uses_epoch=False,
+    clips=True,
+    then=None,
+    epochs=EPOCHS,
+    wrap=None,
+    **method,
+):
     network, data = make_network(has_norm), Texts()
+    model = wrap(network) if wrap else network
     inner, scheduler = make_optimizer(network)
     loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, BATCH))
 
     def train(group):
+        note(folder, "shares", length=len(group))
         optimizer.zero_grad()
         for number, batch in enumerate(group, 1):
             note_batch(folder, scheduler.last_epoch, batch["index"], inner.param_groups[0]["lr"])
             with torch.enable_grad() if number == len(group) else optimizer.no_sync():
-                (compute_loss(network, **batch) / accumulate).backward()
-        if not optimizer.is_asynchronous:
+                (compute_loss(model, **batch) / accumulate).backward()
+        if clips and not optimizer.is_asynchronous:
             nn.utils.clip_grad_norm_(network.parameters(), CLIP)
         optimizer.step()
 
     for stage in filter(None, [method, then]):
-        optimizer = offbeat.DistributedOptimizer(network, inner, **stage)
+        optimizer = offbeat.DistributedOptimizer(model, inner, **stage)
         optimizer.register_state(scheduler=scheduler)
-        for _ in range(EPOCHS):
+        for _ in range(epochs):
             if uses_epoch:
                 for batch in optimizer.epoch(loader, scheduler=scheduler):
                     train([batch])
@@ -273,6 +287,14 @@ def run_lightning(folder, has_norm=False, accumulate=1, epochs=EPOCHS, balance=N
     }
 
 
+@torch.no_grad()
+def write_result(folder, network, result):
+    (batch,) = DataLoader(Texts(), SAMPLES)
+    result["model"] = flatten(network.state_dict().values())
+    result["loss"] = compute_loss(network.eval(), **batch).item()
+    (folder / f"result-{find_place()[0]}.json").write_text(json.dumps(result))
+
+
 def main(root, names):
     dist.init_process_group("gloo")
     for name in names:
@@ -280,11 +302,7 @@ def main(root, names):
         folder.mkdir(exist_ok=True)
         options = CASES[name] | json.loads(os.environ.get("CASE_OPTIONS", "{}"))
         run = {"Trainer": run_trainer, "Lightning": run_lightning, None: run_loop}
-        network, result = run[options.pop("framework", None)](folder, **options)
-        (batch,) = DataLoader(Texts(), SAMPLES)
-        result["loss"] = compute_loss(network.eval(), **batch).item()
-        result["model"] = flatten(network.state_dict().values())
-        (folder / f"result-{find_place()[0]}.json").write_text(json.dumps(result))
+        write_result(folder, *run[options.pop("framework", None)](folder, **options))
     dist.destroy_process_group()
 
 

@@ -36,7 +36,7 @@ from offbeat.runtime.distributed.steppers.gradients import GradientAverager
 
 DTYPES = [torch.uint8, torch.bool, torch.int32, torch.int64]
 DTYPES += [torch.bfloat16, torch.float16, torch.float32, torch.float64]
-KINDS = ["transfer", "allreduce", "broadcast", "allgather", "gather"]
+KINDS = ["transfer", "allreduce", "broadcast", "allgather", "gather", "scatter", "reduce_scatter"]
 DATA, SENDERS_LABEL, RECEIVERS_LABEL = range(3)  # gloo's tags
 UNWRITTEN = 0xFF  # in every byte, it is NaN or -1
 on_host = torch._C.DisableTorchFunction  # hides the simulated device, and is not counted by it
@@ -304,6 +304,42 @@ class StrictGroup(dist.ProcessGroup):
         return self.start_collective(
             "gather", buffers, lambda x, *ys: self.gloo.gather([list(ys)] if ys else [], [x], opts)
         )
+
+    def scatter(self, outputs, inputs, opts):
+        buffers = [self.make_buffer(outputs[0], receives=True)]
+        buffers += [self.make_buffer(one, receives=False) for row in inputs for one in row]
+        return self.start_collective(
+            "scatter",
+            buffers,
+            lambda y, *xs: self.gloo.scatter([y], [list(xs)] if xs else [], opts),
+        )
+
+    def all_gather_single(self, target, source, opts=None):
+        own = source.clone()  # it may be a part of the target
+
+        def start(rows):
+            return self.gloo.allgather([list(rows.view(self.size(), -1))], [own.view(-1)])
+
+        return self.start_collective("allgather", [self.make_buffer(target, receives=True)], start)
+
+    def all_gather_single_coalesced(self, targets, sources, opts=None):
+        (target,), (source,) = targets, sources
+        (request := self.all_gather_single(target, source)).wait()
+        return request
+
+    def reduce_scatter_single(self, target, source, opts):
+        def start(own, rows):
+            (work := self.gloo.allreduce([rows])).wait()
+            own.view(-1).copy_(rows.view(self.size(), -1)[self.rank()])
+            own /= self.size() if opts.reduceOp == dist.ReduceOp.AVG else 1
+            return work
+
+        buffers = self.make_buffer(target, receives=True), self.make_buffer(source, receives=False)
+        return self.start_collective("reduce_scatter", buffers, start)
+
+    # Their names in earlier versions of torch:
+    _allgather_base, _reduce_scatter_base = all_gather_single, reduce_scatter_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
 
     def alltoall_base(self, target, source, received, sent, opts=None):
         buffers = self.make_buffer(target, receives=True), self.make_buffer(source, receives=False)

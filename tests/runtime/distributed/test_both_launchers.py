@@ -5,14 +5,17 @@ import math
 import sys
 from collections import Counter, defaultdict
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, product
 
+import gpu_cases
 import launcher_cases as cases
 import pytest
 import torch
 from launcher_cases import BATCH, CASES, EPOCHS, LOOP_CASES, SAMPLES, TRAINER_CASES
 from machines import OFFBEAT, Machines, find_free_ports
 from torch.utils.data import default_collate
+
+from offbeat.runtime.distributed.peers.dealer import LOOKAHEAD_ROUNDS
 
 RANKS = 2
 WIDE = pytest.mark.wide
@@ -33,21 +36,24 @@ def open_machines(folder):
         machines.kill([name for name, one in machines.processes.items() if one.poll() is None])
 
 
-def launch(machines, names, case_names):
+def launch(machines, names, case_names, script=cases.__file__):
     for name in names:
-        command = [*OFFBEAT, "launch", machines.hosts, "--name", name, "--script", cases.__file__]
+        command = [*OFFBEAT, "launch", machines.hosts, "--name", name, "--script", script]
         machines.spawn(name, [*command, *machines.flags, "--", machines.folder, *case_names])
 
 
-def run_cases(folder, launcher, names, sizes=None):
+def run_cases(folder, launcher, names, sizes=None, script=cases.__file__):
     with open_machines(folder) as machines:
         if launcher == "launch":
             machines.configure("ab", "--timeout-s=60", "--max-restarts=0", sizes=sizes)
-            launch(machines, "ab", names)
+            launch(machines, "ab", names, script)
         else:
-            torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
+            ranks = sum(sizes.values()) if sizes else RANKS
+            torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
             address = ["--master-addr=127.0.0.1", f"--master-port={find_free_ports(1)[0]}"]
-            machines.spawn("a", [*torchrun, *address, cases.__file__, folder, *names])
+            machines.spawn("a", [*torchrun, *address, script, folder, *names])
+        for name in names:  # each has a timeout of its own
+            machines.wait_until((folder / name / "result-0.json").exists)
         machines.wait_for_exit(list(machines.processes))
 
 
@@ -88,7 +94,7 @@ def read_one_result(folder, ranks, has_equal_machines=True):
     return first
 
 
-def train_plainly(rows, counts_tokens):
+def train_plainly(rows, counts_tokens, clips):
     """Return the weights of one process that takes each step on the batches of all ranks."""
     network, by_step = cases.make_network(), defaultdict(list)
     optimizer, scheduler = cases.make_optimizer(network)
@@ -99,7 +105,8 @@ def train_plainly(rows, counts_tokens):
         optimizer.zero_grad()
         losses = [cases.compute_loss(network, **default_collate(one)) for one in batches]
         torch.stack(losses).mean().backward()
-        torch.nn.utils.clip_grad_norm_(network.parameters(), cases.CLIP)
+        if clips:
+            torch.nn.utils.clip_grad_norm_(network.parameters(), cases.CLIP)
         optimizer.step()
         scheduler.step()
     return cases.flatten(network.state_dict().values())
@@ -115,10 +122,11 @@ def check_trainer(folder, result, steps, evaluations):
 
 
 def check_case(folder, name, ranks=RANKS):
-    options, result = CASES[name], read_one_result(folder, ranks, ranks == RANKS)
+    options = (CASES | gpu_cases.CASES)[name]
+    result = read_one_result(folder, ranks, has_equal_machines=ranks % RANKS == 0)
     by_rank = read_notes(folder, "batches")
     rows = [row for own in by_rank for row in own]
-    epochs = EPOCHS * (1 + ("then" in options))
+    epochs = options.get("epochs", EPOCHS) * (1 + ("then" in options))
     steps = epochs * math.ceil(SAMPLES / (BATCH * ranks * options.get("accumulate", 1)))
     assert result["step"] == steps
     assert [row["rate"] for row in rows] == pytest.approx(
@@ -126,12 +134,18 @@ def check_case(folder, name, ranks=RANKS):
     )
     uses = Counter(index for row in rows for index in row["indices"])
     assert uses.total() == pytest.approx(epochs * SAMPLES, rel=0.15)
-    assert max(uses.values()) <= epochs + 1
-    if "balance" in options or options["algorithm"] == "async-diloco":
+    # Under launch, one machine goes on to later epochs while the other has samples reserved.
+    per_round = options.get("local_steps", 1) * options.get("accumulate", 1) * (ranks // RANKS)
+    assert max(uses.values()) <= epochs + math.ceil(LOOKAHEAD_ROUNDS * per_round * BATCH / SAMPLES)
+    if name in gpu_cases.CASES:
+        fast, *_, slow = ([row["length"] for row in own] for own in read_notes(folder, "shares"))
+        assert (max(fast), min(slow)) == ((5, 1) if "balance" in options else (3, 3))
+    elif "balance" in options or options["algorithm"] == "async-diloco":
         assert len(by_rank[0]) > len(by_rank[-1])
     if options["algorithm"] == "allreduce" and "then" not in options:
         assert uses.total() == epochs * SAMPLES
-        expected = train_plainly(rows, counts_tokens=options.get("framework") == "Trainer")
+        counts_tokens = options.get("framework") == "Trainer"
+        expected = train_plainly(rows, counts_tokens, options.get("clips", True))
         assert result["model"] == pytest.approx(expected, abs=1e-7)  # a Trainer divides in float32
     else:
         (whole,) = torch.utils.data.DataLoader(cases.Texts(), SAMPLES)
@@ -146,6 +160,30 @@ def check_case(folder, name, ranks=RANKS):
 @pytest.mark.parametrize(("launcher", "name"), TABLE)
 def test_a_script_trains_one_model(launcher, name, find_folder):
     check_case(find_folder(launcher, name), name)
+
+
+@pytest.fixture(scope="module")
+def find_gpu_folder(tmp_path_factory):
+    """Run all cases of one kind of machine in one job."""
+    folders = {}
+
+    def find(launcher, machine):
+        if (launcher, machine) not in folders:
+            folder = folders[launcher, machine] = tmp_path_factory.mktemp(launcher)
+            names = [name for name, one in gpu_cases.CASES.items() if one["machine"] == machine]
+            sizes = dict.fromkeys("ab", gpu_cases.PROCESSES[machine])
+            run_cases(folder, launcher, names, sizes, gpu_cases.__file__)
+        return folders[launcher, machine]
+
+    return find
+
+
+@WIDE
+@pytest.mark.parametrize(("launcher", "name"), list(product(LAUNCHERS, gpu_cases.CASES)))
+def test_all_pairs_of_features_train_under_the_rules_of_gpus(launcher, name, find_gpu_folder):
+    machine = gpu_cases.CASES[name]["machine"]
+    ranks = RANKS * gpu_cases.PROCESSES[machine]
+    check_case(find_gpu_folder(launcher, machine) / name, name, ranks)
 
 
 @pytest.mark.soak
