@@ -86,8 +86,14 @@ CLOCKS_AND_ENGINES = {"ray", "zmq", "time", "random", "asyncio", "threading"}
 WALL_CLOCK = re.compile(
     r"\btime\.time(_ns)?\(|\b(?:now|utcnow|today)\(|from time import .*\btime\b"
 )
-# These show a date, or measure how far the clocks of two hosts differ.
-WALL_CLOCK_READERS = ("runtime/run/prometheus.py", "runtime/report/", "deploy/")
+# These show a date or the age of a file, or measure how far the clocks of two hosts differ.
+WALL_CLOCK_READERS = (
+    "runtime/run/prometheus.py",
+    "runtime/report/",
+    "deploy/",
+    "runtime/run/loop_folder.py",
+    "runtime/distributed/peers/saved_state.py",
+)
 SYSTEM_MODULE = "core/system.py"
 # What Linux has and macOS or Windows lacks, or what behaves differently there.
 SYSTEM_IMPORTS = {

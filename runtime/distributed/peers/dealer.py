@@ -179,7 +179,8 @@ class LedgerDealer:
             return session.script.is_behind or self._state.turn_step >= step
         # A batch now would take the model past a meeting, at which all must evaluate the same.
         has_met = session.island.share(lambda: session.member.ledger.met > step)
-        return session.script.is_behind or session.script.repeats_step or has_met
+        has_stopped = session.island.share(lambda: session.member.ledger.stop_step < NEVER)
+        return session.script.is_behind or session.script.repeats_step or has_met or has_stopped
 
     def _give_void_batch(self, feed: Feed, count: int) -> Shares:
         """Yield a batch whose result is undone, since a script may need one in its first step."""

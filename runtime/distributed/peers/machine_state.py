@@ -268,7 +268,8 @@ class MachineState:
         if not self.script.can_repeat_step:
             return False
         is_unfinished = self.unfinished_step == self._position.step - 1
-        return is_unfinished or self.has_stopped or self.script.is_pass_incomplete(self.has_ended)
+        is_at_stop = self.has_stopped or (self._was_stopped and self.has_ended)
+        return is_unfinished or is_at_stop or self.script.is_pass_incomplete(self.has_ended)
 
     def _mark_progress(self) -> tuple[float, int, bool]:
         repeats = self._repeats_step
