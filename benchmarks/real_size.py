@@ -27,7 +27,15 @@ import torch
 from common import arguments, finish, where
 from race_cluster import enter_cluster
 from race_settings import DDP, POWER_SGD, SLOWDOWN
-from real_size_report import Record, Table, draw_speeds, print_tables, tabulate_records
+from real_size_report import (
+    TITLES,
+    Record,
+    Table,
+    draw_speeds,
+    list_headliners,
+    print_tables,
+    tabulate_records,
+)
 from real_size_settings import CASES, CONTENDERS, FLOAT16, PARAMETERS, RANKS, STEP_S, Run
 from real_size_training import Timing, time_run
 
@@ -169,6 +177,7 @@ def main() -> None:
             "metavar": "CONTENDER",
             "help": "run these after DDP: " + "; ".join(CONTENDERS).replace("%", "%%"),
         },
+        readme={"action": "store_true", "help": "run the cells of the README's table"},
         parameters={"type": float, "default": PARAMETERS, "help": "the links scale with it"},
         seconds={"type": float, "default": STEP_S, "help": "of computing per step"},
         steps={"type": int, "default": TIMED_STEPS, "help": "how many are timed"},
@@ -181,13 +190,14 @@ def main() -> None:
     )
     if min(args.parameters, args.seconds) <= 0 or args.steps < 3:
         raise SystemExit("--parameters and --seconds must be positive, and --steps at least 3.")
-    cases = list(CASES) if args.cases is None else args.cases
+    cases = list(TITLES if args.readme else CASES) if args.cases is None else args.cases
     sizes = args.steps, round(args.parameters), args.seconds
     if cases:
         enter_cluster(RANKS)
         print(f"{where()}, torch {torch.__version__}, {offbeat.__path__[0]}", flush=True)
     for case in cases:
         names = args.contenders or QUICK_FIELDS[case] + ([] if args.quick else FURTHER_FIELDS[case])
+        names = list_headliners(case) if args.readme else names
         runs = [plan_run(name, case, *sizes) for name in dict.fromkeys([DDP, *names])]
         race_case(runs, args.results)
 

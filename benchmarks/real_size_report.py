@@ -17,6 +17,9 @@ TITLES = {
 }
 COLORS = {
     POWER_SGD: "#b0b0b0",
+    "shuffled-auto": "#2a9d62",
+    "delayed-nesterov-auto": "#c8433b",
+    "motef-auto": "#8a63b8",
     "allreduce": "#1f6fb5",
     "async-allreduce": "#9ecae9",
     "async-diloco": "#f0993e",
@@ -46,13 +49,27 @@ def tabulate_records(records: list[Record]) -> Table:
     return table
 
 
+def list_headliners(case: str) -> list[str]:
+    """Return a contender for each of ``COLORS``: compressed on slow links, and with balance."""
+    is_slow = CASES[case].transfer_steps > 1
+    balance = ", balance" if CASES[case].stragglers else ""
+    setting = (", int4" if is_slow else "") + balance
+    return [
+        POWER_SGD,
+        f"shuffled-auto, int4{balance}",
+        "delayed-nesterov-auto, int4",
+        f"motef-auto{balance}",
+        f"allreduce{setting}",
+        f"async-allreduce{setting}",
+        "async-diloco, int4",
+    ]
+
+
 def select_headlines(table: Table) -> dict[str, dict[str, float]]:
-    """Return each method's speed by case: with int4 on slow links, and balanced with stragglers."""
+    """Return the speeds of those by case and method."""
     headlines = {}
     for case in filter(table.__contains__, TITLES):
-        setting = ", int4" if CASES[case].transfer_steps > 1 else ""
-        setting += ", balance" if CASES[case].stragglers else ""
-        names = POWER_SGD, f"allreduce{setting}", f"async-allreduce{setting}", "async-diloco, int4"
+        names = list_headliners(case)
         headlines[case] = {
             method: table[case][name].speed
             for method, name in zip(COLORS, names, strict=True)
@@ -98,7 +115,7 @@ def draw_speeds(table: Table, parameters: int, path: Path) -> None:
             if method in speeds
         }
         bars = axes.bar(list(speeds), list(speeds.values()), BAR_WIDTH, color=color, label=method)
-        axes.bar_label(bars, fmt="%.1f", padding=1, bbox={"color": "white", "pad": 0})
+        axes.bar_label(bars, fmt="%.1f", padding=1, size=8, bbox={"color": "white", "pad": 0})
     axes.axhline(1, color="black", linewidth=0.8, zorder=0)
     axes.text(1.005, 1, DDP, transform=axes.get_yaxis_transform(), va="center")
     middles = [pitch * index + (len(COLORS) - 1) / 2 for index in range(len(headlines))]
@@ -106,12 +123,12 @@ def draw_speeds(table: Table, parameters: int, path: Path) -> None:
     axes.yaxis.set_major_formatter("{x:g}x")
     axes.margins(y=0.1)
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(loc="upper left", frameon=False)
+    axes.legend(loc="upper left", frameon=False, fontsize=8)
     axes.set_title(f"Steps per second against DDP, with {parameters / 1e6:.2g}M parameters")
     note = (
         "Four gloo ranks sleep in place of a GPU. The all-reduces use int4 on slow links, and "
-        'balance="micro-batches" with a straggler.\nasync-diloco always uses int4. '
-        "It and PowerSGD need more steps than DDP to reach the same loss."
+        "offbeat's other methods always.\nMethods without local steps have balance against a "
+        "straggler. A faster step need not reach a loss sooner."
     )
     axes.set_xlabel(note, size=8, color="#555555", labelpad=8)
     figure.savefig(path, dpi=100)
