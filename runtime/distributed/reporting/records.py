@@ -17,7 +17,7 @@ READ_STEPS = 10  # between two reads from a GPU
 MAX_VALUES = 4096  # that are recent under one name, or unread under all
 
 
-class Arrival(NamedTuple):
+class AppliedUpdate(NamedTuple):
     """An update that a server method has applied. Its staleness is ``step - start``.
 
     Attributes:
@@ -71,7 +71,7 @@ class RunStats(_RunStatsTuple):
     shares: Sequence[float] = ()
     staleness: Sequence[float] = ()
     update_shares: Sequence[float] = ()
-    arrivals: Sequence[Arrival] = ()
+    arrivals: Sequence[AppliedUpdate] = ()
 
     def __repr__(self) -> str:
         text = f"{super().__repr__()[:-1]}, shares={self.shares}"

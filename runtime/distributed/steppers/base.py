@@ -16,7 +16,7 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import START
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
-from offbeat.runtime.distributed.reporting.records import Arrival
+from offbeat.runtime.distributed.reporting.records import AppliedUpdate
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import Anchors
@@ -53,7 +53,7 @@ class Stepper(ABC):
 
     anchors: Anchors | None = None
     divider: MicroBatchDivider | None = None
-    arrivals: Collection[Arrival] = ()
+    arrivals: Collection[AppliedUpdate] = ()
     overlaps = False
     claims_ahead = has_own_state = True
 

@@ -24,7 +24,7 @@ from offbeat.algorithms.server.local_sgd import Windows
 from offbeat.core.randomness import rng
 from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.distributed.comm.status import RankStatus
-from offbeat.runtime.distributed.reporting.records import Arrival
+from offbeat.runtime.distributed.reporting.records import AppliedUpdate
 from offbeat.runtime.distributed.rounds.notes import Speed
 from offbeat.runtime.distributed.rounds.server_updates import JobResult, ServerDetail
 from offbeat.runtime.distributed.settings import Setup
@@ -63,7 +63,7 @@ class ReplicatedServer:
         self._status = status
         self.steps = setup.local_steps
         self.step = self._rounds = self._jobs = self._restarts = 0
-        self.arrivals: deque[Arrival] = deque(maxlen=MAX_ARRIVALS)
+        self.arrivals: deque[AppliedUpdate] = deque(maxlen=MAX_ARRIVALS)
         self.speeds: dict[int, Speed] = {}
         self._queues: dict[int, list[Job]] = {}
         self._start_plan(list(range(replicas)))
@@ -104,7 +104,7 @@ class ReplicatedServer:
         replica, report = result.replica, result.report
         run_step = report.run_step if result.info is None else result.info.run_step
         self.arrivals.append(
-            Arrival(replica, report.start, self.step, self._rounds, report.steps, run_step)
+            AppliedUpdate(replica, report.start, self.step, self._rounds, report.steps, run_step)
         )
         if replica == self._me:
             self._status.updates += 1
