@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable
 from functools import cache
 
+from offbeat.core.system import call_after_fork
+
 
 class SigtermWatcher:
     """Calls ``on_sigterm`` on a thread, provided that SIGTERM has a handler in Python."""
@@ -20,7 +22,7 @@ class SigtermWatcher:
         self._reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         threading.Thread(target=self._watch, name="offbeat signals", daemon=True).start()
-        os.register_at_fork(after_in_child=self._detach)  # a loader's workers get their own signals
+        call_after_fork(self._detach)  # a loader's workers get their own signals
 
     def attach(self) -> None:
         """Take the wakeup socket, unless an event loop needs it. Only the main thread may."""

@@ -21,9 +21,10 @@ assert os.wait()[1] == 0, "a child would report its own signals"
 libc.pthread_mutex_lock(mutex)
 threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM)).start()
 libc.pthread_mutex_lock(mutex)  # no signal interrupts it
-assert events == ["offbeat signals"]
+print(*events)
 """
 
 
 def test_a_thread_ends_a_wait_that_no_handler_can():
-    subprocess.run([sys.executable, "-c", SCRIPT], check=True, timeout=120)
+    output = subprocess.check_output([sys.executable, "-c", SCRIPT], text=True, timeout=120)
+    assert output == "offbeat signals\n"
