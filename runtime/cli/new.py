@@ -46,6 +46,8 @@ for step in range(optimizer.run_step, steps):
                 (loss / 4).backward()
             optimizer.record(loss=loss)
         optimizer.step()
+    if optimizer.should_stop:
+        break
 optimizer.close()
 print(f"final loss {nn.functional.cross_entropy(model(data[:][0]), data[:][1]):.3g}")
 torch.distributed.destroy_process_group()

@@ -47,8 +47,8 @@ def test_the_core_methods_learn_on_emulated_ray_actors(tmp_path):
 @pytest.mark.parametrize(
     "method",
     [
-        pytest.param("shuffled-auto", marks=pytest.mark.wide),
-        pytest.param("delayed-nesterov-auto", marks=pytest.mark.soak),
+        pytest.param("shuffled-auto", marks=pytest.mark.soak),
+        pytest.param("delayed-nesterov-auto", marks=pytest.mark.wide),
         pytest.param("motef-auto --topology ring", marks=pytest.mark.soak),
     ],
 )
