@@ -55,10 +55,11 @@ def derives_outer_momentum(method: Algorithm | Gossip) -> TypeGuard["AutoDelayed
 def fit_outer_momentum(method: "AutoDelayed", optimizer: str, workers: int, steps: int) -> str:
     """Set it in place for an ``optimizer`` of that class, and return a note on all settings."""
     assert method.spec is not None
-    momentum = method.fit_momentum(workers, is_sgd=optimizer == "SGD")
+    momentum = method.fit_momentum(workers, is_sgd=optimizer.endswith("SGD"))
     return (
         f"{method.spec.name}: up to {steps} local steps of {optimizer} at its own rate, DyLU, and "
-        f"outer lr={method.spec.options['lr']:g} and momentum={momentum:g} for {workers} workers."
+        f"outer lr={method.spec.options['lr']:g} and momentum={momentum:g} for {workers} workers. "
+        'It needs shuffled data: if the workers have different data, use "shuffled-auto".'
     )
 
 

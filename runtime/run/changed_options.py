@@ -104,7 +104,7 @@ def _select_options(identity: Mapping[str, Any]) -> dict[str, Any]:
 
 def _merge(stored: Tree, original: Tree, edited: Tree) -> Tree:
     """Return ``stored`` with the difference between ``original`` and ``edited`` applied."""
-    if hash_tree(original) == hash_tree(edited):
+    if hash_tree(edited) in (hash_tree(original), hash_tree(stored)):  # a run may have derived it
         return stored
     if hash_tree(original) == hash_tree(stored):
         return edited

@@ -41,6 +41,7 @@ ONE_IN_ONE_OUT = {*METHODS} - {
     "fedavgm",
     "fedadam",
     "dylu",
+    "delayed-nesterov-auto",
 }
 EACH_METHOD = pytest.mark.parametrize("name", METHODS)
 

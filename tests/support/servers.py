@@ -72,6 +72,8 @@ METHODS = {
         "smooth": 1.0, "mu": 0.5, "batch": 3, "draw": "curvature", "curvatures": [1.0, 1.5] * 4,
     },
     "halos": {"region_lr": 0.1, "region_momentum": 0.5, "region_buffer": 2, "push": 3, "lr": 0.5},
+    "shuffled-auto": {"lr": 0.4},  # of the mean of N gradients
+    "delayed-nesterov-auto": {"lr": 0.2},
 }  # fmt: skip
 # The work for methods whose job is more than one gradient.
 WORKS = {
@@ -79,7 +81,7 @@ WORKS = {
     for name in (
         *("local-sgd", "diloco", "async-local-sgd", "delayed-nesterov"),
         *("look-ahead", "decoupled-diloco", "halos", "streaming-diloco", "eager-diloco"),
-        *("heloco", "qsr", "fedavg", "fedavgm", "fedadam", "dylu"),
+        *("heloco", "qsr", "fedavg", "fedavgm", "fedadam", "dylu", "delayed-nesterov-auto"),
     )
 }
 WORKS["dipaco"] = f"path-steps('{WORKS['diloco'][:-1]}, fresh=true)')"
