@@ -87,6 +87,11 @@ def fit_settings(
         del fitted[key]
         if key == "topology":
             fitted |= _size_fleet(table.get("fleet", {}), values[0])
+        elif key == "balance" and "micro-batches" in str(values) and can_divide_steps(built):
+            notes.append(
+                f"{name} runs without the given balance, which a comparison gives only to the "
+                "all-reduces and the -auto presets. To use it, run that method alone."
+            )
         elif key in TRAINING_KEYS or isinstance(built, Gossip):
             notes.append(f"{name} cannot use the given {key}, and runs without that setting.")
     record = table.get("record")
@@ -111,7 +116,9 @@ def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, 
         return bool(method.schedulable)
     if key == "balance":
         if value != "" and Balance.parse(value).micro_batches is not None:
-            return can_divide_steps(method)
+            # Other methods have run without it in the comparisons of earlier releases.
+            is_meant = method.optimizer_use == "mean" or get_method_name(method).endswith("-auto")
+            return is_meant and can_divide_steps(method)
         return value == "" or not has_unequal_jobs(method)
     if key == "min_replicas":
         return can_lose_nodes(method)

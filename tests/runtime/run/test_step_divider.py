@@ -103,7 +103,7 @@ class Positions(Task):
 
 @pytest.mark.parametrize("algorithm", METHODS)
 def test_a_node_with_its_own_data_computes_its_share_at_full_weight(algorithm, monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.run.step_divider.has_shuffled_data", lambda task: False)
+    monkeypatch.setattr("offbeat.runtime.run.step_divider.keeps_whole_batches", lambda *_: False)
     tasks = Positions(), Positions()
     first, second = (run(tasks[n - 20], f"{algorithm}(lr=4)", steps=n) for n in (20, 21))
     fast, slow = np.mean([*range(8), 0, 1]), np.mean([0, 1])
@@ -154,6 +154,7 @@ def test_it_is_refused_where_it_cannot_work(options, message):
         run(**options)
 
 
-def test_of_several_methods_only_the_all_reduces_get_it():
-    table = {"task": SHUFFLED, "algorithm": [*METHODS, "shuffled"], "balance": RULE}
-    assert [one.balance for one in from_table(table)] == ["micro-batches(count=4)"] * 2 + [None]
+def test_of_several_methods_only_the_all_reduces_and_the_presets_get_it():
+    methods = [*METHODS, "shuffled-auto", "motef-auto", "shuffled", "dsgd"]
+    table = {"task": SHUFFLED, "algorithm": methods, "balance": RULE}
+    assert [one.balance for one in from_table(table)] == ["micro-batches(count=4)"] * 4 + [None] * 2
