@@ -274,8 +274,8 @@ class Experiment(ExperimentFields):
         )
         use = training.find_optimizer_use(self.algorithm)
         if self.optimizer is not None and use in training.STEPPED_BY_METHOD:
-            changes = momentum.find_step_changes(self.algorithm, self.fleet.workers)
-            optimizer = make_mean_optimizer(self.work, self.task, applied, use, changes is None)
+            has_momentum = not momentum.find_step_changes(self.algorithm, self.fleet.workers)
+            optimizer = make_mean_optimizer(self.work, self.task, applied, use, has_momentum)
             self._set("mean_optimizer", optimizer)
             if self.has_gradient_rounds and self.real:
                 optimizer.step_beside_jobs()
@@ -284,7 +284,8 @@ class Experiment(ExperimentFields):
                 self.notes.extend(
                     momentum.fit_momentum(self.algorithm, template, self.fleet.workers)
                 )
-            if changes is not None:
+            # They depend on the momentum that the method has just taken over.
+            if changes := momentum.find_step_changes(self.algorithm, self.fleet.workers):
                 optimizer.steps.set_step_changes(changes)
             given = self._add_compressor(select_gradient_work(self.work, use))
             work: Any = configure_work(given, self.task, of_gradients)
