@@ -80,7 +80,7 @@ FURTHER_FIELDS = {  # those that a full race adds
         "dsgd",
         "launch",
     ],
-    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF],
+    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF, "shuffled-auto, int4"],
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
     "two sites": [POWER_SGD, "allreduce, int4", MOTEF],
 }

@@ -14,7 +14,6 @@ from offbeat.core.registry import Positive
 
 __all__ = ["delayed_nesterov_auto"]
 
-LOCAL_STEPS = 8  # of the fastest worker, unless the run names them
 MAX_COUNTED_WORKERS = 64
 
 
@@ -31,7 +30,8 @@ class PatientLocalUpdates(LocalUpdates):
 class AutoDelayed(Delayed):
     """The method, whose momentum a run sets by ``fit_momentum``."""
 
-    default_work = work_with_optimizer = f"local-steps(steps={LOCAL_STEPS})"
+    default_local_steps = 8  # of the fastest worker
+    default_work = work_with_optimizer = f"local-steps(steps={default_local_steps})"
 
     def fit_momentum(self, workers: int, is_sgd: bool) -> float:
         """Set and return the outer momentum for so many ``workers`` and their local optimiser."""

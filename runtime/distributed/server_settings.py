@@ -2,15 +2,13 @@
 
 import math
 from copy import deepcopy
-from typing import cast
+from typing import TYPE_CHECKING, TypeGuard, cast
 
 from torch.optim import LBFGS, Optimizer
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.compression.contract import made
-from offbeat.algorithms.compression.partition import can_partition
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.server.local_sgd import Windows
 from offbeat.algorithms.server.method import Method
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import hash_state
@@ -21,11 +19,19 @@ from offbeat.runtime.experiment.momentum import (
 )
 from offbeat.runtime.experiment.training import ASGRAD_METHODS, adapt_to_optimizer
 
+if TYPE_CHECKING:
+    from offbeat.algorithms.server.local_sgd import Windows
+
+
+def has_windows(plan: object) -> TypeGuard["Windows"]:
+    """Return whether the plan of such a method has grace windows, and so is not of AsGrad."""
+    return hasattr(plan, "grace_s")
+
 
 def has_dylu(method: Method | None) -> bool:
     """Return whether the method gives slow ranks fewer local steps."""
     plan = method and method.schedule
-    return isinstance(plan, Windows) and plan.local is not None
+    return has_windows(plan) and plan.local is not None
 
 
 def fit_server_method(
@@ -53,7 +59,7 @@ def fit_server_method(
             f"local_steps: {name} sends every gradient. Leave local_steps out, or use "
             '"delayed-nesterov-auto".'
         )
-    if isinstance(given.schedule, Windows):
+    if has_windows(given.schedule):
         _check_windows(name, given.schedule)
     method, note = adapt_to_optimizer(deepcopy(given))
     method.check(replicas)
@@ -63,7 +69,7 @@ def fit_server_method(
     return method, notes
 
 
-def _check_windows(name: str, plan: Windows) -> None:
+def _check_windows(name: str, plan: "Windows") -> None:
     if plan.shards is not None:
         raise ConfigError(
             f"sample_shards: {name} cannot choose the data of a script's rank. Leave it out, and "
@@ -80,6 +86,8 @@ def _check_windows(name: str, plan: Windows) -> None:
 
 def make_carrier(method: Method) -> Gossip:
     """Return the all-reduce whose kind of loop, messages and checkpoints a server method has."""
+    from offbeat.algorithms.compression.partition import can_partition
+
     name, compressor = get_method_name(method), method.update_compressor or "identity"
     if not can_partition(made(compressor)):
         raise ConfigError(

@@ -12,7 +12,6 @@ from torch.optim import LBFGS, SGD, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
-from offbeat.algorithms.server import nesterov_auto
 from offbeat.algorithms.server.method import Method
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
@@ -268,7 +267,7 @@ def make_setup(
 
 def _choose_local_steps(method: Method | Gossip, given: int) -> int:
     if isinstance(given, _Default):
-        return nesterov_auto.LOCAL_STEPS if derives_outer_momentum(method) else int(given)
+        return method.default_local_steps if derives_outer_momentum(method) else int(given)
     if type(given) is not int or given < 1:
         raise ConfigError(f"local_steps must be a whole number of at least 1, not {given!r}.")
     return given

@@ -98,10 +98,10 @@ def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: in
     betas = optimizer.param_groups[0].get("betas")
     option = f"betas=[{suitable}, {float(betas[1]):g}]" if betas else f"momentum={suitable}"
     is_shuffled = get_method_name(method) == "shuffled"
-    advice = ' "shuffled-auto" adapts the momentum and the rate.' if is_shuffled else ""
+    advice = ' "shuffled-auto" allows for that.' if is_shuffled else ""
     return [
         f"optimizer: the delays of {concurrency} workers already act as momentum, so a momentum of "
-        f"{momentum:g} on top usually trains worse. Try {option}.{advice}"
+        f"{momentum:g} on top usually trains worse.{advice} Try {option}."
     ]
 
 

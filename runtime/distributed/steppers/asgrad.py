@@ -16,7 +16,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from offbeat.algorithms.compression.partition import Partition, PartReducer
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
@@ -58,6 +57,8 @@ class AsGradStepper(LateGradientStepper):
         open_rounds: RoundsOpener,
         divider: MicroBatchDivider | None,
     ) -> None:
+        from offbeat.algorithms.compression.partition import Partition, PartReducer
+
         super().__init__(setup, connection, optimizers, position, open_rounds, divider)
         rounds, dtype = self.rounds, self._processes.dtype
         assert setup.server_method is not None

@@ -1,6 +1,7 @@
 """One replica's copy of a parameter server's queues. It runs the method's own plan.
 
 All replicas give it the same rounds, so they assign the same jobs without a message. It departs
+from offbeat.runtime.distributed.server_settings import has_windows
 from the simulator's server in three ways:
 
 - When the workers change, the plan starts again on the live ones. Each keeps its oldest job or
@@ -20,7 +21,6 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from offbeat.algorithms.server.contract import Server, Update
-from offbeat.algorithms.server.local_sgd import Windows
 from offbeat.core.randomness import rng
 from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.distributed.comm.status import RankStatus
@@ -123,7 +123,7 @@ class ReplicatedServer:
     def end_round(self, detail: ServerDetail) -> None:
         """Close a round's grace window, and follow a change of the workers."""
         self._rounds += bool(detail.results)
-        if isinstance(self._plan, Windows):
+        if has_windows(self._plan):
             self._plan.timer(cast(Server, self), self._plan.opened)
         if detail.workers and detail.workers != self._workers:
             self._restarts += 1
@@ -134,7 +134,7 @@ class ReplicatedServer:
         before, self._workers = self._queues, workers
         self._queues = {node: [] for node in workers}
         self._plan = plan = deepcopy(self._unstarted_plan)
-        if isinstance(plan, Windows) and plan.local is not None and plan.local.known is not None:
+        if has_windows(plan) and plan.local is not None and plan.local.known is not None:
             plan.local.known = [plan.local.known[node] for node in workers]
         plan.start(cast(Server, self))
         self._queues |= {node: before[node][:1] for node in workers if before.get(node)}
@@ -142,7 +142,7 @@ class ReplicatedServer:
     def find_window_s(self) -> float | None:
         """Return the length of the next grace window; None if it depends on unknown speeds."""
         plan = self._plan
-        assert isinstance(plan, Windows)
+        assert has_windows(plan)
         if plan.grace_s is not None or plan.local is None:
             return plan.grace_s or 0.0
         if not (plan.local.known or plan.local.seconds):

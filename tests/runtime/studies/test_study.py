@@ -85,7 +85,10 @@ BOUND = {"name": "theory", "axis": "fleet.workers", "x": [1.0], "y": [1.0]}
         ({"experiment": {"task": "quadratic(3)", "record": 3}}, "[record] must be a table"),
         ({"seeds": "3"}, "seeds must be"),
         ({"seeds": True}, "seeds must be"),
-        ({"tune": {"grid": {"algorithm.lrate": [1.0]}}}, 'unknown key "lrate"; known: lr, wait'),
+        (
+            {"tune": {"grid": {"algorithm.lrate": [1.0]}}},
+            'unknown key "lrate"; known: compressor, lr, wait',
+        ),
         ({"tune": {"grid": {}}}, "name a key"),
         (
             {"target": {"acuracy": 1.0}},
