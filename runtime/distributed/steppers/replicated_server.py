@@ -1,7 +1,6 @@
 """One replica's copy of a parameter server's queues. It runs the method's own plan.
 
 All replicas give it the same rounds, so they assign the same jobs without a message. It departs
-from offbeat.runtime.distributed.server_settings import has_windows
 from the simulator's server in three ways:
 
 - When the workers change, the plan starts again on the live ones. Each keeps its oldest job or
@@ -27,6 +26,7 @@ from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.records import AppliedUpdate
 from offbeat.runtime.distributed.rounds.notes import Speed
 from offbeat.runtime.distributed.rounds.server_updates import JobResult, ServerDetail
+from offbeat.runtime.distributed.server_settings import has_windows
 from offbeat.runtime.distributed.settings import Setup
 
 MAX_ARRIVALS = 10_000
