@@ -112,6 +112,8 @@ def plan_run(name: str, case: str, steps: int, parameters: int, step_s: float) -
         steps = max(steps // 2, 1)
     if name == NESTEROV:  # its ranks wait once per job, so the span needs several
         steps = max(steps, 2 * contender.local_steps)
+    elif name.startswith("shuffled"):  # its queues come and go
+        steps *= 2
     whole_rounds = contender.local_steps * math.ceil(steps / contender.local_steps)
     return Run(name, case, whole_rounds, parameters, step_s)
 

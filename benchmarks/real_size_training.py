@@ -146,6 +146,8 @@ def count_settling_steps(run: Run) -> int:
     contender = CONTENDERS[run.contender]
     if contender.topology and CASES[run.case].stragglers:
         return RANKS  # gossip nodes run ahead of a straggler, until its delay has reached them all
+    if contender.method.startswith("shuffled"):
+        return RANKS  # jobs queue at a straggler until its speed is known
     if contender.topology:
         return WARM_STEPS  # a node's thread is still allocating its copies after the warm-up
     return max(WARM_STEPS, contender.local_steps) if contender.depends_on_time else 0

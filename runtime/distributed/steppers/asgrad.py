@@ -137,6 +137,16 @@ class AsGradStepper(LateGradientStepper):
                 "optimiser, or on all ranks after optimizer.synchronize()."
             )
 
+    def divide_step(self, accumulate: int) -> list[int]:
+        """Use its own speed at once: a slow rank begins its next job before a round has it."""
+        assert self.divider is not None
+        if self._exact is None and not self._reached:
+            self.rounds.catch_up()
+        if speeds := self._server.speeds:
+            seconds, error = self._processes.find_maxima(*self.divider.own_speed)
+            self.divider.set_speeds(speeds | {self.rounds.index: (seconds, error)})
+        return super().divide_step(accumulate)
+
     def estimate_pace(self) -> tuple[int, float | None]:
         """Count no batch of the others in advance, since they may have no job."""
         return 1, self._processes.weight
@@ -200,8 +210,6 @@ class AsGradStepper(LateGradientStepper):
         queued = {job.number for job in server.own_jobs}
         self._sent &= queued
         self._starts = {job: one for job, one in self._starts.items() if job in queued}
-        if self.divider is not None:
-            self.divider.set_speeds(server.speeds)
 
     def _decode(self, frame: Tensor) -> Array | None:
         if self._processes.rank:
