@@ -10,6 +10,7 @@ import json
 import sys
 import time
 from collections import deque
+from contextlib import nullcontext
 from itertools import count, groupby
 
 import torch
@@ -52,8 +53,10 @@ def train(
             optimizer.zero_grad()
             for number in numbers:
                 time.sleep(batch_s * (4 if node == n - 1 else 1))
-                loss = compute_loss(model, make_batch(node, number)) / accumulate
-                (loss * (torch.nan if (node, number) == (1, bad_batch) else 1)).backward()
+                # Odd steps accumulate in no_sync, and even ones without.
+                with optimizer.no_sync() if step % 2 and number != numbers[-1] else nullcontext():
+                    loss = compute_loss(model, make_batch(node, number)) / accumulate
+                    (loss * (torch.nan if (node, number) == (1, bad_batch) else 1)).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP)
             optimizer.step()
             own.append((step, numbers))

@@ -9,6 +9,7 @@ every gradient at the current weights, since nothing announces its batches.
 """
 
 import threading
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
@@ -152,6 +153,9 @@ class AsGradStepper(LateGradientStepper):
         return 1, self._processes.weight
 
     # -- Sending ---------------------------------------------------------------------------------
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self._full_weight.accumulating()
 
     def weigh_gradient(self, weight: float) -> None:
         if self.divider is not None:

@@ -1,7 +1,10 @@
 """With ``balance``, makes a rank's gradient the mean over however many micro-batches it has had."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
 
+import torch
 from torch import Tensor
 
 from offbeat.runtime.distributed.model.parameters import LoopParameters
@@ -12,8 +15,9 @@ from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 class FullWeight:
     """Corrects for a script that divides each loss by ``accumulate``.
 
-    It does so in the backward pass, so that the script clips the gradient which is applied. That
-    pass does not reach a sharded parameter, whose gradient is corrected at the step.
+    It does so in the first backward pass outside ``no_sync``, so that the script clips the gradient
+    which is applied. A parameter that is sharded, or that this pass does not reach, is corrected at
+    the step.
 
     If it ``weighs_samples``, it corrects only a rank with its own data. With a shared sampler, a
     gradient then counts by its micro-batches.
@@ -29,8 +33,18 @@ class FullWeight:
         self._divider = divider
         self._parameters = parameters
         tensors = [] if divider is None else parameters.parameters()
-        self._sharded = {index: p for index, p in enumerate(tensors) if is_sharded(p)}
-        self._hooks = [p.register_hook(self._scale) for p in tensors if not is_sharded(p)]
+        self._sharded = {index for index, p in enumerate(tensors) if is_sharded(p)}
+        self._tensors = tensors
+        self._is_accumulating = False
+        self._unscaled: set[int] = set()  # the parameters whose gradients lack the factor so far
+        self._scaled: set[int] = set()  # those that have it
+        self._hooks = []
+        for index, p in enumerate(tensors):
+            if index not in self._sharded:
+                self._hooks.append(p.register_hook(partial(self._scale_term, index)))
+                self._hooks.append(
+                    p.register_post_accumulate_grad_hook(partial(self._scale_sum, index))
+                )
 
     @property
     def _factor(self) -> float:
@@ -39,14 +53,37 @@ class FullWeight:
             return 1.0
         return divider.scale if self._weighs_samples else divider.nominal / divider.taken
 
-    def _scale(self, gradient: Tensor) -> Tensor | None:
-        return None if self._factor == 1 else gradient * self._factor
+    @contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """Within the block, no backward pass is the last, so that one product serves them all."""
+        before, self._is_accumulating = self._is_accumulating, True
+        try:
+            yield
+        finally:
+            self._is_accumulating = before
+
+    def _scale_term(self, index: int, gradient: Tensor) -> Tensor | None:
+        return gradient * self._factor if index in self._scaled and self._factor != 1 else None
+
+    def _scale_sum(self, index: int, parameter: Tensor) -> None:
+        if index in self._scaled:
+            return
+        self._unscaled.add(index)
+        if not self._is_accumulating:
+            self._scale_gradients({index})
+
+    @torch.no_grad()
+    def _scale_gradients(self, indices: set[int]) -> None:
+        if indices and self._factor != 1:
+            for gradient in self._parameters.list_gradients([self._tensors[at] for at in indices]):
+                gradient.mul_(self._factor)
+        self._unscaled -= indices
+        self._scaled |= indices
 
     def prepare_step(self, indices: Collection[int]) -> None:
         """Complete the gradient of the parameters with these ``indices``."""
-        selected = [p for index, p in self._sharded.items() if index in indices]
-        for gradient in self._parameters.list_gradients(selected) if selected else ():
-            gradient.mul_(self._factor)
+        self._scale_gradients((self._unscaled | self._sharded).intersection(indices))
+        self._scaled.difference_update(indices)
 
     def close(self) -> None:
         """Remove the hooks."""

@@ -5,6 +5,7 @@ Messages that the method does not need yet travel during the next forward and ba
 """
 
 from collections.abc import Collection, Sequence
+from contextlib import AbstractContextManager
 from copy import copy
 from dataclasses import replace
 from typing import Any
@@ -151,6 +152,9 @@ class GossipStepper(RoundStepper):
         if closure is None and not divider.has_sent:  # else an earlier optimiser has done it
             compute_and_weigh()
         return closure and compute_and_weigh
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self._full_weight.accumulating()
 
     def weigh_gradient(self, weight: float) -> None:
         if self.divider is not None:

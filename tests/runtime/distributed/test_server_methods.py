@@ -103,6 +103,7 @@ def test_a_run_under_launch_equals_the_recursion_on_its_order_of_arrivals(tmp_pa
 def test_a_machine_of_two_processes_is_one_worker(tmp_path):
     chosen = STAGES[3], STAGES[5], STAGES[7]
     stages = [stage | {"wrap": wrap} for wrap in ("ddp", "fsdp") for stage in chosen]
+    stages.append(STAGES[4] | {"wrap": "ddp"})
     results = launch(tmp_path, "2 10ms stragglers=1x4", stages, "--nproc-per-node", 2)
     for ends, stage in zip(results, stages, strict=True):
         check_recursion(ends[::2], stage)
