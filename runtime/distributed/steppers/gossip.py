@@ -20,6 +20,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.comm.groups import has_gloo
 from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode, can_overlap
 from offbeat.runtime.distributed.comm.transport import PostedTransfers
 from offbeat.runtime.distributed.model.fields import find_fields
@@ -104,6 +105,8 @@ class GossipStepper(RoundStepper):
     def _make_node(self) -> OverlappingNode:
         network, transport = Network(self._copy_settings()), self._connection.transport
         postpones = self._setup.takes_gradients and can_overlap(network)
+        # Only gloo lets a thread's messages have no fixed order among the script's collectives.
+        postpones &= has_gloo(transport.group)
         # The waits of the node's thread are not the script's.
         node = OverlappingNode(network, copy(transport) if postpones else transport, postpones)
         node.is_contribution_mean = self._setup.averages_gradients
