@@ -45,8 +45,8 @@ class RunPosition:
         feeds: In the order of their first use.
         objects: Those of the script that a machine copies from a peer, by name.
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
-        stage: There, the number of the stage that a loaded state is of.
-        has_started: There, whether a stage has begun in this process.
+        stage: Under ``offbeat launch``, the number of the stage that saved the loaded state.
+        has_started: Under ``offbeat launch``, whether a stage has started in this process.
         used_optimizers: There, those of all stages so far.
         moved_settings: There, the keys of their groups that the loop has changed.
         is_stop_final: Whether the requested stop finishes the run, and is no pause.

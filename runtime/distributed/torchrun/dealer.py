@@ -25,7 +25,7 @@ from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.runtime.distributed.torchrun.claims import LockStepClaims, SharedClaims
 
 MIN_JOB_POLL_S, MAX_JOB_POLL_S = 0.01, 0.1
-MEETINGS_KEY = "meetings"  # the number of the last one that any rank has begun
+MEETINGS_KEY = "meetings"  # the number of the latest meeting that any rank has started
 
 
 class TicketDealer:
