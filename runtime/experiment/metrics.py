@@ -93,6 +93,7 @@ QUALITIES = (
     "bad_majorities",
     *OUTAGE_METRICS,
     "alive",  # of real workers
+    "taking_part",
 )
 # Reported only at the end of a run.
 LOADS = ("staleness_mean", "staleness_max", "busy")

@@ -18,10 +18,13 @@ from offbeat.runtime.compute.backend import ComputeBackend, JobFailed, ProcessLo
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.experiment.engines import ENGINES, Virtual
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.metrics import list_columns
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.run.prometheus import Exporter
 from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.scheduler import JobScheduler
+from offbeat.runtime.studies.cell import summarize_result
+from offbeat.runtime.studies.table import build_row
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import WORK
@@ -199,6 +202,9 @@ def test_the_status_counts_alive_and_participating_workers():
     assert (result.final["alive"], result.final["taking_part"]) == (N - 2, N // 2)
     assert found["offbeat_workers_here"][()] == N - 2
     assert found["offbeat_workers_taking_part"][()] == N // 2
+    cell = summarize_result(result) | {"cell": "", "wall_s": 0}
+    assert build_row(cell, None)["taking_part"] == N // 2
+    assert list_columns(result.final).keys() & {"alive", "taking_part"} == {"alive"}
 
 
 def test_a_real_run_takes_the_time_its_fleet_specifies(tmp_path):
