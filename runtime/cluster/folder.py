@@ -4,6 +4,7 @@ import json
 import logging
 import shlex
 import tomllib
+from collections.abc import Mapping
 from contextlib import ExitStack, closing
 
 import tomli_w
@@ -79,9 +80,9 @@ class FleetFolder:
                 log.warning(text, self.path / name, error.strerror)
             self._has_warned = True
 
-    def write_settings(self, of_script: str) -> None:
-        """Write experiment.toml, from a script's part of it and the command."""
-        plan, table = self._plan, tomllib.loads(of_script)
+    def write_settings(self, of_script: str, of_step: Mapping[str, object]) -> None:
+        """Write experiment.toml, from a script's two parts of it and the command."""
+        plan, table = self._plan, {**tomllib.loads(of_script), **of_step}
         table["fleet"]["spec"] = plan.fleet_text
         if needs_emulation(plan.fleet):
             table["clock"] = "emulated"

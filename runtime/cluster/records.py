@@ -62,6 +62,7 @@ class FleetRecords:
         self._numbers = itertools.count()
         self._entered_s: dict[str, float] = {}  # when each round got its last member
         self._settings = self._graph = ""
+        self._step_settings: Mapping[str, Any] = {}
         self._step_offsets: dict[int, int] = {}  # by stage
         self._row_s = self._published_s = -math.inf
         folder.append(loop_folder.EVENTS, "")
@@ -95,6 +96,8 @@ class FleetRecords:
                 machine.stage += 1
             case journal.Began():
                 machine.has_begun = True
+            case journal.FirstStep():
+                self._step_settings = entry.settings
             case journal.Joined() if not machine.totals.is_training:
                 self._change_state(machine, TRAINING, "", time_s)
             case journal.Died():
@@ -138,7 +141,7 @@ class FleetRecords:
             present = (one.step for one in self._machines if one.totals.is_training)
             step = max(present, default=own_step)
             if not self.step:
-                self._folder.write_settings(self._settings)
+                self._folder.write_settings(self._settings, self._step_settings)
             elif step != self.step:
                 self._write_row_if_due()  # only now have all machines reported that step
             self.step, self.time_s = step, max(self.time_s, time_s)

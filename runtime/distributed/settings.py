@@ -80,6 +80,7 @@ class Setup(NamedTuple):
         is_adaptive: Whether an optimiser may give small gradients steps as large as the others'.
         offloads_gradients: Whether "async-allreduce" moves each gradient to the host at once.
         server_method: AsGrad or delayed Nesterov. ``method`` is then that of ``make_carrier``.
+        method_notes: What the method has derived from the optimiser.
     """
 
     parameters: LoopParameters
@@ -90,6 +91,7 @@ class Setup(NamedTuple):
     is_adaptive: bool = False
     offloads_gradients: bool = False
     server_method: Method | None = None
+    method_notes: Sequence[str] = ()
 
     @property
     def method(self) -> Gossip:
@@ -257,6 +259,7 @@ def make_setup(
         offloads_gradients=bool(options.offload) and has_gradient_rounds(method),
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
         server_method=server_method,
+        method_notes=[text for text in notes if text and text.startswith(name)],
     )
     _check_outer_options(setup, options)
     _check_balance(setup, options.balance)

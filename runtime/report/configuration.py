@@ -20,9 +20,11 @@ FIRST_SECTIONS = (
     "algorithm",
     "work",
     "optimizer",
+    "learning_rate",
     "derived",
     "scheduler",
     "topology",
+    "graph",
     "fleet",
 )
 HIDDEN_SECTIONS = ("format", "splits", "input_rules", "record", "files")

@@ -280,6 +280,7 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
         if run.is_training_loop:
             settings = run.line["settings"]
             run.axes["clock"] = settings["clock"]
+            run.axes["topology"] = settings.get("graph", "")
             if settings.get("balance", "none") != "none":
                 run.axes["algorithm"] = f"{run.axes['algorithm']} with balance"
             if "spec" in settings["fleet"]:

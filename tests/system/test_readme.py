@@ -42,6 +42,8 @@ def test_the_core_methods_learn_on_emulated_ray_actors(tmp_path):
     settings = dict(collect_data([tmp_path / "runs" / "asgrad"])["configuration"])
     assert settings["clock"] == "emulated"
     assert "lr" not in settings["algorithm"]
+    assert settings["learning_rate"] == "first_step = 0.01"
+    assert "0.25 times its rate" in settings["derived"]
 
 
 @pytest.mark.parametrize(

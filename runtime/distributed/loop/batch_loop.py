@@ -16,8 +16,13 @@ from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
-from offbeat.runtime.distributed.reporting.first_step import StepSize, announce, describe_first_step
-from offbeat.runtime.distributed.reporting.journal import journal
+from offbeat.runtime.distributed.reporting.first_step import (
+    StepSize,
+    announce,
+    describe_first_step,
+    read_step_settings,
+)
+from offbeat.runtime.distributed.reporting.journal import FirstStep, journal
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 from offbeat.runtime.distributed.reporting.records import Recorder, RunStats, summarize_statuses
 from offbeat.runtime.distributed.settings import Setup
@@ -282,6 +287,10 @@ class BatchLoop:
             path, ranks = self.team.describe_path(self._setup)
             optimizers, step = self._optimizers.in_use.values(), self.position.step
             announce(describe_first_step(self._setup, path, ranks, optimizers, size, step))
+            settings = read_step_settings(self._setup, optimizers)
+            journal.note(FirstStep, settings)
+            if self.position.log is not None:
+                self.position.log.run_log.note_first_step(settings)
 
     def weigh_batch(self, count: int) -> float:
         """Weight the next step. ``DistributedOptimizer.weigh_batch`` has more."""

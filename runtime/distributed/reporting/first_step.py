@@ -1,15 +1,20 @@
-"""The line that the first step logs, to be compared with the job under DistributedDataParallel."""
+"""What the first step logs and records, to be compared with a job under DistributedDataParallel."""
 
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from typing import Any
 
 from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.topologies.saved import name_topology
 
 log = logging.getLogger("offbeat")
+
+# The entries of a parameter group, and their names in a run's records. Schedulers add the last two.
+RATE_NAMES = {"lr": "first_step", "initial_lr": "initial_lr", "max_lr": "max_lr"}
 
 
 @dataclass
@@ -43,11 +48,32 @@ def describe_first_step(
             samples = ranks * size.batches * size.batch_size
             parts.append(f"{samples} samples per step ({batches} of {size.batch_size})")
     parts.append(f"from step {step}")
-    groups = [group for one in optimizers for group in one.param_groups]
-    rates = [f"{float(group['lr']):.6g}" for group in groups if group.get("lr") is not None]
-    if rates:
-        parts.append(f"lr {' and '.join(dict.fromkeys(rates))}")
+    if rates := _list_rates(optimizers, "lr"):
+        parts.append("lr " + " and ".join(f"{rate:g}" for rate in rates))
     return f"offbeat: {', '.join(parts)}"
+
+
+def read_step_settings(setup: Setup, optimizers: Collection[Optimizer]) -> dict[str, Any]:
+    """Return the entries of experiment.toml that describe the first step.
+
+    The rates are not known earlier, because a script may create its scheduler last.
+    """
+    rates = {
+        name: values if len(values) > 1 else values[0]
+        for key, name in RATE_NAMES.items()
+        if (values := _list_rates(optimizers, key))
+    }
+    table = {"learning_rate": rates, "derived": " ".join(setup.method_notes)}
+    if setup.is_gossip:
+        graph = setup.network_settings.topology
+        table["graph"] = graph.spec.called if graph.spec else name_topology(graph)
+    return {key: value for key, value in table.items() if value}
+
+
+def _list_rates(optimizers: Iterable[Optimizer], key: str) -> list[float]:
+    """Return the distinct values of ``key`` in the parameter groups, with six digits."""
+    rates = (group.get(key) for one in optimizers for group in one.param_groups)
+    return list(dict.fromkeys(float(f"{float(rate):g}") for rate in rates if rate is not None))
 
 
 def _describe_method(setup: Setup) -> str:

@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -48,6 +48,12 @@ class Joined(JournalEntry):
 
 class Began(JournalEntry):
     """It fetches its first batch."""
+
+
+class FirstStep(JournalEntry):
+    """Its optimiser is about to take its first step."""
+
+    settings: dict[str, Any]  # further entries of experiment.toml
 
 
 class Blocked(JournalEntry):
@@ -95,6 +101,7 @@ AnyEntry = (
     | Ready
     | Joined
     | Began
+    | FirstStep
     | Blocked
     | RoundEntered
     | MeanArrived

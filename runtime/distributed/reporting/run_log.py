@@ -100,7 +100,8 @@ class RunLog:
         self._is_closed = self._has_warned = False
         self.exporter = None
         self.list_saves: Callable[[], Mapping[str, LastSave | None]] = dict  # by machine
-        table = describe_loop(settings, len(names))
+        self._table = table = describe_loop(settings, len(names))
+        self._step_settings: Mapping[str, Any] = {}
         with ExitStack() as resources:
             if metrics:
                 from offbeat.runtime.run.prometheus import Exporter
@@ -152,6 +153,16 @@ class RunLog:
             raise StorageError(f"{self._folder}: cannot be written ({error.strerror})") from None
         self._new_settings = None
 
+    def note_first_step(self, settings: Mapping[str, Any]) -> None:
+        """Have the next ``write`` add to experiment.toml, if this is the first stage."""
+        self._step_settings = self._step_settings or settings
+
+    def _write_step_settings(self) -> None:
+        if self._step_settings.keys() - self._table.keys():
+            self._table = {**self._table, **self._step_settings}
+            text = stamp_settings(tomli_w.dumps(self._table))
+            self._replace_file("experiment.toml", text.encode(errors="replace"))
+
     def write(
         self, step: int, statuses: Mapping[str, RankStatus], bytes_sent: Mapping[str, int]
     ) -> None:
@@ -162,6 +173,7 @@ class RunLog:
             self._lock.check(surely=False)
             if statuses:
                 self._take_over_folder()
+                self._write_step_settings()
             for name, status in statuses.items():
                 self._update_machine(name, status, bytes_sent.get(name))
             if step:  # a restarted script is at 0 until it has loaded its state

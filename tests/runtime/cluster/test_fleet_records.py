@@ -25,11 +25,12 @@ training_loop = {local_steps = 1}
 """
 
 
-def record_run(out, settings=SETTINGS, fleet="2"):
+def record_run(out, settings=SETTINGS, fleet="2", **first_step):
     """Steps take 5 s, of which w0 computes 1 s, w1 4 s, and the mean travels 1 s. w0 misses one."""
 
     def start(time_s):
-        return [entries.Opened(time_s, settings, 0), entries.Joined(time_s), entries.Began(time_s)]
+        opened = entries.Opened(time_s, settings, 0), entries.Joined(time_s)
+        return [*opened, entries.Began(time_s), entries.FirstStep(time_s, first_step)]
 
     def take_step(step, work_s, count):
         entered_s, end_s = 5 * step - 5 + work_s, 5 * step
@@ -84,6 +85,14 @@ def test_a_second_optimizer_continues_the_curve(tmp_path, first_step):
     rows = read_rows(tmp_path / "metrics.jsonl")
     assert [(row["step"], row["gradients"]) for row in rows] == [(k, k) for k in range(1, 5)]
     assert all(row["loss"] == 1 for row in rows)
+
+
+def test_a_report_names_the_graphs_and_rates_of_scripts(tmp_path):
+    for folder, graph, rate in ("a", "ring", 0.1), ("b", "office", 0.2):
+        record_run(tmp_path / folder, graph=graph, learning_rate={"first_step": rate})
+    data = report.collect_data([tmp_path / "a", tmp_path / "b"])
+    assert [one["name"].split()[-1] for one in data["timelines"]] == ["ring", "office"]
+    assert dict(data["configuration"])["learning_rate"] == "first_step = 0.1 | 0.2"
 
 
 def test_a_report_tells_the_runs_apart(tmp_path, monkeypatch):

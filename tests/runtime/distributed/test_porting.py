@@ -5,6 +5,7 @@ import logging
 from contextlib import nullcontext
 from importlib.metadata import version
 
+import networkx as nx
 import pytest
 import torch
 import torch.distributed as dist
@@ -18,6 +19,7 @@ import offbeat
 from offbeat.runtime.cli.launch import describe_ranks
 from offbeat.runtime.distributed.data.feeds import make_feed
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.report.report import collect_data
 
 WIDE = pytest.mark.wide
 STEPS, SAVED, K, BATCH = 14, 7, 2, 3
@@ -397,3 +399,29 @@ def clip_own_gradient(rank, is_scaled, island, clips):
 @pytest.mark.parametrize(("is_scaled", "island"), [(True, 0), (False, 1), (False, 2), (True, 2)])
 def test_clipping_before_the_mean_gets_a_warning(pool, is_scaled, island, clips):
     assert sum(pool.run(clip_own_gradient, is_scaled, island, clips)) == clips
+
+
+def record_gossip(rank, folder, rate):
+    model = torch.nn.Linear(2, 1)
+    groups = [{"params": [model.weight]}, {"params": [model.bias], "lr": 1.0}]
+    graph = nx.path_graph(torch.distributed.get_world_size())
+    graph.name = "corridor"
+    inner = torch.optim.AdamW(groups, lr=rate)
+    optimizer = offbeat.DistributedOptimizer(model, inner, "motef-auto", topology=graph)
+    optimizer.log_to(folder)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.5)
+    for _ in range(2):
+        optimizer.zero_grad()
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        scheduler.step()
+    optimizer.close()
+
+
+def test_the_report_has_the_graph_and_the_rates_of_the_latest_start(pool, tmp_path):
+    for rate in 0.2, 0.4:
+        pool.run(record_gossip, tmp_path, rate)
+    settings = dict(collect_data([tmp_path])["configuration"])
+    assert settings["learning_rate"] == "first_step = [0.2, 0.5], initial_lr = [0.4, 1.0]"
+    assert settings["graph"] == "corridor"
+    assert "0.23" in settings["derived"]
