@@ -85,7 +85,9 @@ def test_only_the_listed_share_of_a_row_crosses(text, name):
 
     assert torch.equal(x, expected)
     counts = [compressing.bytes_to_host, compressing.bytes_to_device, decoding.bytes_to_device]
-    assert [count / ROW_BYTES for count in counts] == pytest.approx(TRANSFERS[text], abs=SLACK)
+    has_float32_means = (text, name) == ("int1", "mps")  # that device has no float64
+    shares = (5 / 128, 0, 5 / 128) if has_float32_means else TRANSFERS[text]
+    assert [count / ROW_BYTES for count in counts] == pytest.approx(shares, abs=SLACK)
     assert adding.bytes_to_device / ROW_BYTES <= TRANSFERS[text][2] + 2 * SLACK
     assert decoding.synchronizations == adding.synchronizations == 0
 
