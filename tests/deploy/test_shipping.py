@@ -91,15 +91,15 @@ def test_nodes_launch_the_shipped_script(recipe, shape, capsys):
 
 
 @pytest.mark.wide
-def test_each_process_of_a_script_gets_a_gpu_and_a_core():
+def test_each_process_of_a_script_gets_a_gpu_and_three_cores_and_the_network_one():
     options = "--script", "train.py", "--nproc-per-node", "2", "--device", "cuda"
     slurm, compose, kubernetes = (
         deploy(recipe, OWN_LOOPS["server"], *options) for recipe in deploying.BY_COUNT
     )
     assert "#SBATCH --gpus-per-task=2\n" in (slurm / "offbeat.sbatch").read_text()
-    assert "#SBATCH --cpus-per-task=2\n" in (slurm / "offbeat.sbatch").read_text()
+    assert "#SBATCH --cpus-per-task=7\n" in (slurm / "offbeat.sbatch").read_text()
     assert (kubernetes / "offbeat.yaml").read_text().count("nvidia.com/gpu: 2") == 1
-    assert 'requests: {cpu: "2"' in (kubernetes / "offbeat.yaml").read_text()
+    assert 'requests: {cpu: "7"' in (kubernetes / "offbeat.yaml").read_text()
     worker = yaml.safe_load((compose / "compose.yaml").read_text())["services"]["w1"]
     assert worker["deploy"]["resources"]["reservations"]["devices"][0]["device_ids"] == ["2", "3"]
 
