@@ -135,7 +135,10 @@ def check_case(folder, name, ranks=RANKS):
     uses = Counter(index for row in rows for index in row["indices"])
     assert uses.total() == pytest.approx(epochs * SAMPLES, rel=0.15)
     # Under launch, one machine goes on to later epochs while the other has samples reserved.
-    per_round = options.get("local_steps", 1) * options.get("accumulate", 1) * (ranks // RANKS)
+    share = options.get("accumulate", 1)
+    if "balance" in options:  # a machine reserves by its share, which leaves the others one each
+        share = RANKS * (share - 1) + 1
+    per_round = options.get("local_steps", 1) * share * (ranks // RANKS)
     assert max(uses.values()) <= epochs + math.ceil(LOOKAHEAD_ROUNDS * per_round * BATCH / SAMPLES)
     if name in gpu_cases.CASES:
         fast, *_, slow = ([row["length"] for row in own] for own in read_notes(folder, "shares"))
