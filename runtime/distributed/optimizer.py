@@ -210,7 +210,8 @@ class DistributedOptimizer(Optimizer):
                 "step(): a DistributedOptimizer's state was loaded into the optimiser that it "
                 "wraps, which drops the method's part. Call load_state_dict on the wrapper."
             )
-        return replica.step(self, self._number, self._inner, closure)
+        with replica.step_lock:
+            return replica.step(self, self._number, self._inner, closure)
 
     def _is_initializing_state(self) -> bool:
         """Return whether torch.distributed.checkpoint steps only to make the optimiser's state."""

@@ -1,5 +1,6 @@
 """One rank's copy of a model, and all communication about it. Its optimisers' wrappers share it."""
 
+import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -46,6 +47,7 @@ class Replica:
     Attributes:
         own_parameters: This rank's parameters, while the model holds the mean.
         leave_averaged: Ends an ``averaged`` block that a trainer has put around the user's hook.
+        step_lock: Held during a step, so that a prefetcher's thread cannot end the epoch in it.
     """
 
     def __init__(
@@ -80,6 +82,7 @@ class Replica:
         self.own_parameters: Tensor | None = None
         self.leave_averaged: Callable[[], None] | None = None
         self.is_closed = False
+        self.step_lock = threading.RLock()
         self._is_in_step = False
         self._writes = parameters.count_writes()
         self._cleanup = ExitStack()

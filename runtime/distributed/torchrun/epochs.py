@@ -5,6 +5,7 @@ slow rank catch up if the script evaluates, saves or leaves by a counter of its 
 """
 
 import math
+import threading
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -132,6 +133,15 @@ class EpochReport(NamedTuple):
     first: tuple[int, int]  # the batches and steps until its first step in this epoch
     has_left: bool
     wants_stop: bool
+    is_prefetched: bool
+
+
+def _round_ratio(steps_per_batch: float, reports: Sequence[EpochReport]) -> float:
+    """Return a whole number or its inverse, for a ratio that a prefetcher's timing has blurred."""
+    if steps_per_batch < 1:
+        return 1 / round(1 / steps_per_batch)
+    batches, steps = (sum(one.counters[index] for one in reports) for index in (0, 1))
+    return float(min(round(steps_per_batch), math.ceil(steps / max(batches, 1))))
 
 
 class AsyncEpoch(Epoch):
@@ -139,9 +149,17 @@ class AsyncEpoch(Epoch):
 
     _has_left = False
     _is_shared = False
+    _drawing_thread: int | None = None
+    # Whether another thread draws the batches. Their count at a step then depends on timing.
+    _is_prefetched = False
+
+    def _after_step(self) -> None:
+        self._is_prefetched |= self._drawing_thread != threading.get_ident()
+        super()._after_step()
 
     def _iterate(self) -> Iterator[Any]:
         replica, dealer = self._replica, self._dealer
+        self._drawing_thread = threading.get_ident()
         self._start()
         try:
             self._first_ticket = self._skipped
@@ -283,7 +301,7 @@ class AsyncEpoch(Epoch):
         history, nodes = self._history, self._dealer.nodes
         ratio = history.steps_per_batch
         if is_before_batch:
-            batches, steps = self._measure_span()
+            batches, steps = (0, 0) if self._is_prefetched else self._measure_span()
             ratio = steps / batches if batches else ratio or self._last[1] / max(self._last[0], 1)
         spare = history.spare_batches if history.carries_spare else 0.0
         last = (spare + self._total / nodes) * ratio - is_before_batch
@@ -313,7 +331,12 @@ class AsyncEpoch(Epoch):
         ranks = replica.connection.ranks
         wants_stop = bool(ranks.find_island_maxima(self._position.wants_stop)[0])
         own = EpochReport(
-            self._list_counters(), self._measure_span(), self._first, self._has_left, wants_stop
+            self._list_counters(),
+            self._measure_span(),
+            self._first,
+            self._has_left,
+            wants_stop,
+            self._is_prefetched,
         )
         self._reports = reports = ranks.gather(own)
         history.taken = self._skipped + sum(one.counters[0] for one in reports)
@@ -324,6 +347,8 @@ class AsyncEpoch(Epoch):
                 one.first[1] / max(one.first[0] + one.counters[2] - one.counters[0], 1)
                 for one in reports
             )
+        if history.steps_per_batch and any(one.is_prefetched for one in reports):
+            history.steps_per_batch = _round_ratio(history.steps_per_batch, reports)
         firsts = [one.first[0] for one in reports if one.first[0]]
         history.carries_spare |= any((at + 0.5) * history.steps_per_batch < 1 for at in firsts)
         if self._is_shared and self._schedule.is_untouched:
@@ -335,10 +360,17 @@ class AsyncEpoch(Epoch):
         """End the epoch. If others wait in a call of the loop, first catch up to make it too."""
         dealer, meetings = self._dealer, self._replica.meetings
         while True:
-            pairs = zip(meetings.meet(Reason.EPOCH_END), self._reports, strict=True)
-            callers = [report for one, report in pairs if one.reason is not Reason.EPOCH_END]
-            if not callers:
-                break
+            # This may be a prefetcher's thread. The script's last step must come wholly before the
+            # meeting, or after the return to counted rounds.
+            with self._replica.step_lock:
+                pairs = zip(meetings.meet(Reason.EPOCH_END), self._reports, strict=True)
+                callers = [report for one, report in pairs if one.reason is not Reason.EPOCH_END]
+                if not callers:
+                    self._position.should_stop = any(one.wants_stop for one in self._reports)
+                    if not self._position.should_stop:
+                        self._advance_schedule(self._total)
+                    self._finish()
+                    return
             goal = [max(values) for values in zip(*(one.counters for one in callers), strict=True)]
             count, limit = meetings.count, self._batches + max(goal)
             while meetings.count == count and self._is_behind(goal) and self._batches < limit:
@@ -350,10 +382,6 @@ class AsyncEpoch(Epoch):
                 return
             if meetings.count == count:
                 meetings.meet(Reason.NO_CALL)
-        self._position.should_stop = any(one.wants_stop for one in self._reports)
-        if not self._position.should_stop:
-            self._advance_schedule(self._total)
-        self._finish()
 
     def _warn_of_break(self) -> None:
         self._replica.connection.warn_once(

@@ -1,8 +1,10 @@
 """``optimizer.epoch`` in scripts that count, accumulate, prefetch, leave and resume."""
 
 import os
+import random
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from importlib.util import find_spec
 from unittest.mock import patch
 
@@ -14,6 +16,7 @@ from gossip_ranks import N, save_and_load
 from script_loops import make_model, train, wrap
 
 import offbeat
+from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.torchrun.claims import Claims
 
 pytestmark = pytest.mark.wide
@@ -92,21 +95,34 @@ def test_a_prefetchers_last_step_is_scheduled(method, pool):
 
 
 def prefetch_on_thread(rank):
-    script = Script(40)
-    with ThreadPoolExecutor(1) as thread:
-        for _ in range(2):
-            batches = script.epoch(range(20))
+    """Pauses between the parts of steps and meetings let the two threads overtake each other."""
+    script, draws, communicate = Script(120), random.Random(rank), GroupConnection.communicating
+
+    @contextmanager
+    def communicate_and_pause(connection):
+        with communicate(connection):
+            yield
+        time.sleep(draws.choice([0, 0, 0, 0.005, 0.02]))
+
+    pauses = patch.object(GroupConnection, "communicating", communicate_and_pause)
+    with pauses, ThreadPoolExecutor(1) as thread:
+        for _ in range(24):
+            batches = script.epoch(range(5))
             following = thread.submit(next, batches, None)
             while following.result() is not None:
                 following = thread.submit(next, batches, None)
                 script.step()
-    script.finish()
-    return script.steps
+    assert script.finish() == 120
+    return script.steps, script.model.state_dict()
 
 
-@pytest.mark.parametrize("asynchronous_method", ["async-diloco"], indirect=True)
+@pytest.mark.parametrize(
+    "asynchronous_method", ["async-diloco", "delayed-nesterov-auto"], indirect=True
+)
 def test_a_thread_may_draw_the_batches(pool):
-    assert sum(pool.run(prefetch_on_thread)) == 40 * N
+    steps, models = zip(*pool.run(prefetch_on_thread), strict=True)
+    assert sum(steps) == 120 * N
+    torch.testing.assert_close(list(models), [models[0]] * N)
 
 
 def use_accelerate(rank):
