@@ -7,6 +7,7 @@ import resource
 import signal
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from torch import nn, optim
@@ -246,3 +247,27 @@ def show_saves(name):
             report(name, status=loop.team._session.exchange.describe(), metrics=metrics)
             optimizer.request_stop()
     optimizer.close()
+
+
+def train_with_added_group(name, length):
+    """Its scheduler is not registered, so a new launch passes through the earlier steps."""
+    model = nn.Linear(3, 1)
+    inner = optim.SGD([model.weight], 0.1)
+    scheduler = lrs.ExponentialLR(inner, 0.9)
+    optimizer = offbeat.DistributedOptimizer(model, inner, "allreduce")
+    loader = DataLoader(make_data(), 4)
+    for step in range(optimizer.run_step, length):
+        if step == 2:
+            optimizer.add_param_group({"params": [model.bias], "lr": 0.1})
+        for batch in optimizer.batches(loader):
+            model.zero_grad()
+            model(batch).square().mean().backward()
+            optimizer.step()
+        scheduler.step()
+    optimizer.close()
+    report(name, rates=[group["lr"] for group in inner.param_groups])
+
+
+def train_with_rare_loader_notes(name, **options):
+    with patch("offbeat.runtime.distributed.peers.loader_positions.MAX_TIME_SHARE", 1e-9):
+        train(name, **options)

@@ -34,12 +34,18 @@ class LoaderPositions:
         self._next_s = -math.inf
         self._durations_s = deque([0.0], TIMED_WRITES)
         self._has_warned = False
+        self._skipped: tuple[str, int, dict[str, Any]] | None = None  # a place that was not due
 
     def write(self, feeds: Sequence[Feed], run: str, step: int, is_with_state: bool) -> None:
         """Note where the loaders are in a ``step`` of a ``run``, if that is due."""
         own = [feed for feed in feeds if isinstance(feed, LoaderFeed)]
         began_s = time.monotonic()
-        if not own or (began_s < self._next_s and not is_with_state):
+        self._skipped = None
+        if not own:
+            return
+        if began_s < self._next_s and not is_with_state:
+            if not any(feed.has_loader_state for feed in own):  # reading that may be slow
+                self._skipped = run, step, {feed.name: (feed.state(), None) for feed in own}
             return
         name = self._with_state if is_with_state else self._latest
         try:
@@ -54,6 +60,11 @@ class LoaderPositions:
             self._has_warned = True
         self._durations_s.append(time.monotonic() - began_s)
         self._next_s = began_s + min(self._durations_s) / MAX_TIME_SHARE
+
+    def write_skipped(self) -> None:
+        """Note the place before the last batch, which has failed, if ``write`` has left it out."""
+        if self._skipped is not None:
+            self._notes.write(self._latest, encode_state(self._skipped, "its place").tobytes())
 
     def restore(self, feed: LoaderFeed, run: str, step: int, is_at_end: bool) -> bool:
         """Move a feed to its last place up to a ``step``, and return whether one is known."""

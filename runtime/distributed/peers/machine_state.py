@@ -396,6 +396,8 @@ class MachineState:
     def write_loader_positions(self, is_with_state: bool = False) -> None:
         """Note where this process's own loaders are. That is no collective call."""
         is_batch_lost = self.unfinished_step == self._position.step - 1 and self._repeats_step
-        if self.script.pending is None and not is_batch_lost:
+        if is_batch_lost:
+            self.files.loaders.write_skipped()
+        elif self.script.pending is None:
             place = self.applied.position.run, self._position.step - self._repeats_step
             self.files.loaders.write(self._position.feeds, *place, is_with_state)

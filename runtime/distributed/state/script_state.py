@@ -366,7 +366,10 @@ class ScriptState:
         """Write what a changed loop has set on its way to the run's step into saved ``groups``."""
         before = copy_containers(groups)
         for (index, key), value in self.history.find_own_values(groups, self._has_jumped).items():
-            groups[index][key] = copy_containers(value)
+            # A group that the run has added came with its latest rate. A loop that has passed
+            # through the earlier steps has therefore decayed it a second time.
+            if self._has_jumped or index < len(self.setup["groups"]):
+                groups[index][key] = copy_containers(value)
         if changes := find_group_changes(before, groups):
             self.history.moved.update(one.path[0] for one in changes)
             log.warning("at step %d, the loop changes %s.", self.step, describe_changes(changes))

@@ -232,3 +232,16 @@ def test_the_stored_state_of_format_2_continues(launch, change):
     options = {"method": "allreduce", "schedule": "two"} | change
     assert launch(options) == [0]
     assert check_like_plain_loop(options, has_same_weights=not change) == 8
+
+
+def test_an_unregistered_scheduler_decays_an_added_group_once(launch):
+    for length in 8, 12:
+        assert set(launch({"length": length}, script=scripts.train_with_added_group)) == {0}
+    assert read_rows("a")[0]["rates"] == pytest.approx([0.1 * 0.9**12, 0.1 * 0.9**10])
+
+
+def test_an_error_in_a_batch_keeps_the_loaders_place_although_it_is_rarely_noted(launch):
+    options, script = {"method": "allreduce"}, scripts.train_with_rare_loader_notes
+    assert set(launch(options | {"event": [12, "in the batch", "raise"]}, script=script)) == {1}
+    assert set(launch(options, script=script)) == {0}
+    assert check_like_plain_loop(options, has_same_weights=True) == 12
