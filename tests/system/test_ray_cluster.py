@@ -42,7 +42,7 @@ def where(host):
 def whereabouts(engine):
     task = quadratic(5, workers=N)
     fleet = SimpleNamespace(workers=N)
-    parts = SimpleNamespace(task=task, work=gradient(), fleet=fleet, own_loops=False)
+    parts = SimpleNamespace(task=task, work=gradient(), fleet=fleet, own_loops=False, seed=0)
     backend = RayBackend(parts, ENGINES.parse(engine))
     try:
         return ray.get([slot.actor.__ray_call__.remote(where) for slot in backend._actors.slots])
