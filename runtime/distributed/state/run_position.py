@@ -47,8 +47,8 @@ class RunPosition:
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
         stage: Under ``offbeat launch``, the number of the stage that saved the loaded state.
         has_started: Under ``offbeat launch``, whether a stage has started in this process.
-        used_optimizers: There, those of all stages so far.
-        moved_settings: There, the keys of their groups that the loop has changed.
+        used_optimizers: Under ``offbeat launch``, the optimisers of all stages so far.
+        moved_settings: The keys of those optimisers' groups that the loop has changed.
         is_stop_final: Whether the requested stop finishes the run, and is no pause.
     """
 
