@@ -182,12 +182,16 @@ def _draw_measures(data: ReportData) -> "Figure | None":
 
 
 def _draw_fit(fit_figure: FitFigure) -> "Figure":
-    figure = new_figure((6, 4 + 0.2 * len(fit_figure["series"])))  # the legend is above
+    points = fit_figure.get("points", [])
+    figure = new_figure((6, 4 + 0.2 * len(fit_figure["series"] + points)))  # the legend is above
     axes = figure.subplots()
     for series in fit_figure["series"]:
-        colour = series["line"]["color"]
         if (fit := series["fit"]) is not None:
-            axes.plot(fit["x"], fit["y"], color=colour, ls=series["line"]["linestyle"], lw=1)
+            colour, dashes = series["line"]["color"], series["line"]["linestyle"]
+            label = label_legend(series["name"]) if points else None
+            axes.plot(fit["x"], fit["y"], color=colour, ls=dashes, lw=1, label=label)
+    for series in points or fit_figure["series"]:
+        colour = series["line"]["color"]
         label = label_legend(series["name"])
         marker = MARKS[series["mark"]]
         axes.plot(series["x"], series["y"], ls="", ms=5, label=label, marker=marker, color=colour)

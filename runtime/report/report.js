@@ -505,26 +505,32 @@ function addFit(figure) {
     height: 400,
     xaxis: makeAxis(figure.x, true),
     yaxis: makeAxis(figure.y, true),
-    traces: figure.series.flatMap(makeSeriesTraces),
+    showlegend: true, // it has the slope, also of a single series
+    traces: [
+      ...(figure.points ?? figure.series).map(makeMarkerTrace),
+      ...figure.series.filter(({ fit }) => fit).map((series) => makeFitTrace(series, "points" in figure)),
+    ],
   }));
 }
 
-function makeSeriesTraces(series) {
-  const { name, fit, x, y, lo, hi, labels } = series;
-  const line = makeLine(series);
-  const shared = { name, legendgroup: name };
-  const markers = {
-    ...shared,
+function makeFitTrace(series, showlegend) {
+  const { name, fit: { x, y } } = series;
+  return { name, legendgroup: name, x, y, mode: "lines", line: makeLine(series), showlegend, hoverinfo: "skip" };
+}
+
+function makeMarkerTrace(series) {
+  const { name, x, y, lo, hi, labels } = series;
+  return {
+    name,
+    legendgroup: name,
     x,
     y,
     mode: "markers",
     text: labels,
     error_y: makeErrorBars(y, lo, hi),
-    marker: { color: line.color, symbol: MARKERS[series.mark], size: 9 },
+    marker: { color: makeLine(series).color, symbol: MARKERS[series.mark], size: 9 },
     hovertemplate: "%{text}<br>%{x:.4~g}: %{y:.4~g}<extra></extra>",
   };
-  if (!fit) return [markers];
-  return [markers, { ...shared, x: fit.x, y: fit.y, mode: "lines", line, showlegend: false, hoverinfo: "skip" }];
 }
 
 function addStaleness() {

@@ -12,6 +12,7 @@ from offbeat.runtime.api.figure_style import MARKS, LineStyle, choose_line_style
 from offbeat.runtime.studies.layout import MAX_LINES, Layout
 from offbeat.runtime.studies.table import Row, median
 
+GREY = "#777777"
 MIN_FIT_POINTS = 3
 BYTES_COLUMN = "bytes_to_target"
 MARKER_STRIDE = 3  # series of one colour use markers this far apart in MARKS
@@ -49,6 +50,7 @@ class FitFigure(TypedDict):
     x: str
     y: str
     series: list[Series]
+    points: NotRequired[list[Series]]  # named markers, in place of those of the only series
 
 
 class _Point(NamedTuple):
@@ -78,7 +80,7 @@ class Bound:
     def series(self) -> Series:
         """Return the line as a series of a figure."""
         style = choose_line_styles([(0, 2)])[0]
-        style["color"] = "#777777"
+        style["color"] = GREY
         return Series(
             name=self.name,
             x=self.x,
@@ -129,6 +131,10 @@ def build_fit_figures(
             series=_build_series(rows, layout, graph_axes, median_gaps, "steps_to_target"),
         )
     ]
+    if len(figures[0]["series"]) == 1 and len(layout.settings) <= len(MARKS):
+        (only,) = figures[0]["series"]
+        figures[0]["points"] = _split_into_points(only, layout)
+        only["colour"], only["line"]["color"] = -1, GREY
     for index, axis in enumerate(layout.axes):
         if metric is None or index == layout.colour_axis or len(axis["values"]) < 2:
             continue
@@ -152,6 +158,26 @@ def build_fit_figures(
             series += [bound.series() for bound in bounds if bound.axis == axis["key"]]
         figures.append(FitFigure(id=name, title=title, x=label, y=y_label, series=series))
     return [figure for figure in figures if figure["series"]]
+
+
+def _split_into_points(series: Series, layout: Layout) -> list[Series]:
+    """Return a series for each point, in its setting's colour, so that a legend can name it."""
+    by_name = {setting["name"]: setting for setting in layout.settings}
+    return [
+        Series(
+            name=by_name[label]["short"],
+            x=[series["x"][index]],
+            y=[series["y"][index]],
+            lo=[series["lo"][index]],
+            hi=[series["hi"][index]],
+            labels=[label],
+            fit=None,
+            colour=by_name[label]["colour"],
+            mark=list(by_name).index(label),
+            line=by_name[label]["line"],
+        )
+        for index, label in enumerate(series["labels"])
+    ]
 
 
 def _build_series(
@@ -188,7 +214,7 @@ def _build_series(
         points = groups[group]
         x_values = [point.x for point in points]
         y_values = [point.y for point in points]
-        name = layout.label(position) or "run"
+        name = layout.label(position) or "all settings"
         # Traffic may have a minimum along the axis, so its points are joined instead of fitted.
         is_joined = column == BYTES_COLUMN
         fit = Fit(x=x_values, y=y_values) if is_joined else fit_slope(x_values, y_values)

@@ -7,10 +7,12 @@ import shutil
 from itertools import combinations
 
 import networkx as nx
+import numpy as np
 import pytest
 from browser import browse, needs_chromium
 
 import offbeat
+from offbeat.runtime.api.figure_style import wrap_label
 from offbeat.runtime.cli.new import GOSSIP
 from offbeat.runtime.report import figures, report
 
@@ -49,6 +51,11 @@ def run_study(folder, **changes):
 def study(tmp_path_factory):
     grid = {"algorithm": ["dsgd", "motef-auto"], "topology": make_graphs()}
     return run_study(tmp_path_factory.mktemp("graphs"), grid=grid)
+
+
+@pytest.fixture(scope="module")
+def one_method(tmp_path_factory):
+    return run_study(tmp_path_factory.mktemp("one"), grid={"topology": make_graphs()})
 
 
 def test_graphs_have_their_names_and_are_drawn_once(study, tmp_path):
@@ -120,6 +127,17 @@ def test_the_titles_of_drawn_graphs_do_not_overlap(study):
     assert not any(one.overlaps(other) for one, other in combinations(boxes, 2))
 
 
+@pytest.mark.wide
+def test_the_figure_of_the_gap_names_one_methods_graphs_and_its_slope(one_method):
+    (gap,) = report.collect_data([one_method.folder])["against"]
+    fit, *markers = figures._draw_fit(gap).axes[0].lines
+    expected = np.array([[row["gap"], row["steps_to_target"]] for row in one_method.rows])
+    assert [line.get_label() for line in markers] == list(map(wrap_label, NAMES))
+    assert np.concatenate([line.get_xydata() for line in markers]) == pytest.approx(expected)
+    assert len({line.get_color() for line in (fit, *markers)}) == 5
+    assert f"slope {np.polyfit(*np.log(expected).T, 1)[0]:.2f}" in fit.get_label()
+
+
 def overlap(one, other):
     sides = ("left", "right"), ("top", "bottom")
     return all(min(one[b], other[b]) - max(one[a], other[a]) > 1 for a, b in sides)
@@ -128,7 +146,11 @@ def overlap(one, other):
 @pytest.mark.wide
 @needs_chromium
 @pytest.mark.parametrize("width", [500, 1280])
-def test_a_browser_shows_no_overlapping_titles_and_does_not_scroll_sideways(study, width, tmp_path):
+@pytest.mark.parametrize("fixture", ["study", "one_method"])
+def test_a_browser_shows_no_overlapping_titles_and_does_not_scroll_sideways(
+    fixture, width, tmp_path, request
+):
+    study = request.getfixturevalue(fixture)
     page = tmp_path / "page.html"
     page.write_text((study.folder / "report.html").read_text() + MEASURE)
     dom, errors = browse(page.as_uri(), f"--window-size={width},900")
@@ -137,5 +159,6 @@ def test_a_browser_shows_no_overlapping_titles_and_does_not_scroll_sideways(stud
     assert measured["scrollWidth"] == measured["clientWidth"] <= width
     boxes = measured["boxes"]
     assert {*NAMES, "spectral gap"} <= {text for text, _ in boxes}
+    assert any(": slope" in text for text, _ in boxes)
     assert [text for text, box in boxes if box["right"] > measured["clientWidth"]] == []
     assert [(a[0], b[0]) for a, b in combinations(boxes, 2) if overlap(a[1], b[1])] == []
