@@ -29,7 +29,8 @@ def make_task(folder):
             return np.zeros(self.dim)
 
         def gradient(self, x, worker, draw):
-            if os.getpid() != driver:
+            is_loss_check = worker[0] == draw[0] == 0  # every process computes this batch
+            if os.getpid() != driver and not is_loss_check:
                 with (folder / str(worker[0])).open("a") as file:
                     file.write(f"{os.getpid()}\n")
                 if (poison := folder / f"poison{worker[0]}").exists():
