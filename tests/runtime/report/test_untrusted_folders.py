@@ -166,6 +166,6 @@ def test_a_study_of_python_files_is_reported_without_them(recorded):
         Path("s/study.toml").write_text(tomli_w.dumps(stored))
     found = read_in_every_way(Path("s"))
     at = found["table"]["columns"].index(("loss", 1))
-    shown = {(row[0], row[1]): row[at] for row in found["table"]["rows"]}
+    shown = {(f"mine.py:{row[0]}", row[1]): row[at] for row in found["table"]["rows"]}
     expected = {(row["algorithm"], row["fleet.workers"]): row["loss"] for row in rows}
     assert shown == pytest.approx(expected, rel=1e-4)
