@@ -4,6 +4,7 @@ import psutil
 import pytest
 from fleets import count_starts, launch_fleet
 from ray.cluster_utils import Cluster
+from ray_nodes import add_node
 
 from offbeat.runtime.engines.ray.loopback import loopback_only
 
@@ -14,10 +15,11 @@ NODE = {"num_cpus": 1, "object_store_memory": 10**8}
 @pytest.fixture
 def cluster(monkeypatch):
     with loopback_only():
-        made = Cluster(initialize_head=True, head_node_args=NODE)
+        made = Cluster()
+        add_node(made, **NODE)
         try:
-            made.add_node(**NODE)
-            made.last = made.add_node(**NODE, resources={"last": 2})
+            add_node(made, **NODE)
+            made.last = add_node(made, **NODE, resources={"last": 2})
             monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", JOB)
             yield made
         finally:
@@ -44,7 +46,7 @@ def test_only_the_machine_of_a_dead_node_restarts_and_all_end_with_one_model(
         kill_node(cluster, cluster.last)
         run.wait_for(lambda: sum(row["alive"] == 2 for row in run.read_rows()) > 10)
         if cpus:  # the other nodes have no room
-            cluster.add_node(**NODE, wait=False)
+            add_node(cluster, **NODE, wait=False)
         run.wait_for(lambda: all(row["alive"] == 3 for row in run.read_rows()[-10:]))
         (tmp_path / "stop").touch()
         run.check_end(0)
@@ -62,6 +64,6 @@ def test_a_run_that_has_lost_all_machines_does_not_begin_again(cluster, tmp_path
     with launch_fleet(tmp_path, "--fleet", 2, "--engine", engine) as run:
         run.wait_for(run.read_rows)
         kill_node(cluster, cluster.last)
-        cluster.add_node(**NODE, resources={"last": 2}, wait=False)
+        add_node(cluster, **NODE, resources={"last": 2}, wait=False)
         run.check_end(4)
     assert "all machines have lost the model" in run.output

@@ -8,6 +8,7 @@ import pytest
 import ray
 from ray.cloudpickle import register_pickle_by_value
 from ray.cluster_utils import Cluster
+from ray_nodes import add_node
 
 import offbeat
 from offbeat.runtime.engines.ray.loopback import loopback_only
@@ -26,8 +27,9 @@ register_pickle_by_value(sys.modules[__name__])  # actors cannot import this mod
 def cluster():
     """A head with one CPU, and a second node with one CPU and a custom resource."""
     with loopback_only():  # also for the nodes that tests add
-        made = Cluster(initialize_head=True, head_node_args={"num_cpus": 1})
-        made.far = made.add_node(**FAR)
+        made = Cluster()
+        add_node(made, num_cpus=1)
+        made.far = add_node(made, **FAR)
         session = start(made.address)
         yield made
         session.stop()
@@ -83,7 +85,7 @@ def test_a_machine_is_lost(cluster, monkeypatch):
     whole = offbeat.run(*parts, stop={"steps": 6000})
     np.testing.assert_array_equal(result.x, whole.x)
     np.testing.assert_array_equal(result.trace, whole.trace)
-    cluster.far = cluster.add_node(**FAR)  # for the other tests
+    cluster.far = add_node(cluster, **FAR)  # for the other tests
     cluster.wait_for_nodes()
 
 
