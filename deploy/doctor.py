@@ -36,7 +36,7 @@ from offbeat.runtime.experiment.code_files import hash_shared_option
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.memory import estimate_experiment_memory
 from offbeat.runtime.gossip.quorum.rounds import count_majority
-from offbeat.runtime.join.machine_settings import check_machines
+from offbeat.runtime.launch.machine_settings import check_machines
 from offbeat.runtime.network.routes.mailbox import MIN_DELIVERIES
 from offbeat.runtime.network.routes.mailbox_store import Letters
 from offbeat.runtime.network.routes.relay import RELAY

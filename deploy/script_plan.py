@@ -10,7 +10,7 @@ from offbeat.deploy.resources import MIN_MEMORY_MB, parse_memory_mb
 from offbeat.deploy.scripts import Script, ship_script
 from offbeat.deploy.shipping import SHIPPED, Shipment
 from offbeat.runtime.engines.zmq.hosts import Hosts
-from offbeat.runtime.join.machine_settings import check_machines
+from offbeat.runtime.launch.machine_settings import check_machines
 
 __all__: list[str] = []
 

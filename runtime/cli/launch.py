@@ -19,13 +19,13 @@ from offbeat.runtime.distributed.peers.launch_settings import (
     LaunchSettings,
 )
 from offbeat.runtime.engines.zmq.hosts import read_hosts
-from offbeat.runtime.join.machine_settings import make_launch_settings
 from offbeat.runtime.join.placement import Placement
-from offbeat.runtime.join.supervisor import MAX_RESTARTS, Supervisor
+from offbeat.runtime.launch.machine_settings import make_launch_settings
+from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor
 from offbeat.runtime.network.routes.direct import is_direct
 
 ADDRESS = "{address}"  # among a script's arguments, stands for the address
-RUNNER = "offbeat.runtime.join.script"
+RUNNER = "offbeat.runtime.launch.script"
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 
@@ -125,9 +125,9 @@ def launch(
     given = {key: value for key, value in options.items() if value is not None}
     release_torch_threads()
     if fleet is not None:
-        from offbeat.runtime.cluster.driver import run_fleet
-        from offbeat.runtime.cluster.plan import FleetPlan, parse_engine
         from offbeat.runtime.emulation.fleets import parse_fleet
+        from offbeat.runtime.launch.fleet.driver import run_fleet
+        from offbeat.runtime.launch.fleet.plan import FleetPlan, parse_engine
 
         # Without an address, the parser takes the script's first argument for one.
         words = [] if address is None else [address, *(arguments or ())]

@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 from offbeat import ConfigError
 from offbeat.deploy import doctor
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.cluster.plan import parse_engine
 from offbeat.runtime.engines.zmq.hosts import from_table, read_hosts
+from offbeat.runtime.launch.fleet.plan import parse_engine
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from importlib import import_module
 from pathlib import Path
 
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.join.supervisor import Supervisor
+from offbeat.runtime.launch.supervisor import Supervisor
 
 LIMIT_S = 120
 PRELOADED = (

@@ -23,8 +23,8 @@ from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelSta
 from offbeat.runtime.distributed.state.script_setup import read_setup
 from offbeat.runtime.distributed.state.state_codec import StateLayout, decode_state, encode_state
 from offbeat.runtime.formats.versions import NewerFormatError
-from offbeat.runtime.join.run_folder import claim_run_folder
-from offbeat.runtime.join.supervisor import Supervisor
+from offbeat.runtime.launch.run_folder import claim_run_folder
+from offbeat.runtime.launch.supervisor import Supervisor
 
 STORED = Path(__file__).parents[2] / "compat" / "launch_states"
 

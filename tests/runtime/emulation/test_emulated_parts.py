@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 
 from offbeat import ConfigError
-from offbeat.runtime.cluster import emulator as emulator_module
-from offbeat.runtime.cluster.emulator import Emulator
 from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation, parse_fleet
 from offbeat.runtime.emulation.links import LinkDelays
 from offbeat.runtime.emulation.machine import EmulatedMachine, EmulationSettings
 from offbeat.runtime.emulation.shared_clock import DRIVER
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.launch.fleet import emulator as emulator_module
+from offbeat.runtime.launch.fleet.emulator import Emulator
 from offbeat.runtime.network.links import LinkEvent
 
 

@@ -1,6 +1,6 @@
 """One process of a ``Supervisor``. The first also hosts the store of their process group.
 
-python -m offbeat.runtime.join.rank SUPERVISOR_PID LISTENING_SOCKET SCRIPT ARGUMENT...
+python -m offbeat.runtime.launch.rank SUPERVISOR_PID LISTENING_SOCKET SCRIPT ARGUMENT...
 """
 
 import os
@@ -13,7 +13,7 @@ from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES
 from offbeat.runtime.distributed.peers.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
-from offbeat.runtime.join.script import run_script
+from offbeat.runtime.launch.script import run_script
 
 _stores: list[object] = []  # exit handlers still use it
 

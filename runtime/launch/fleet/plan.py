@@ -12,7 +12,7 @@ from offbeat.core.registry import Unset
 from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation
 from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS
 from offbeat.runtime.experiment.engines import ENGINES, Ray
-from offbeat.runtime.join.machine_settings import check_machines
+from offbeat.runtime.launch.machine_settings import check_machines
 from offbeat.workers.fleet.fleet import Fleet
 
 FILES = "files"  # in the run folder: what scripts on other hosts have written

@@ -1,6 +1,6 @@
 """The process that supervises the script of one machine of a fleet.
 
-    python -m offbeat.runtime.cluster.supervised MAX_RESTARTS SCRIPT ARGUMENT...
+    python -m offbeat.runtime.launch.fleet.supervised MAX_RESTARTS SCRIPT ARGUMENT...
 
 It leads a process group, which is killed when its standard input is closed.
 """
@@ -16,7 +16,7 @@ from offbeat.core.errors import ComputeError
 from offbeat.runtime.distributed.peers.attempts import CURRENT_BATCH
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.reporting.journal import Died, journal
-from offbeat.runtime.join.supervisor import MAX_RESTARTS, Supervisor, describe_exit
+from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor, describe_exit
 
 KILLED = "killed"  # the file exists if the driver has killed the script
 # It is nobody's child, so it also works if Ray kills an actor together with its children.

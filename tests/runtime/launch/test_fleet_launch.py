@@ -14,11 +14,11 @@ from typer.testing import CliRunner
 from offbeat import ConfigError
 from offbeat.core import system
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.cluster import shipping
-from offbeat.runtime.cluster.driver import FleetDriver, Phase
-from offbeat.runtime.cluster.folder import FleetFolder
-from offbeat.runtime.cluster.plan import FleetPlan, parse_engine
 from offbeat.runtime.emulation.fleets import parse_fleet
+from offbeat.runtime.launch.fleet import shipping
+from offbeat.runtime.launch.fleet.driver import FleetDriver, Phase
+from offbeat.runtime.launch.fleet.folder import FleetFolder
+from offbeat.runtime.launch.fleet.plan import FleetPlan, parse_engine
 from offbeat.runtime.run.loop_folder import ACTIVITIES
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "porting"

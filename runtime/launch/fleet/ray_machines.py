@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from offbeat.core import system
 from offbeat.core.errors import ComputeError, StorageError
-from offbeat.runtime.cluster.actor import MachineActor
-from offbeat.runtime.cluster.agent import Assignment, News, Site
-from offbeat.runtime.cluster.machines import Lost, MachineEvent, Machines
-from offbeat.runtime.cluster.plan import FILES, FleetPlan
-from offbeat.runtime.cluster.shipping import make_keys, pack_script_folder
 from offbeat.runtime.engines.ray.actors import ActorSupervisor, describe_death
 from offbeat.runtime.engines.ray.start import last_line
+from offbeat.runtime.launch.fleet.actor import MachineActor
+from offbeat.runtime.launch.fleet.agent import Assignment, News, Site
+from offbeat.runtime.launch.fleet.machines import Lost, MachineEvent, Machines
+from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
+from offbeat.runtime.launch.fleet.shipping import make_keys, pack_script_folder
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -2,7 +2,7 @@
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.cluster.plan import FleetPlan
+from offbeat.runtime.launch.fleet.plan import FleetPlan
 
 # Lower bounds of the memory that processes do not share, so that nothing that fits is refused.
 SCRIPT_BYTES = 150 * 10**6  # with torch imported

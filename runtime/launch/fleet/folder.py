@@ -10,9 +10,9 @@ from contextlib import ExitStack, closing
 import tomli_w
 
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.runtime.cluster.plan import FleetPlan
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.formats.settings import stamp_settings
+from offbeat.runtime.launch.fleet.plan import FleetPlan
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS

@@ -7,8 +7,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from offbeat.runtime.cluster.agent import News
-from offbeat.runtime.cluster.folder import LOGS, FleetFolder
+from offbeat.runtime.launch.fleet.agent import News
+from offbeat.runtime.launch.fleet.folder import LOGS, FleetFolder
 from offbeat.runtime.run.loop_folder import ACTIVITIES
 
 TERMINAL_S = 0.2  # between two progress lines in a terminal,

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from offbeat.runtime.cluster.agent import Assignment, MachineAgent, News, Site
-from offbeat.runtime.join.supervisor import LOOPBACK
+from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News, Site
+from offbeat.runtime.launch.supervisor import LOOPBACK
 
 
 class Lost(NamedTuple):

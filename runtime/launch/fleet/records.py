@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from offbeat.runtime.cluster.folder import FleetFolder
-from offbeat.runtime.cluster.lanes import Lane
 from offbeat.runtime.distributed.reporting import journal
+from offbeat.runtime.launch.fleet.folder import FleetFolder
+from offbeat.runtime.launch.fleet.lanes import Lane
 from offbeat.runtime.run import loop_folder
 from offbeat.runtime.run.loop_folder import TRAINING, Activity, Event, Machine
 from offbeat.runtime.run.loop_graphs import GRAPH

@@ -1,6 +1,6 @@
 """Runs a user's training script as a node of a run, for ``offbeat launch``.
 
-    python -m offbeat.runtime.join.script SCRIPT ARGUMENT...
+    python -m offbeat.runtime.launch.script SCRIPT ARGUMENT...
 
 The script runs as it would under ``python``, with three differences. SIGTERM leaves the run in an
 orderly way, so that a gossip node saves. A job that exceeds ``job_timeout_s`` ends the process. And

@@ -22,11 +22,11 @@ from msgspec.structs import replace
 from offbeat.core.errors import FINAL_CODES, StorageError
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.join.run_folder import claim_run_folder
+from offbeat.runtime.launch.run_folder import claim_run_folder
 
 log = logging.getLogger("offbeat")
 
-RUNNER = "offbeat.runtime.join.rank"
+RUNNER = "offbeat.runtime.launch.rank"
 LOOPBACK = "127.0.0.1"
 INTERRUPTED = 130
 POLL_S = 0.05

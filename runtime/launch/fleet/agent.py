@@ -13,12 +13,12 @@ from typing import IO, Any, NamedTuple
 import psutil
 
 from offbeat.core import system
-from offbeat.runtime.cluster import supervised
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, read_line, write_line
 from offbeat.runtime.distributed.peers.launch_settings import ENDPOINTS
 from offbeat.runtime.distributed.reporting.journal import JOURNAL, START
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
-from offbeat.runtime.join.machine_settings import make_launch_settings
+from offbeat.runtime.launch.fleet import supervised
+from offbeat.runtime.launch.machine_settings import make_launch_settings
 from offbeat.runtime.run.checkpoint import write_atomically
 
 MAX_JOURNAL_BYTES = 2**24  # after which the script begins a new file

@@ -11,18 +11,18 @@ from pathlib import Path
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError, OffbeatError
-from offbeat.runtime.cluster.agent import Assignment, MachineAgent, News, Site
-from offbeat.runtime.cluster.display import Display, describe_step, describe_summary
-from offbeat.runtime.cluster.emulator import Emulator
-from offbeat.runtime.cluster.folder import LOGS, FleetFolder
-from offbeat.runtime.cluster.machines import Lost, Machines, ProcessMachines
-from offbeat.runtime.cluster.memory import check_fleet_fits, check_memory_left
-from offbeat.runtime.cluster.plan import FILES, FleetPlan
-from offbeat.runtime.cluster.records import FINISHED, FleetRecords
 from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.emulation.fleets import needs_emulation
-from offbeat.runtime.join.supervisor import INTERRUPTED, describe_exit
+from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News, Site
+from offbeat.runtime.launch.fleet.display import Display, describe_step, describe_summary
+from offbeat.runtime.launch.fleet.emulator import Emulator
+from offbeat.runtime.launch.fleet.folder import LOGS, FleetFolder
+from offbeat.runtime.launch.fleet.machines import Lost, Machines, ProcessMachines
+from offbeat.runtime.launch.fleet.memory import check_fleet_fits, check_memory_left
+from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
+from offbeat.runtime.launch.fleet.records import FINISHED, FleetRecords
+from offbeat.runtime.launch.supervisor import INTERRUPTED, describe_exit
 from offbeat.runtime.run.signals import defer_interrupts
 
 log = logging.getLogger("offbeat")
@@ -73,7 +73,7 @@ def open_machines(plan: FleetPlan) -> Machines:
     """Return the machines of the plan's engine."""
     if plan.engine is None:
         return ProcessMachines(len(plan.names))
-    from offbeat.runtime.cluster.ray_machines import RayMachines
+    from offbeat.runtime.launch.fleet.ray_machines import RayMachines
 
     return RayMachines(plan)
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.runtime.cluster import agent
-from offbeat.runtime.cluster.folder import FleetFolder
-from offbeat.runtime.cluster.plan import FleetPlan
-from offbeat.runtime.cluster.records import FleetRecords
 from offbeat.runtime.distributed.reporting import journal as entries
 from offbeat.runtime.emulation.fleets import parse_fleet
+from offbeat.runtime.launch.fleet import agent
+from offbeat.runtime.launch.fleet.folder import FleetFolder
+from offbeat.runtime.launch.fleet.plan import FleetPlan
+from offbeat.runtime.launch.fleet.records import FleetRecords
 from offbeat.runtime.report import report, script_timeline
 from offbeat.runtime.report.recorded import read_rows
 from offbeat.runtime.run.loop_folder import ACTIVITIES

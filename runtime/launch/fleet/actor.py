@@ -4,11 +4,11 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from offbeat.runtime.cluster.agent import Assignment, MachineAgent
-from offbeat.runtime.cluster.shipping import Files, read_dates, unpack_files
 from offbeat.runtime.engines.ray.actors import SupervisedActor
 from offbeat.runtime.engines.ray.start import load
-from offbeat.runtime.join.supervisor import LOOPBACK
+from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent
+from offbeat.runtime.launch.fleet.shipping import Files, read_dates, unpack_files
+from offbeat.runtime.launch.supervisor import LOOPBACK
 
 CHUNK_BYTES = 2**24
 
