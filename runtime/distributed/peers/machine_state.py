@@ -302,7 +302,9 @@ class MachineState:
 
     def load_copy(self, state: dict[str, Any]) -> None:
         """Load a peer's state, and name the settings of this script that it replaces."""
-        changes = self.script.compare_with(state).changes
+        settings = self.script.compare_with(state)
+        # A copy does not replace a closure, and the links have already warned of those.
+        changes = [one for one in settings.changes if not settings.is_from_closure(one)]
         if changes and not self._island.rank:
             log.warning(
                 "%s has another script than the run: it changes %s. It continues from the run's "

@@ -151,11 +151,13 @@ class PeerSession:
     def _connect(self, start: Start) -> AppliedRound:
         self.mailbox.ended_s = clock.read_s()
         settings, files = join_lines(self.state.settings), self.state.files
+        shared = list_shared_settings(self.script.setup)
         stage = StageInfo(
             self._position.stage or 0,
             settings,
             dict(history.ends),
-            list_shared_settings(self.script.setup),
+            script=shared.required,
+            closures=shared.closures,
         )
         parts = stage, self.island, self.mailbox, self.updates, start
         self.member, self.exchange = connect_machine(

@@ -52,6 +52,7 @@ class StageInfo(msgspec.Struct, array_like=True):
     settings: str  # one per line
     ends: dict[int, int]  # of the earlier ones
     script: dict[str, str] = {}  # the settings of its optimisers and schedulers, by name
+    closures: dict[str, str] = {}  # the values that its schedules' functions read, by name
 
 
 class StageIsOver(ComputeError):
@@ -86,6 +87,7 @@ class StageLinks:
         self._admitted: set[int] = set()
         self._began_s: float | None = None
         self._difference: tuple[float, str] | None = None  # when and how a peer's settings differed
+        self._has_warned_of_closures = False
         self.is_leaving = False
 
     @property
@@ -176,7 +178,27 @@ class StageLinks:
             )
             self._difference = now_s, text
             log.warning("%s", text)
+        if here == there:
+            self._warn_of_closures(node, theirs)
         return here == there
+
+    def _warn_of_closures(self, node: int, theirs: StageInfo) -> None:
+        own = self._stage.closures
+        names = [name for name in own if theirs.closures.get(name, own[name]) != own[name]]
+        if not names or self._has_warned_of_closures:
+            return
+        self._has_warned_of_closures = True
+        here, there = (
+            [f"{name} = {values[name]}" for name in names[:MAX_NAMED_SETTINGS]]
+            for values in (own, theirs.closures)
+        )
+        log.warning(
+            "the learning-rate schedule of %s depends on other values than this machine's: %s. "
+            "The machines train together, but their rates may differ. If that is not intended, "
+            "compute the schedule from values that are equal on all machines.",
+            self._names[node],
+            describe_difference(here, there),
+        )
 
     def close(self) -> None:
         """Deliver the queued messages, tell the peers, and close the sockets."""

@@ -24,6 +24,8 @@ from offbeat.runtime.distributed.state.script_setup import (
     find_changes,
     find_group_changes,
     has_named_entries,
+    is_clock_reading,
+    is_from_closure,
 )
 from offbeat.runtime.distributed.state.trees import (
     Group,
@@ -95,6 +97,11 @@ class ChangedSettings:
                 name, describe_schedule(old, name), describe_schedule(setup, name)
             )
         ]
+        # A reading of the clock differs in every start of the same script, and so does the first
+        # rate that a schedule computes from it.
+        if any(is_clock_reading(one.new) for one in of_schedulers):
+            of_schedulers = [one for one in of_schedulers if not is_clock_reading(one.new)]
+            of_groups = [one for one in of_groups if not self.is_from_closure(one)]
         self._has_new_schedule = bool(
             of_schedulers
             or any(one.path[0] in SCHEDULE_KEYS for one in of_groups)
@@ -104,6 +111,10 @@ class ChangedSettings:
         self.changes = [*of_groups, *of_schedulers, *self._of_objects]
 
     # -- Comparing -------------------------------------------------------------------------------
+
+    def is_from_closure(self, change: Change) -> bool:
+        """Return whether a change is in what a schedule's function reads or has computed."""
+        return is_from_closure(self._new, change.owner, change.path)
 
     def _infer_old_setup(self, saved: ScriptSetup | None) -> ScriptSetup:
         """Return the new setup, with the run's values of what has been constant in the run.

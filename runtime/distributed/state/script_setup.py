@@ -1,6 +1,7 @@
 """What a script has set up when it joins the run: the settings of its optimisers and objects."""
 
 import re
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict
 
@@ -21,7 +22,11 @@ PROGRESS_KEYS = {
 }
 # These suit a machine's hardware or place, and so may differ between machines.
 LOCAL_NAMES = re.compile(r"fused|foreach|capturable|verbose|rank", re.IGNORECASE)
+# Under these keys, the state dicts of torch's schedulers have the attributes of a callable object.
+CALLABLE_KEYS = {"lr_lambdas", "_scale_fn_custom"}
 UNIX_TIME = 1e9  # a schedule by the clock has a float above this
+# A script may read the clock some minutes before it imports this module. Factors are below 1.
+EARLIEST_MONOTONIC_S = max(time.monotonic() - 600, 1.0)
 MAX_SHOWN_CHARACTERS = 60
 MAX_SHOWN_CHANGES = 8
 
@@ -36,6 +41,13 @@ class ScriptSetup(TypedDict):
     classes: dict[str, str]  # of the schedulers
     functions: dict[str, dict[str, Any]]  # ``describe_functions`` of the schedulers
     values: dict[str, dict[str, Any]]  # the plain entries in the state dicts of other objects
+
+
+class SharedSettings(NamedTuple):
+    """The settings that the machines of a run compare, as text by name."""
+
+    required: dict[str, str]  # machines that differ in one of these refuse each other
+    closures: dict[str, str]  # see ``is_from_closure``; a difference is only a warning
 
 
 class Change(NamedTuple):
@@ -142,24 +154,61 @@ def describe_schedule(setup: ScriptSetup, name: str) -> dict[str, Any]:
     return {"class": setup["classes"][name], **entries, "function": setup["functions"][name]}
 
 
-def list_shared_settings(setup: ScriptSetup) -> dict[str, str]:
-    """Return those in which all machines must agree. After a checkpoint they are not known."""
+def is_clock_reading(value: object) -> bool:
+    """Return whether a number comes from ``time.time()`` or ``time.monotonic()`` in this script.
+
+    Such a number has more decimals than anyone types. It may also be a deadline in the future.
+    """
+    if not isinstance(value, float):
+        return False
+    return value > UNIX_TIME or (value > EARLIEST_MONOTONIC_S and round(value, 4) != value)
+
+
+def is_from_closure(setup: ScriptSetup, owner: str, path: KeyPath) -> bool:
+    """Return whether an entry is a value that a schedule's function reads, or depends on one.
+
+    Equal scripts can differ in such a value, such as their start time or the length of their shard.
+    """
+    if owner in setup["schedulers"]:
+        return path[0] == "function" or not CALLABLE_KEYS.isdisjoint(path)
+    groups = {f"group {index}": group for index, group in enumerate(setup["groups"])}
+    if path[0] != "lr" or "initial_lr" not in groups.get(owner, ()):
+        return False
+    # A scheduler has computed this rate. One that is not registered may have a function too.
+    return not setup["schedulers"] or any(
+        setup["functions"][name] or _has_callable_or_clock(state)
+        for name, state in setup["schedulers"].items()
+    )
+
+
+def _has_callable_or_clock(state: Any) -> bool:
+    return any(
+        is_clock_reading(value) or (value is not None and not CALLABLE_KEYS.isdisjoint(path))
+        for path, value in iterate_leaves(state)
+    )
+
+
+def list_shared_settings(setup: ScriptSetup) -> SharedSettings:
+    """Return the settings that machines compare. After a checkpoint they are not known."""
+    shared = SharedSettings({}, {})
     if not setup["is_fresh"]:
-        return {}
+        return shared
     owners = {f"group {index}": group for index, group in enumerate(setup["groups"])}
     owners |= {name: describe_schedule(setup, name) for name in setup["schedulers"]}
-    settings = {"the number of parameter groups": str(len(setup["groups"]))}
+    shared.required["the number of parameter groups"] = str(len(setup["groups"]))
     for owner, tree in convert_to_plain(owners).items():
-        by_name: dict[KeyPath, list[str]] = {}
+        by_name: dict[KeyPath, list[Any]] = {}
         for path, value in iterate_leaves(_list_milestones(tree)):
             names = path[:-1] if isinstance(path[-1], int) else path
-            is_time = isinstance(value, float) and value > UNIX_TIME
-            is_local = is_time or LOCAL_NAMES.search(str(names[-1])) or names[-1] == CODE
+            is_local = LOCAL_NAMES.search(str(names[-1])) or names[-1] == CODE
             if not is_local and PROGRESS_KEYS.isdisjoint(path):
-                by_name.setdefault(names, []).append(show_value(value))
+                by_name.setdefault(names, []).append(value)
         for names, values in by_name.items():
-            settings[name_setting(owner, names)] = " ".join(values[:MAX_SHOWN_CHARACTERS])
-    return settings
+            may_differ = is_from_closure(setup, owner, names) or any(map(is_clock_reading, values))
+            settings = shared.closures if may_differ else shared.required
+            shown = map(show_value, values[:MAX_SHOWN_CHARACTERS])
+            settings[name_setting(owner, names)] = " ".join(shown)
+    return shared
 
 
 def _list_milestones(tree: Any) -> Any:

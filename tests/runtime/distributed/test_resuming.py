@@ -139,9 +139,9 @@ def test_an_older_checkpoint_of_the_script_is_no_change(launch, schedule):
 
 
 def test_machines_whose_scripts_disagree_are_told_the_setting(launch):
-    options = {"method": "allreduce", "schedule": "closure"}
+    options = {"method": "allreduce", "schedule": "cosine"}
     assert launch(options, options | {"length": 21}) == [2, 2]
-    assert "here function.length of scheduler0 = 21; there function.length" in read_log("b")
+    assert "here T_max of scheduler0 = 21; there T_max" in read_log("b")
 
 
 @pytest.mark.parametrize("change", [{"length": 9}, {"kind": "sgd"}, {"schedule": "none"}])
