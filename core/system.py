@@ -6,6 +6,7 @@ them on Linux.
 """
 
 import ctypes
+import inspect
 import io
 import math
 import mmap
@@ -25,9 +26,10 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
-from itertools import takewhile
+from functools import cache, partial
+from itertools import pairwise, takewhile
 from pathlib import Path
+from types import FrameType, FunctionType, MethodType
 from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple
 
 from offbeat.core.errors import ConfigError
@@ -709,6 +711,47 @@ def limit_unsent_bytes(descriptor: int, nbytes: int) -> None:
 
 def is_in_signal_handler() -> bool:
     """Return whether the handler of some signal is among the callers."""
-    handlers = (signal.getsignal(number) for number in signal.valid_signals())
-    codes = {getattr(getattr(one, "func", one), "__code__", None) for one in handlers}
-    return any(frame.f_code in codes for frame, _ in traceback.walk_stack(sys._getframe()))
+    if threading.current_thread() is not threading.main_thread():
+        return False  # Python runs handlers only there
+    handlers = [_find_function(signal.getsignal(number)) for number in signal.valid_signals()]
+    functions = [one for one in handlers if one is not None]
+    return any(
+        _has_handler_arguments(frame) or any(_is_running(one, frame) for one in functions)
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+
+
+def _has_handler_arguments(frame: FrameType) -> bool:
+    """Return whether a call has received a signal's number and the frame that it interrupts.
+
+    That identifies any kind of handler, also one that has since reset or replaced itself.
+    """
+    names, varargs, _, variables = inspect.getargvalues(frame)
+    arguments = [variables.get(name) for name in names]
+    if varargs is not None and isinstance(variables.get(varargs), tuple):
+        arguments += variables[varargs]
+    return frame.f_back is not None and any(
+        isinstance(number, int) and interrupted is frame.f_back
+        for number, interrupted in pairwise(arguments)
+    )
+
+
+def _find_function(handler: object) -> FunctionType | None:
+    """Return the Python function that a call of ``handler`` enters first, if there is one."""
+    while isinstance(handler, partial | MethodType):
+        handler = handler.func if isinstance(handler, partial) else handler.__func__
+    if callable(handler) and not isinstance(handler, FunctionType):
+        handler = type(handler).__call__
+    return handler if isinstance(handler, FunctionType) else None
+
+
+def _is_running(function: FunctionType, frame: FrameType) -> bool:
+    """Return whether a frame is a call of ``function``, which may have deleted its arguments."""
+    if frame.f_code is not function.__code__:
+        return False
+    # All functions with the same decorator share their code, and differ only in their closures.
+    for name, cell in zip(frame.f_code.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # the variable has no value yet
+            if frame.f_locals.get(name) is not cell.cell_contents:
+                return False
+    return True

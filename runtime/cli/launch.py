@@ -107,6 +107,14 @@ def launch(
     metrics: Annotated[
         str | None, _for_host_file("Serve Prometheus metrics at this port, or host:port.")
     ] = None,
+    continues: Annotated[
+        bool,
+        typer.Option(
+            "--continue",
+            help="Train on from the saved state, although request_stop() has finished the run.",
+            rich_help_panel="For DistributedOptimizer",
+        ),
+    ] = False,
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
     script = script.expanduser()
@@ -123,6 +131,9 @@ def launch(
         "metrics": metrics,
     }
     given = {key: value for key, value in options.items() if value is not None}
+    if continues:
+        _check_can_continue(address, fleet)
+        given["continues"] = True
     release_torch_threads()
     if fleet is not None:
         from offbeat.runtime.emulation.fleets import parse_fleet
@@ -183,6 +194,20 @@ def launch(
         flags = ["--local-addr=127.0.0.1", f"--nproc-per-node={nproc_per_node}"]
         command = [*torchrun, *flags, "--", *command]
     os.execv(sys.executable, command)
+
+
+def _check_can_continue(address: str | None, fleet: str | None) -> None:
+    """Raise ConfigError if this kind of launch has no saved state for ``--continue``."""
+    if fleet is not None:
+        raise ConfigError(
+            "--continue cannot be combined with --fleet, which always begins a new run. Leave it "
+            "out, and let the script load a checkpoint of its own."
+        )
+    if address is not None and not is_host_file(address):
+        raise ConfigError(
+            f'--continue is for a script with DistributedOptimizer, but "{address}" is not a host '
+            "file. Give the host file, or for a script with offbeat.join leave --continue out."
+        )
 
 
 def _check_fleet_options(words: list[str], device: str, **unused: object) -> None:

@@ -383,11 +383,17 @@ class DistributedOptimizer(Optimizer):
         Args:
             resumable: Whether the next ``offbeat launch`` trains on from its saved state, as after
                 a time limit. By default it does only if a signal handler has made this call.
-                Otherwise the run is finished once it is closed.
+                Otherwise the run is finished once it is closed, and trains on only with
+                ``offbeat launch --continue``.
         """
-        position = self._replica.loop.position
+        loop = self._replica.loop
+        position = loop.position
         position.wants_stop = True
-        position.is_stop_final |= not (is_in_signal_handler() if resumable is None else resumable)
+        if resumable is None and not position.is_stop_final:
+            resumable = is_in_signal_handler()
+            if not resumable:
+                loop.team.explain_final_stop()
+        position.is_stop_final |= not resumable
 
     @property
     def should_stop(self) -> bool:

@@ -100,6 +100,9 @@ class Team(Protocol):
     def check_present(self) -> None:
         """Raise SystemExit if this replica has left the run."""
 
+    def explain_final_stop(self) -> None:
+        """Log what a plain ``request_stop()`` means for a later launch, if it means anything."""
+
     @property
     def has_joined(self) -> bool:
         """Whether it is too late to load a state or to register an object."""

@@ -44,6 +44,7 @@ class Start(NamedTuple):
         is_saved: Whether the state is one that ``offbeat launch`` has saved, and not the script.
         lost: If it has no model, what its earlier processes have known of the run.
         is_stopped: Whether a stop has finished the run in that step.
+        is_reopened: Whether a stop had finished it there, but ``--continue`` trains it on.
     """
 
     step: int
@@ -52,6 +53,7 @@ class Start(NamedTuple):
     is_saved: bool
     lost: Attempt | None
     is_stopped: bool = False
+    is_reopened: bool = False
 
 
 def connect_machine(
@@ -115,6 +117,8 @@ def _find_place(launch: LaunchSettings, start: Start) -> tuple[Ledger, Position]
             progress, batches = saved_progress, saved_batches
     if start.is_saved:  # also after only one round, it has trained
         progress = max(progress, 1)
+    if start.is_reopened:  # so it wins against the same state on a machine without --continue
+        progress += 1
     starts = {name: one["used"] for name, one in saved["feeds"].items() if "used" in one}
     ledger = Ledger(batches, start.step, starts)
     if start.is_stopped:

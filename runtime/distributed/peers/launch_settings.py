@@ -30,6 +30,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     timeout_s: float = TIMEOUT_S
     hang_timeout_s: float = HANG_TIMEOUT_S
     save_every_s: float = SAVE_EVERY_S
+    continues: bool = False  # --continue: train on a run that request_stop() has finished
     scratch: str = ""  # a folder that lasts as long as the supervisor
     has_driver: bool = False  # under --fleet
     emulation: str = ""  # the folder of its clock, if that fleet is emulated

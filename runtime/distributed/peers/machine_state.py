@@ -7,6 +7,7 @@ import logging
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -89,7 +90,7 @@ class MachineState:
         self.turn_step = self.unfinished_step = -1
         self.batches = 0
         self.is_in_batch = self.has_loaded = self.has_checkpoint = self.has_ended = False
-        self.has_stopped = self._was_stopped = False
+        self.has_stopped = self._was_stopped = self._is_reopened = False
         self._is_changing = False  # also if that has failed halfway
         self._saved_mark = 0.0, 0, False  # ``_mark_progress`` of the saved state
 
@@ -103,6 +104,11 @@ class MachineState:
         position, launch, script = self._position, self._launch, self.script
         self.settings = describe_stage(self._setup, position)
         self.files = files = MachineFiles(launch, self._island, len(self._island.zeros))
+        if launch.continues and not files.keeps_state:
+            raise ConfigError(
+                "--continue needs the saved state, but this machine keeps none. Pass the --out of "
+                "the earlier launch, and leave out --save-every-s 0."
+            )
         self.turn_step = position.step - 1
         self._method.load_shared(None)
         script.start()
@@ -111,6 +117,8 @@ class MachineState:
         later_ends = saved["ends"] if saved and saved["stage"] > stage else None
         if saved and saved["stage"] == stage:
             self._load_saved(saved)
+        if launch.continues and files.is_new_launch and not self._island.rank:
+            self._report_continue(saved, stage)
         lost = None if self.has_loaded else self._find_lost_run(later_ends is not None)
         self._buffers.update()
         files.earlier.save_failure = ""
@@ -121,9 +129,16 @@ class MachineState:
             state = self._read_comparable(script.model.frozen_digests)
             compared = state, script.setup["functions"], self._was_stopped
             digest = StateLayout(compared).compute_digest()
-        return Start(
-            script.step, place, digest, self.has_loaded, lost, self._was_stopped
-        ), later_ends
+        start = Start(
+            script.step,
+            place,
+            digest,
+            is_saved=self.has_loaded,
+            lost=lost,
+            is_stopped=self._was_stopped,
+            is_reopened=self._is_reopened,
+        )
+        return start, later_ends
 
     def _load_saved(self, saved: dict[str, Any]) -> None:
         path, step = self.files.states.path, saved["of step"]["step"]
@@ -146,7 +161,11 @@ class MachineState:
         settings.changes += find_changes("the method", old, new)
         stop = self._island.share(lambda: read_line(path / STOPPED, list[int]))
         is_at_stop = stop == [saved["stage"], step + saved["of step"]["is repeated"]]
-        if is_at_stop and not (settings.changes or has_checkpoint):
+        if is_at_stop and self._launch.continues:
+            # The flag does not undo a stop of this same launch, after which the script has failed.
+            own_stop = Path(self._launch.scratch, STOPPED)
+            self._is_reopened = stop != self._island.share(lambda: read_line(own_stop, list[int]))
+        if is_at_stop and not (settings.changes or has_checkpoint or self._is_reopened):
             self._was_stopped, saved["turn"], self.turn_step = True, step, step
             saved["of step"] |= {"is in step": True, "is repeated": True}
         self._saved_mark = self._mark_progress()
@@ -172,8 +191,36 @@ class MachineState:
         if self._was_stopped:
             log.warning(
                 "the run was finished by request_stop(), and takes no further step. To train on, "
-                "delete %s on all machines. For a pause, call request_stop(resumable=True).",
-                path / STOPPED,
+                "add --continue to offbeat launch. For a pause, call request_stop(resumable=True)."
+            )
+
+    def _report_continue(self, saved: dict[str, Any] | None, stage: int) -> None:
+        if self._is_reopened:
+            log.warning("--continue: request_stop() had finished the run, which now trains on.")
+        elif saved is None and not stage:
+            log.warning(
+                "--continue: %s has no saved state, so this machine copies another's or begins at "
+                "step 0. If that is not intended, pass the --out and --run of the earlier launch.",
+                self.files.states.path,
+            )
+        elif self.has_loaded:
+            log.warning(
+                "--continue changes nothing, since request_stop() has not finished this run. If "
+                "it has reached its last step, raise the number of steps in the script."
+            )
+
+    def note_join(self, is_finished: bool) -> None:
+        """Adopt the outcome of the start: whether the winning state is that of a finished run."""
+        was_stopped = self._was_stopped
+        self._was_stopped = was_stopped and is_finished
+        if self._island.rank or was_stopped == is_finished:
+            return
+        if was_stopped:
+            log.warning("another machine continues the run, so this one trains on too.")
+        elif self._launch.continues:
+            log.warning(
+                "--continue came too late, or this machine lacks the run's last state: the others "
+                "have finished the run. Start all machines with --continue."
             )
 
     @property

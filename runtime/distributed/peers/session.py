@@ -145,6 +145,8 @@ class PeerSession:
         if later_ends is not None:
             self._skip_stage(later_ends)
         self.wait(lambda: self.exchange.has_joined or None)
+        if not self.is_over:
+            self.state.note_join(self.island.share(lambda: self.member.ledger.is_stop_final))
         history.lacks_model = self.is_skipped
         self._is_outside_loop = False
 

@@ -105,6 +105,17 @@ class PeerTeam:
         if self._session.is_over and not self._session.is_skipped:
             raise SystemExit(INTERRUPTED)
 
+    def explain_final_stop(self) -> None:
+        session, launch = self._session, self._session.launch
+        is_saved = history.folder is not None and launch.save_every_s > 0 and not launch.has_driver
+        is_terminated = session.terminated_s < math.inf  # which always pauses
+        if is_saved and not (is_terminated or session.is_over):
+            log.warning(
+                "request_stop() finishes this run: after close(), the same command takes no "
+                "further step, unless you add --continue to offbeat launch. To pause the run "
+                "instead, call request_stop(resumable=True)."
+            )
+
     def _catch_sigterm(self) -> None:
         """Come before the script's handler, whose ``request_stop`` is then for this machine."""
         is_main = threading.current_thread() is threading.main_thread()

@@ -41,6 +41,9 @@ class StoreTeam:
     def check_present(self) -> None:
         pass
 
+    def explain_final_stop(self) -> None:
+        pass  # torchrun saves no state
+
     def publish(self, may_wait: bool) -> None:
         if may_wait and self._monitor.loop:  # the background thread refreshes the board
             self._connection.board.publish_soon()

@@ -168,7 +168,7 @@ def test_a_run_that_has_stopped_early_is_finished(launch, method):
     assert end["counts"][0] < 30
     assert launch(options, options) == [0, 0]
     assert read_rows("a")[-1] == read_rows("b")[-1] == end
-    assert "delete " + str(Path("b/state/stopped.json").absolute()) in read_log("b")
+    assert "add --continue to offbeat launch" in read_log("b")
     for name in "ab":
         Path(name, "state/stopped.json").unlink()
     assert launch(options, options) == [0, 0]
