@@ -37,14 +37,25 @@ GENERATORS = [
     ("numpy.random", "rand.__self__"),
     ("torch", "default_generator"),
 ]
+GENERATOR_CLASSES = [
+    ("random", "Random"),
+    ("numpy.random", "Generator"),
+    ("numpy.random", "RandomState"),
+    ("numpy.random", "BitGenerator"),
+    ("torch", "Generator"),
+]
 FUNCTION_STATE = "__qualname__", "__module__", "__defaults__", "__kwdefaults__", "__dict__"
 
 
 class Piece(NamedTuple):
-    """One pickle, and the numbers of the earlier ones to which it refers."""
+    """One pickle, and the numbers of the earlier ones to which it refers.
+
+    A variable's piece ``has_generator`` if it holds a random generator that no job seeds.
+    """
 
     data: bytes
     needs: frozenset[int] = frozenset()
+    has_generator: bool = False
 
 
 class TooLarge(pickle.PicklingError):
@@ -100,6 +111,9 @@ class PieceWriter:
         self._generators = {
             id(_look_up(*place)): place for place in GENERATORS if place[0] in sys.modules
         }
+        self._generator_classes = tuple(
+            _look_up(*place) for place in GENERATOR_CLASSES if place[0] in sys.modules
+        )
         self._function_globals: dict[int, object] = {}
         self._cells: dict[int, _CellToken] = {}
         self._copied: set[int] = set()  # the classes and functions that are pickled by value
@@ -136,10 +150,14 @@ class PieceWriter:
                     self._shared[key] = len(self.pieces) - 1, index, part
             self._last_pickler = None
         needs = set()
+        has_generator = False
 
         def refer(part: object) -> object:
+            nonlocal has_generator
             if id(part) in self._library_objects:
                 return self._library_objects[id(part)][:2]
+            if issubclass(type(part), self._generator_classes) and id(part) not in self._generators:
+                has_generator = True
             if id(part) in self._shared:
                 needs.add(self._shared[id(part)][0])
                 return self._shared[id(part)][:2]
@@ -147,7 +165,7 @@ class PieceWriter:
 
         file = _LimitedFile(max_bytes)
         pickler = self._dump(value, file, refer=refer, reduce_first=self._reduce_variable)
-        return self._append(Piece(file.getvalue(), frozenset(needs)), pickler)
+        return self._append(Piece(file.getvalue(), frozenset(needs), has_generator), pickler)
 
     def finish(self) -> list[Piece]:
         """Return the pieces, and free the last memo, which has a copy of each tensor."""

@@ -94,8 +94,11 @@ class ModuleState(NamedTuple):
 # -- The sender ------------------------------------------------------------------------------------
 
 
-def capture_modules(writer: PieceWriter) -> list[ModuleState]:
-    """Write the variables of the own modules that ``writer`` has met, and of those they use."""
+def capture_modules(writer: PieceWriter, kept: Sequence[str] = ()) -> list[ModuleState]:
+    """Write the variables of the own modules that ``writer`` has met, and of those they use.
+
+    Those that match a pattern in ``kept``, or are part of what does, are left out.
+    """
     modules = writer.modules
     states: list[ModuleState] = []
     scanned = 0
@@ -103,13 +106,23 @@ def capture_modules(writer: PieceWriter) -> list[ModuleState]:
         while scanned < len(modules.found):  # first, since all code tells which names are used
             modules.add_imports(modules.found[scanned])
             scanned += 1
-        states.append(_ModuleCapture(writer, modules.found[len(states)]).state)
+        states.append(_ModuleCapture(writer, modules.found[len(states)], kept).state)
         if len(states) == len(modules.found):
             for package in list(modules.found):
                 for key, value in list(get_namespace(package).items()):
                     if key in modules.names and _is_submodule(package, key, value):
                         modules.add(value)
     return states
+
+
+def _is_within(name: str, pattern: str) -> bool:
+    """Return whether a variable is, or is part of, what a pattern with ``*`` names.
+
+    >>> [_is_within("data.cfg['rng']", one) for one in ("data", "*.cfg", "data.c", "*")]
+    [True, True, False, True]
+    """
+    expression = ".*".join(map(re.escape, pattern.split("*")))
+    return re.match(rf"{expression}($|[.\[])", name) is not None
 
 
 def _is_submodule(package: ModuleType, key: str, value: Any) -> bool:
@@ -120,8 +133,9 @@ def _is_submodule(package: ModuleType, key: str, value: Any) -> bool:
 class _ModuleCapture:
     """Writes the variables of one module, and lists them in ``state``."""
 
-    def __init__(self, writer: PieceWriter, module: ModuleType) -> None:
+    def __init__(self, writer: PieceWriter, module: ModuleType, kept: Sequence[str]) -> None:
         self._writer = writer
+        self._kept = kept
         self._module = module
         self._opened: set[int] = set()  # the values that were taken apart
         self._flags: set[Route] = set()
@@ -139,6 +153,8 @@ class _ModuleCapture:
         self.state.variables[:] = [one for one in self.state.variables if one.route not in guards]
 
     def _capture(self, route: Route, value: Any) -> None:
+        if any(_is_within(self.state.describe(route), pattern) for pattern in self._kept):
+            return
         if self._is_defined_at(route, value):
             self._capture_parts(route, value)
             return
@@ -234,6 +250,8 @@ class ModuleRestorer:
         surroundings: What differs here.
 
     Attributes:
+        replaced: The variables that now have the sender's value.
+        generators: Those of them that hold a random generator.
         failures: The variables that differ here and cannot be replaced, each with the reason.
         missing: The modules that cannot be imported, and the variables that have no place here.
     """
@@ -246,8 +264,11 @@ class ModuleRestorer:
         writer: PieceWriter,
         surroundings: Surroundings,
     ) -> None:
+        self.replaced: list[str] = []
+        self.generators: list[str] = []
         self.failures: dict[str, str] = {}
         self.missing: dict[str, str] = {}
+        self._pieces = pieces
         self._reader = reader
         self._writer = writer
         self._surroundings = surroundings
@@ -310,11 +331,18 @@ class ModuleRestorer:
 
     def _replace(self, state: ModuleState, variable: Variable) -> None:
         owner, step = self._look_up(state, variable.route[:-1]), variable.route[-1]
+        name = state.describe(variable.route)
         try:
-            sent = self._reader.read(variable.piece)
-            step.set(owner, self._localize(state, step.key, sent, step.get(owner)))
+            own = step.get(owner)
+            value = self._localize(state, step.key, self._reader.read(variable.piece), own)
+            step.set(owner, value)
         except Exception as error:  # unpickling runs the user's code
-            self.failures[state.describe(variable.route)] = f"{type(error).__name__}: {error}"
+            self.failures[name] = f"{type(error).__name__}: {error}"
+            return
+        if value is not own:
+            self.replaced.append(name)
+            if self._pieces[variable.piece].has_generator:
+                self.generators.append(name)
 
     def _localize(
         self, state: ModuleState, key: object, sent: Any, own: Any, depth: int = 3

@@ -7,6 +7,7 @@ CUDA nor threads survive a fork.
 import os
 import pickle
 import platform
+import re
 import sys
 import uuid
 from collections.abc import Callable, Iterable
@@ -16,8 +17,8 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import psutil
 
+from offbeat.core.errors import ConfigError
 from offbeat.core.linked_pickles import PieceReader, PieceWriter
-from offbeat.core.logs import log
 from offbeat.core.mapped_files import MappedFile, MappedFiles
 from offbeat.core.module_state import DEVICE_QUERIES, ModuleRestorer, Surroundings, capture_modules
 from offbeat.core.own_modules import is_installed
@@ -29,6 +30,10 @@ VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 PROCESS_VARIABLES = VISIBLE_GPUS, "HIP_VISIBLE", "ROCR_VISIBLE", "RAY_", "OMP_NUM_THREADS"
 MAX_LISTED = 3  # variables in a message
 MAX_REASON_LENGTH = 120
+KEEP_VARIABLE = "OFFBEAT_KEEP_GLOBALS"  # names what the receivers keep as their imports make it
+KEPT_PATTERN = re.compile(r"(\*|[^\W\d])\S*")
+REPLACED = "Workers get your script's value of "  # begins a message that is no warning
+NAMES_PER_MESSAGE = 15  # since a process can send its parent only short ones
 
 
 class Transfer(NamedTuple):
@@ -55,11 +60,13 @@ class Restored(NamedTuple):
         value: The objects.
         warnings: About variables that are known to differ from the script's.
         doubts: The variables that may differ, as a list for a message; "" if there are none.
+        replaced: Messages that name each variable which now has the script's value.
     """
 
     value: Any
     warnings: list[str]
     doubts: str
+    replaced: list[str]
 
 
 class ScriptState:
@@ -73,6 +80,9 @@ class ScriptState:
         transfer: Describes the receivers.
         modules: The names of further modules that they will import.
         files: The Python files that they will run.
+
+    Attributes:
+        kept: The patterns in ``OFFBEAT_KEEP_GLOBALS``. The variables that they name are not sent.
     """
 
     _entered: ClassVar[uuid.UUID | None] = None  # the snapshot that ``call`` last restored
@@ -102,7 +112,8 @@ class ScriptState:
             writer.modules.add_name(name)
         for path in files:
             writer.modules.add_file(Path(path).expanduser())
-        self._modules = capture_modules(writer)
+        self.kept = _read_kept_patterns()
+        self._modules = capture_modules(writer, self.kept)
         self._pieces = writer.finish()
         self._queries_devices = bool(DEVICE_QUERIES & writer.modules.names)
         self._environment = _find_changed_environment(writer.modules.names)
@@ -119,7 +130,7 @@ class ScriptState:
         reader = PieceReader(self._pieces, unpickler_class)
         is_remote = platform.node() != self._host
         if not is_remote and os.getpid() == self._pid:
-            return Restored(reader.read(0), [], "")
+            return Restored(reader.read(0), [], "", [])
         self._restore_process(is_remote)
         has_other_devices = is_moved or is_remote or os.environ.get(VISIBLE_GPUS) != self._gpus
         restorer = ModuleRestorer(
@@ -140,19 +151,35 @@ class ScriptState:
                 "and has what importing the module gives it, which may differ. Make the value "
                 "picklable, or set it in the module's file."
             )
+        for names in _split_names(restorer.generators):
+            warnings.append(
+                f"Every worker gets a copy of your script's random generator in {', '.join(names)}"
+                ", so all draw the same numbers. To let each keep the generator that its import "
+                f'creates, set the environment variable {KEEP_VARIABLE}="{",".join(names)}".'
+            )
+        replaced = [
+            f"{REPLACED}{', '.join(names)}. To keep what the import gives them, list them in the "
+            f"environment variable {KEEP_VARIABLE}."
+            for names in _split_names(restorer.replaced)
+        ]
         unsent = {one.describe(route): why for one in self._modules for route, why in one.unsent}
-        return Restored(
-            value, warnings, _list_reasons(restorer.failures | restorer.missing | unsent)
-        )
+        unsent |= dict.fromkeys(self.kept, f"it is in {KEEP_VARIABLE}")
+        doubts = _list_reasons(restorer.failures | restorer.missing | unsent)
+        return Restored(value, warnings, doubts, replaced)
 
-    def call(self, function: Callable[..., T], *arguments: object) -> T:
-        """Call a function in the script's state. Each process restores the variables only once."""
+    def call(self, function: Callable[..., T], *arguments: object) -> tuple[T, list[str]]:
+        """Call a function in the script's state. Each process restores the variables only once.
+
+        Returns:
+            The function's result, and the messages of that restoring, for the script's process.
+        """
+        messages = []
         if ScriptState._entered != self._id:
-            for warning in self.restore().warnings:
-                log.warning("%s", warning)
+            restored = self.restore()
+            messages = [*restored.replaced, *restored.warnings]
             ScriptState._entered = self._id
         self._apply_settings()
-        return function(*arguments)
+        return function(*arguments), messages
 
     def _restore_process(self, is_remote: bool) -> None:
         if not self._has_own_folder and os.access(self._folder, os.X_OK):
@@ -175,6 +202,28 @@ class ScriptState:
             else:
                 os.environ[name] = value
         apply_torch_settings(self._torch_settings)
+
+
+def is_warning(message: str) -> bool:
+    """Return whether a receiver's message is a warning, and does not only list replaced names."""
+    return not message.startswith(REPLACED)
+
+
+def _read_kept_patterns() -> list[str]:
+    """Return the patterns in ``OFFBEAT_KEEP_GLOBALS``, or raise ConfigError for an invalid one."""
+    patterns = [one.strip() for one in os.environ.get(KEEP_VARIABLE, "").split(",") if one.strip()]
+    for pattern in patterns:
+        if not KEPT_PATTERN.fullmatch(pattern):
+            raise ConfigError(
+                f'{KEEP_VARIABLE}: "{pattern}" is not the name of a module or a variable. Write '
+                'names with commas between them, as in "data.rng,hosts", or "*" for all.'
+            )
+    return patterns
+
+
+def _split_names(names: list[str]) -> list[list[str]]:
+    starts = range(0, len(names), NAMES_PER_MESSAGE)
+    return [names[start : start + NAMES_PER_MESSAGE] for start in starts]
 
 
 def _find_changed_environment(names: set[str]) -> dict[str, str | None]:

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from offbeat.core.logs import report_fault
+from offbeat.core.logs import log, report_fault
 from offbeat.core.own_modules import refers_to_user_code
-from offbeat.core.script_state import LOCAL, ScriptState, Transfer
+from offbeat.core.script_state import LOCAL, ScriptState, Transfer, is_warning
 from offbeat.runtime.compute.loss_check import Reference, find_difference, measure_references
 from offbeat.runtime.experiment.code_files import list_code_files
 from offbeat.runtime.experiment.experiment import Experiment
@@ -20,6 +20,7 @@ from offbeat.workers.work.contract import OwnLoop
 
 # That of the last shipment. Ray loads one while it unpickles an actor's arguments.
 _pending_checks: list[Callable[[Task], list[str]]] = []
+_logged: set[str] = set()  # in the driver, the lists of replaced names since the last shipment
 
 
 class Shipment:
@@ -51,13 +52,17 @@ class Shipment:
         self._references: list[Reference] = []
         if experiment is not None and not experiment.own_loops:
             self._references = measure_references(experiment.task, self._seed)
+        if self._state.kept:  # with generators of their own, only a loss without them must agree
+            self._references = [one._replace(platform=None) for one in self._references]
+        _logged.clear()
 
     def load(self, device: str | None = None) -> Any:
         """Enter the script's state, and return the objects for a process on ``device``."""
         unpickler_class = devices.choose_unpickler(self._source, device)
         is_moved = device not in (None, self._source)
-        value, warnings, doubts = self._state.restore(unpickler_class, is_moved)
-        _pending_checks[:] = [partial(_check_loss, self._seed, self._references, warnings, doubts)]
+        value, warnings, doubts, replaced = self._state.restore(unpickler_class, is_moved)
+        messages = [*replaced, *warnings]
+        _pending_checks[:] = [partial(_check_loss, self._seed, self._references, messages, doubts)]
         return value
 
 
@@ -67,7 +72,7 @@ def names_own_code(value: object, experiment: Experiment) -> bool:
 
 
 def check_task(task: Task) -> list[str]:
-    """Return warnings if this process has loaded a shipment, and still differs from the driver."""
+    """Return what a shipment has replaced, and warnings if this process still differs."""
     return _pending_checks.pop()(task) if _pending_checks else []
 
 
@@ -92,7 +97,15 @@ def _check_loss(
 
 
 def report_warning(notes: list[str], warning: str) -> None:
-    """Log a process's warning and add it to the run's notes, unless another has given it."""
+    """Log a process's warning and add it to the run's notes, unless another has given it.
+
+    A list of replaced names is only logged.
+    """
+    if not is_warning(warning):
+        if warning not in _logged:
+            _logged.add(warning)
+            log.info("%s", warning)
+        return
     subject = warning.partition("(")[0]
     if not any(note.startswith(subject) for note in notes):
         report_fault(notes, "differs", warning, why=warning)

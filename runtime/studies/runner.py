@@ -1,13 +1,15 @@
 """Run the cells of a study that its folder does not have yet."""
 
+import logging
 from collections.abc import Callable, Generator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
-from offbeat.core.script_state import ScriptState
+from offbeat.core.script_state import ScriptState, is_warning
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.code_files import list_code_files
 from offbeat.runtime.studies import pool
@@ -72,11 +74,12 @@ def run_study(
         missing, wanted = study.plan(done)
         _save_study(study, folder)
         study.judge.check_recorded([cell.table for cell in missing])
+        logged: set[str] = set()
         while missing:
             work = [_make_job(study, cell, folder if folders else None) for cell in missing]
             failed = sum("error" in line for line in done.values())
             progress(0, len(work), failed)
-            with closing(_run_jobs(study, work, runner, jobs)) as lines:
+            with closing(_run_jobs(study, work, runner, jobs, logged)) as lines:
                 for count, text in enumerate(lines, start=1):
                     file.add(text)
                     line = decode_line(text)
@@ -97,13 +100,26 @@ def _save_study(study: Study, folder: Path) -> None:
 
 
 def _run_jobs(
-    study: Study, work: list[CellJob], runner: pool.CellRunner, jobs: int
+    study: Study, work: list[CellJob], runner: pool.CellRunner, jobs: int, logged: set[str]
 ) -> Generator[bytes, None, None]:
-    """Yield each cell's encoded line: first those that share a run, and then the rest."""
+    """Yield each cell's encoded line: first those that share a run, and then the rest.
+
+    The processes' messages about the script's variables are logged, unless they are in ``logged``.
+    """
     remaining = {job.cell: job for job in work}
     limit_s = study.limits.cell_s
     code = {path for job in work for path in list_code_files(job.table)} if study.files else ()
     state = ScriptState(files=sorted(code))
+
+    def log_messages(reply: tuple[Any, list[str]] | None) -> Any:
+        """Return the result in a reply of ``state.call``; None if the process gave none."""
+        result, messages = reply or (None, [])
+        for message in messages:
+            if message not in logged:
+                logged.add(message)
+                log.log(logging.WARNING if is_warning(message) else logging.INFO, "%s", message)
+        return result
+
     is_timed = study.tune is not None and "wall_s" in (study.tune.by or "")
     fast_paths: list[tuple[pool.Function, list[list[CellJob]]]] = []
     if not is_timed:  # a shared run has no time per cell
@@ -114,16 +130,16 @@ def _run_jobs(
             continue
         run_group = partial(state.call, run_group)
         with closing(runner(run_group, groups, jobs, limit_s * min(map(len, groups)))) as outcomes:
-            for _, (lines, _) in outcomes:  # after an error, the cells run alone and report it
-                for key, text in (lines or {}).items():
+            for _, (reply, _) in outcomes:  # after an error, the cells run alone and report it
+                for key, text in (log_messages(reply) or {}).items():
                     del remaining[key]
                     yield text
     work = list(remaining.values())
     if work:
         run_one = partial(state.call, run_cell)
         with closing(runner(run_one, work, jobs, limit_s)) as outcomes:
-            for index, (encoded, error) in outcomes:
-                job = work[index]
+            for index, (reply, error) in outcomes:
+                job, encoded = work[index], log_messages(reply)
                 yield encoded or encode_line(start_line(job.cell, job.table) | {"error": error})
 
 

@@ -169,6 +169,73 @@ def test_a_variable_that_cannot_arrive_is_named(tmp_path):
         assert "net.lock (cannot pickle" in restored.doubts
 
 
+GENERATORS = {
+    "Generator": "np.random.default_rng()",
+    "RandomState": "np.random.RandomState()",
+    "Random": "random.Random()",
+    "torch": "torch.Generator().manual_seed(int.from_bytes(os.urandom(4)))",
+}
+HOLDERS = {
+    "alone": "rng = {}",
+    "in containers": "rng = {{'all': [({},)]}}",
+    "in an object": "rng = types.SimpleNamespace(inner={})",
+    "beside a lock": "rng = [threading.Lock(), {}]",
+    "as a default": "def rng(generator={}): pass",
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("generator", GENERATORS)
+def test_a_replaced_generator_is_a_warning_whose_advice_works(
+    generator, holder, tmp_path, monkeypatch
+):
+    line = HOLDERS[holder].format(GENERATORS[generator])
+    source = f"import random, numpy as np\n{line}\ndef f(): pass"
+    with restore(tmp_path, source, capture(tmp_path, source, "")[0]) as restored:
+        (warning,) = restored.warnings
+    assert "random generator in net.rng" in warning
+    monkeypatch.setenv("OFFBEAT_KEEP_GLOBALS", warning.split('"')[1])
+    with restore(tmp_path, source, capture(tmp_path, source, "")[0]) as restored:
+        assert (restored.warnings, restored.replaced) == ([], [])
+
+
+def test_generators_that_are_equal_or_seeded_by_each_job_are_no_warning(tmp_path):
+    source = (
+        "import random, numpy as np\nrng = np.random.default_rng(0)\n"
+        "c = {'draw': random.gauss, 'rand': np.random.rand, 's': 1}\ndef f(): pass"
+    )
+    with restore(tmp_path, source, capture(tmp_path, source, "net.c['s'] = 2")[0]) as restored:
+        assert restored.warnings == []
+
+
+@pytest.mark.parametrize(
+    ("kept", "replaced"),
+    [
+        ("", "net.HOST, net.S"),
+        ("net.HOST", "net.S"),
+        ("other, *.HOST", "net.S"),
+        ("net.HO", "net.HOST, net.S"),
+        ("net", ""),
+        ("*", ""),
+    ],
+)
+def test_each_replaced_name_is_listed_unless_it_is_kept(kept, replaced, tmp_path, monkeypatch):
+    monkeypatch.setenv("OFFBEAT_KEEP_GLOBALS", kept)
+    source = "HOST = os.urandom(8)\nS = SAME = 1\ndef f(): return HOST, S"
+    data, (host, _) = capture(tmp_path, source, "net.S = 2")
+    monkeypatch.delenv("OFFBEAT_KEEP_GLOBALS")  # only the sender needs it
+    with restore(tmp_path, source, data) as restored:
+        own_host, scale = restored.value()
+    assert (own_host == host, scale == 2) == ("HOST" in replaced, "net.S" in replaced)
+    assert [f"value of {replaced}. " in one for one in restored.replaced] == [True] * bool(replaced)
+
+
+def test_a_switch_that_names_no_variable_is_refused(monkeypatch):
+    monkeypatch.setenv("OFFBEAT_KEEP_GLOBALS", "1")
+    with pytest.raises(ConfigError, match=r'OFFBEAT_KEEP_GLOBALS: "1" .* "\*" for all'):
+        ScriptState()
+
+
 def test_what_the_code_does_not_use_stays_behind(tmp_path):
     script = "conf.SCALE = net.os.environ['TOKEN'] = 'private'"
     data, _ = capture(tmp_path, "RAW = bytes(2**25)\ndef f(): pass", script)

@@ -1,6 +1,7 @@
 """On every engine, the processes that a run starts train what the script has set up."""
 
 import json
+import logging
 import string
 import threading
 from functools import partial
@@ -125,6 +126,32 @@ def test_state_that_does_not_arrive_is_reported_once(engine, method, load, caplo
     assert "loss differs" in note
     assert "cfg['lock']" in note
     assert caplog.messages.count(note) == 1
+
+
+@pytest.mark.parametrize("place", ["zmq", "study", pytest.param("ray", marks=wide)])
+def test_replaced_names_are_logged_once_and_can_be_kept(place, load, caplog, monkeypatch, tmp_path):
+    def train(folder):
+        """Return the centre of the bowl that the workers see."""
+        caplog.clear()
+        if place != "study":
+            return run(load("bowl").Bowl(), place, SERVER).final["x"]
+        experiment = {"task": "src/bowl.py:Bowl", "fleet": 2, "stop": {"steps": 1}}
+        table = {"experiment": experiment | {"algorithm": "pure(lr=0.5)"}, "seeds": 2}
+        loss = offbeat.study(table, tmp_path / folder).rows[0]["loss"]
+        return 2 * (loss / 3) ** 0.5  # the one step has gone half the way
+
+    def list_levels(text):
+        return [one.levelname for one in caplog.records if text in one.getMessage()]
+
+    caplog.set_level(logging.INFO, "offbeat")
+    load("bowl")
+    load("bowl_config").cfg["rng"] = np.random.default_rng()
+    assert train("replaced") == pytest.approx(7)
+    assert list_levels("bowl_config.cfg. To keep") == ["INFO"]
+    assert list_levels("random generator in bowl") == ["WARNING"]
+    monkeypatch.setenv("OFFBEAT_KEEP_GLOBALS", "*.cfg")
+    assert train("kept") == pytest.approx(4)
+    assert list_levels("cfg") == []
 
 
 @wide
