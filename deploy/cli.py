@@ -29,6 +29,13 @@ console = Console(
     width=None if is_terminal() else DEFAULT_WIDTH, highlight=False, markup=False, emoji=False
 )
 
+
+def _restore_default(context: typer.Context, option: typer.CallbackParam, value: object) -> object:
+    """Return the default object itself for an omitted option, since parsing makes a plain copy."""
+    source = context.get_parameter_source(str(option.name))
+    return option.default if source is not None and source.name == "DEFAULT" else value
+
+
 File = Annotated[
     Path,
     typer.Argument(
@@ -49,7 +56,14 @@ Program = Annotated[str, typer.Option(help="The name or path of the offbeat prog
 Image = Annotated[
     str, typer.Option("--image", help="The container image; a Dockerfile for it is written.")
 ]
-Cpus = Annotated[float, typer.Option(help="CPUs per pod; 1 means enough for its processes.")]
+Cpus = Annotated[
+    float,
+    typer.Option(
+        help="CPUs per pod (default: enough for its processes).",
+        show_default=False,
+        callback=_restore_default,
+    ),
+]
 Memory = Annotated[str, typer.Option(help="Memory per node, such as 16Gi (default: estimated).")]
 ServerMemory = Annotated[str, typer.Option(help="The server's memory, if not that of --memory.")]
 ScriptFile = Annotated[
@@ -71,7 +85,10 @@ Overrides = Annotated[
 Storage = Annotated[
     str,
     typer.Option(
-        help="The size of the run folder's volume. For a script, 10Gi grows with --memory."
+        help="The size of the run folder's volume (default: 10Gi; for a script on Kubernetes, "
+        "enough for --memory).",
+        show_default=False,
+        callback=_restore_default,
     ),
 ]
 Grace = Annotated[
@@ -195,8 +212,14 @@ def slurm(
     nodes: Count = None,
     per_machine: Annotated[int, typer.Option(help="Tasks per machine.")] = 1,
     cpus: Annotated[
-        int, typer.Option(min=1, help="CPUs per task; 1 means enough for its processes.")
-    ] = 1,
+        int,
+        typer.Option(
+            min=1,
+            help="CPUs per task (default: enough for its processes).",
+            show_default=False,
+            callback=_restore_default,
+        ),
+    ] = render.DEFAULT_CPUS,
     time: Annotated[str, typer.Option(help="The job's time limit.")] = "1-00:00:00",
     partition: Annotated[str | None, typer.Option(help="The Slurm partition.")] = None,
     device: Device = "cpu",
@@ -244,9 +267,9 @@ def kubernetes(
     file: File,
     nodes: Count = None,
     image_: Image = IMAGE,
-    cpus: Cpus = 1,
+    cpus: Cpus = render.DEFAULT_CPUS,
     memory: Memory = "",
-    storage: Storage = "10Gi",
+    storage: Storage = render.DEFAULT_STORAGE,
     device: Device = "cpu",
     port: Port = PORT,
     **options: Unpack[KubernetesOptions],
@@ -274,9 +297,9 @@ def kuberay(
     file: File,
     nodes: Count = None,
     image_: Image = IMAGE,
-    cpus: Cpus = 1,
+    cpus: Cpus = render.DEFAULT_CPUS,
     memory: Memory = "",
-    storage: Storage = "10Gi",
+    storage: Storage = render.DEFAULT_STORAGE,
     device: Device = "cpu",
     **options: Unpack[KubeRayOptions],
 ) -> None:

@@ -17,6 +17,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.imports import import_optional
+from offbeat.core.registry import Unset
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
 from offbeat.deploy.resources import (
     MIN_MEMORY_MB,
@@ -44,9 +45,17 @@ HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")
 GRACE_S = 90  # from SIGTERM to SIGKILL: to finish a job and save
 SSH_GRACE_S = 60
 REQUEUE_S = 20  # of Slurm's grace time, which the nodes do not get
-DEFAULT_STORAGE = "10Gi"
 UID = 10001  # of the image's user
 MAX_PODS = 1000  # whose keys fit into one secret of 1 MiB
+
+
+class _UnsetCount(int):
+    """A default that differs from the same number given explicitly, as ``Unset`` does for text."""
+
+
+# A recipe may raise these defaults, but never an equal value that the user has given.
+DEFAULT_STORAGE: str = Unset("10Gi")
+DEFAULT_CPUS: int = _UnsetCount(1)
 
 Files = dict[str, str | Path]  # relative path -> its contents, or a file to copy
 
@@ -116,7 +125,7 @@ def slurm(
     plan: Deployment,
     *,
     per_machine: int = 1,
-    cpus: int = 1,
+    cpus: int = DEFAULT_CPUS,
     time: str = "1-00:00:00",
     partition: str | None = None,
 ) -> Files:
@@ -137,7 +146,7 @@ def slurm(
     checked("--time", r"(\d+-)?\d+(:\d+){0,2}", time, problem)
     if partition is not None:
         checked("--partition", r"[\w-]+(,[\w-]+)*", partition, "is not a partition name")
-    cpus = plan.cores if cpus == 1 else cpus
+    cpus = plan.cores if cpus is DEFAULT_CPUS else cpus
     # All machines of a job get the same resources, so a server that needs no GPU, or much more
     # memory, becomes a component of its own.
     separate_server = not plan.peers and (plan.cuda or plan.server_mb > 2 * plan.memory_mb)
@@ -291,7 +300,12 @@ def compose(plan: Deployment, *, image: str) -> Files:
 
 
 def kubernetes(
-    plan: Deployment, *, image: str, cpus: float = 1, memory: str = "", storage: str = "10Gi"
+    plan: Deployment,
+    *,
+    image: str,
+    cpus: float = DEFAULT_CPUS,
+    memory: str = "",
+    storage: str = DEFAULT_STORAGE,
 ) -> Files:
     """Return the Kubernetes manifest, a Dockerfile, and a script that creates the secrets.
 
@@ -303,7 +317,7 @@ def kubernetes(
         storage: The size of each run folder's volume. For a script, the default is raised to fit
             two states that fill its memory.
     """
-    if plan.launch_options and storage == DEFAULT_STORAGE:
+    if plan.launch_options and storage is DEFAULT_STORAGE:
         memory_mb = parse_memory_mb(memory, "--memory") if memory else plan.memory_mb
         storage = f"{request_storage_gb(max(memory_mb, MIN_MEMORY_MB))}Gi"
     values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
@@ -314,7 +328,12 @@ def kubernetes(
 
 
 def kuberay(
-    plan: Deployment, *, image: str, cpus: float = 1, memory: str = "", storage: str = "10Gi"
+    plan: Deployment,
+    *,
+    image: str,
+    cpus: float = DEFAULT_CPUS,
+    memory: str = "",
+    storage: str = DEFAULT_STORAGE,
 ) -> Files:
     """Return a RayJob manifest and a Dockerfile. Ray uses the cluster's network, without keys.
 
@@ -454,7 +473,7 @@ def _check_resources(plan: Deployment, cpus: float, memory: str, storage: str) -
     if len(plan.participants) > MAX_PODS:
         raise ConfigError(f"{len(plan.participants)} pods; at most {MAX_PODS}")
     return {
-        "cpus": f"{plan.cores if cpus == 1 else cpus:g}",
+        "cpus": f"{plan.cores if cpus is DEFAULT_CPUS else cpus:g}",
         "memory": memory,
         "server_memory": server_memory,
         "storage": storage,

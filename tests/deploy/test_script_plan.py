@@ -9,7 +9,9 @@ import yaml
 from typer.testing import CliRunner
 
 from offbeat import ConfigError
-from offbeat.deploy import doctor
+from offbeat.deploy import doctor, render
+from offbeat.deploy.script_plan import plan_script
+from offbeat.deploy.scripts import parse_script
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.engines.zmq.hosts import from_table, read_hosts
 from offbeat.runtime.launch.fleet.plan import parse_engine
@@ -96,6 +98,28 @@ def test_the_doctor_compares_the_modules_and_counts_machines_and_gpus():
 def read_recipe(recipe, *options):
     out = deploy(recipe, "--overwrite", *options)
     return "".join(path.read_text() for path in out.rglob("*") if path.is_file())
+
+
+def test_an_explicit_value_that_equals_the_default_is_not_raised():
+    job = "--device", "cuda", "--nproc-per-node", "2", "--memory", "64Gi", "--cpus", "1"
+    for recipe in "kubernetes", "kuberay":
+        pods = read_recipe(recipe, *job, "--storage", "10Gi")
+        assert "storage: 10Gi" in pods
+        assert 'cpu: "7"' not in pods
+    assert "--cpus-per-task=1\n" in read_recipe("slurm", *job)
+
+
+def test_the_functions_of_the_recipes_tell_explicit_values_from_their_defaults():
+    script = parse_script(Path("train.py"), "", 2)
+    deployment = plan_script(script, nodes=2, run=None, include=(), overrides=(), memory="64Gi")
+
+    def read_manifest(**options):
+        return render.kubernetes(deployment, image="offbeat:test", **options)["offbeat.yaml"]
+
+    assert "storage: 130Gi" in read_manifest()
+    assert 'cpu: "2"' in read_manifest()
+    assert "storage: 10Gi" in read_manifest(storage="10Gi")
+    assert 'cpu: "1"' in read_manifest(cpus=1)
 
 
 def test_cores_storage_and_the_time_to_save_grow_with_the_job():
