@@ -276,6 +276,10 @@ def _print_results(results: dict[str, api.Result], folder: Path) -> None:
         print_plain(f"picture: {drawn}")
     except ConfigError as error:  # matplotlib is missing; the run is complete without a picture
         print_plain(f"no picture: {error}")
+    except StorageError:
+        raise
+    except Exception as error:  # a fault in drawing must not pass for a failure of the run
+        print_plain(f"no picture: {type(error).__name__}: {error}")
 
 
 def print_plain(text: str) -> None:

@@ -87,6 +87,8 @@ def study(
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
     _print_summary(result)
+    for error in result._unwritten.values():  # for a command, the files are the result
+        raise error
     print_plain(f"table: {folder / 'results.csv'} and .parquet ({len(result.rows):,} rows)")
     print_plain(f"report: {folder / 'report.html'}")
 

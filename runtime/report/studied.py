@@ -1,13 +1,14 @@
 """``offbeat.study``, which runs a parameter sweep, and the ``StudyResult`` that it returns."""
 
 import html
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.deprecation import old_names
-from offbeat.core.errors import ConfigError
+from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.core.imports import import_optional
 from offbeat.core.logs import log
 from offbeat.core.registry import to_plain
@@ -66,6 +67,8 @@ class StudyResult:
     folder: Path
     splits: Mapping[str, str] = field(default_factory=dict)
     directions: Mapping[str, str] = field(default_factory=dict)
+    # By name, why a file that ``study`` writes is missing or out of date.
+    _unwritten: dict[str, Exception] = field(default_factory=dict, init=False, compare=False)
 
     @property
     def tuning(self) -> str | None:
@@ -233,7 +236,8 @@ def study(
     """Run a grid of experiments with tuning and seeds. Runs that the folder has are not repeated.
 
     It writes results.csv, results.parquet and report.html, and logs a warning if a tuned value is
-    at the edge of its candidates.
+    at the edge of its candidates. If one of those files cannot be written, it logs the cause and
+    still returns the result.
 
     Args:
         source: The path of a study file, or a dict with the same keys. In a dict, a topology may be
@@ -288,15 +292,35 @@ def study(
     for row, (cell, _) in zip(rows, cells, strict=True):
         if is_stored_graph(cell.axes.get("topology")):
             row["topology"] = labels.get("topology", row["topology"])
-    for suffix in ("csv", "parquet"):
-        tables.write(rows, folder / f"results.{suffix}")
     lines = [line for _, line in cells]
     directions = {key: way for line in lines for key, way in line.get("better", {}).items()}
     result = StudyResult(sweep, rows, folder, tables.collect_splits(lines), directions)
     for warning in result.warnings:
         log.warning("%s", warning)
-    result.report()
+    _write_files(result)
     return result
+
+
+def _write_files(result: StudyResult) -> None:
+    """Write the tables and the report. None of them is worth the loss of the result."""
+    writers: dict[str, Callable[[], Path]] = {
+        "results.csv": partial(tables.write, result.rows, result.folder / "results.csv"),
+        "results.parquet": partial(tables.write, result.rows, result.folder / "results.parquet"),
+        "report.html": result.report,
+    }
+    for name, write in writers.items():
+        try:
+            write()
+        except Exception as error:
+            result._unwritten[name] = error
+            log.warning(
+                "%s could not be written (%s: %s). The runs are saved, so once the cause is fixed, "
+                "the same study writes it without repeating them.",
+                result.folder / name,
+                type(error).__name__,
+                error,
+                exc_info=not isinstance(error, OffbeatError),
+            )
 
 
 __getattr__ = old_names(__name__)

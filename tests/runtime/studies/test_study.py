@@ -571,3 +571,26 @@ def test_the_study_command_writes_a_table_and_a_report(tmp_path, monkeypatch, ca
         (a, t) for a in ("dsgd", "dsgt") for t in ("ring", "complete")
     }
     assert 'id="data"' in (tmp_path / "out" / "report.html").read_text()
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("name", ["report.html", "results.csv", "results.parquet"])
+def test_a_file_that_cannot_be_written_does_not_cost_the_result(name, tmp_path, caplog):
+    (tmp_path / name).mkdir()
+    experiment = {"task": "quadratic(3)", "algorithm": "pure", "fleet": 2, "stop": {"steps": 4}}
+    result = offbeat.study({"experiment": experiment}, tmp_path, jobs=1)
+    assert [row["error"] or None for row in result.rows] == [None]
+    assert f"{name} could not be written (StorageError" in caplog.text
+    written = {path.name for path in tmp_path.iterdir() if path.is_file()}
+    assert {"report.html", "results.csv", "results.parquet"} - written == {name}
+
+
+def test_an_error_in_the_report_is_logged_with_its_traceback(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("offbeat.runtime.report.report.write", lambda *_: 1 / 0)
+    experiment = {"task": "quadratic(3)", "algorithm": "pure", "fleet": 2, "stop": {"steps": 4}}
+    result = offbeat.study({"experiment": experiment}, tmp_path, jobs=1)
+    assert len(result.rows) == 1
+    assert "report.html could not be written (ZeroDivisionError: division by zero)" in caplog.text
+    assert "Traceback" in caplog.text
+    with pytest.raises(ZeroDivisionError):
+        result.report()
