@@ -1,30 +1,32 @@
-"""The script's side of the rounds: what a stepper asks of a back end, and the other way round."""
+"""The interfaces between a stepper and the back end that carries its rounds.
 
-# ruff: noqa: B027 (most methods need only some of the hooks)
+A stepper implements ``RoundMethod``. A back end implements ``Rounds``, ``RoundMeetings`` and
+``ReplicaProcesses``. All of them are used by the script's thread.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Generic, NamedTuple, Protocol
 
 import numpy as np
 from torch import Tensor
 
 from offbeat.core.array_types import Array
-from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate, Handover, RoundMailbox
+from offbeat.runtime.distributed.rounds.mailbox import DetailT, EarlyUpdate, Handover, RoundMailbox
 from offbeat.runtime.distributed.rounds.updates import Updates
 
 
 class UpdateSource(NamedTuple):
-    """Where an update comes from, for a back end that rejects those of faulty replicas.
+    """Describes an update, for a back end that rejects the updates of faulty replicas.
 
     Attributes:
-        values: Those of a gradient as ``collect`` has returned them, or this process's part of a
-            DiLoCo's update; None if it has none.
+        values: A gradient as ``ReplicaProcesses.collect`` has returned it, or this process's part
+            of a DiLoCo update. None if there are no values.
         model: This process's part of the tensors that should be equal on all replicas.
-        local_steps: Those that a DiLoCo's update has.
-        weight: The factor of their sum in it.
-        is_partial: Whether other fragments still have some of those steps.
-        replacement: The payload to hand over if the values of a gradient are not finite.
+        local_steps: The number of local steps in a DiLoCo update.
+        weight: The factor by which the sum of these steps is multiplied in the update.
+        is_partial: Whether other fragments of the model have yet to send some of these steps.
+        replacement: The payload to hand over instead, if a gradient is not finite.
     """
 
     values: Array | None
@@ -32,72 +34,89 @@ class UpdateSource(NamedTuple):
     local_steps: int = 0
     weight: float = 1.0
     is_partial: bool = False
-    replacement: Any = None
+    replacement: object = None
 
 
-class RoundMethod(ABC):
-    """A stepper whose exchanges are rounds of the thread.
+class RoundMethod(ABC, Generic[DetailT]):
+    """What a back end calls on a stepper that communicates through the round thread.
 
-    The members from ``can_be_copied`` on serve a back end whose machines come and go.
+    The type argument is the ``detail`` of the steps that the method's ``Updates`` make, as in
+    ``RoundMethod[GradientDetail]``. The members from ``can_be_copied`` on are used only under
+    ``offbeat launch``, where a machine that joins copies the state of a peer.
     """
 
     @abstractmethod
-    def apply_mean(self, mean: Tensor | None, detail: Any) -> None:
-        """Apply a ``Step`` of its ``Updates``. All replicas get the same ones in the same order."""
+    def apply_mean(self, mean: Tensor | None, detail: DetailT) -> None:
+        """Apply the result of a round. All replicas get the same results in the same order.
+
+        Args:
+            mean: This process's part of the round's values, or None if the round has no values.
+            detail: What else the method needs for the step, such as the learning rate.
+        """
 
     def finish_means(self) -> None:
         """Bring the parameters up to date, after one or more calls of ``apply_mean``."""
 
     @property
     def can_be_copied(self) -> bool:
-        """Whether the model and the optimisers have all of the last mean."""
+        """Whether the last mean is fully applied to the model and the optimisers."""
         return True
 
     @property
     def can_admit_peer(self) -> bool:
-        """Whether a replica that copies them now could take part from there."""
+        """Whether a replica that copies the state now could take part from that point."""
         return True
 
     @property
     def applies_means_later(self) -> bool:
-        """Whether a replica can also apply the means of rounds in which it has had no batch."""
+        """Whether a replica can also apply the means of rounds in which it had no batch."""
         return True
 
     def restore_model(self) -> bool:
-        """Undo what a batch has done to the weights, and return whether they are the model's.
+        """Undo any temporary change of the weights that was made for the current batch.
 
-        They are not if the script has swapped in others, as for an evaluation.
+        Returns:
+            Whether the parameters now hold the trained model. They do not if the script has swapped
+                in other weights, as for an evaluation.
         """
         return True
 
     @property
     def state_keys(self) -> set[str]:
-        """Those of the optimisers' groups that their steps change."""
+        """The keys of ``param_groups`` under which the optimisers keep state, as Prodigy does."""
         return set()
 
     def read_shared(self) -> dict[str, Any]:
-        """Return what a peer needs beside the model and the optimisers' states."""
+        """Return the state that a peer needs in addition to the model and the optimisers."""
         return {}
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
-        """Continue from a peer's, after the model was loaded. With None, begin from the own one."""
+        """Continue from what a peer's ``read_shared`` returned, after the model was loaded.
+
+        If ``state`` is None, start from this replica's own model.
+        """
 
     def flush(self) -> None:
-        """Hand over the steps that no handover has yet."""
+        """Hand over the local steps that are not part of any update yet."""
 
     def estimate_pace(self) -> tuple[int, float | None]:
-        """Return its steps per round, and the run's batches during one step, if it knows those."""
+        """Estimate how fast this replica uses batches.
+
+        Returns:
+            The replica's steps per round, and the number of batches that the whole run takes during
+                one of these steps. The latter is None if it is unknown.
+        """
         return 1, None
 
 
 class ReplicaProcesses(Protocol):
-    """The processes that hold one model together. All must make each call.
+    """The processes that hold one model together. All of them must make each call.
 
     Attributes:
         rank: 0 in a process whose own thread takes part in the rounds.
-        weight: That of the replica's batches among those of the others.
-        shapes: Those of the tensors in what ``collect`` returns for the whole model.
-        dtype: The type of such a vector.
+        weight: The weight of this replica's batch, relative to the other replicas' batches.
+        shapes: The shapes of the tensors in the vector that ``collect`` returns for the model.
+        dtype: The type of that vector's entries.
     """
 
     rank: int
@@ -106,13 +125,16 @@ class ReplicaProcesses(Protocol):
     dtype: np.dtype
 
     def find_maxima(self, *values: float) -> list[float]:
-        """Return the largest of each value among this replica's processes."""
+        """Return the maximum of each value over this replica's processes."""
 
     def collect(self, vector: Array) -> Array:
-        """Return what this process's thread sends, given the process's part of a vector."""
+        """Return the vector that this process's thread sends, given the process's own part."""
 
     def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
-        """Invert ``collect``. A process without a thread passes None."""
+        """Return this process's part of ``whole``, a vector like those from ``collect``.
+
+        A process without a round thread passes None.
+        """
 
 
 class RoundMeetings(Protocol):
@@ -126,13 +148,13 @@ class RoundMeetings(Protocol):
 
 
 class Rounds(Protocol):
-    """One replica's rounds. All its processes must make each call.
+    """A replica's access to the rounds. All its processes must make each call.
 
     Attributes:
-        replicas: Their number.
-        index: This one's.
-        mailbox: What the script shares with the thread.
-        free_s: When the script last stopped waiting for the rounds.
+        replicas: The number of replicas.
+        index: This replica's index.
+        mailbox: The state that the script shares with the round thread.
+        free_s: The time at which the script last stopped waiting for the rounds.
     """
 
     replicas: int
@@ -142,46 +164,56 @@ class Rounds(Protocol):
 
     @property
     def processes(self) -> ReplicaProcesses:
-        """Those of this replica."""
+        """The processes of this replica."""
 
     @property
     def meetings(self) -> RoundMeetings:
-        """Its meetings with the others."""
+        """Brings this replica to the same round as the other replicas at a meeting."""
 
     def use_updates(self, updates: Updates) -> None:
-        """Take the method's part on the thread, before any other call."""
+        """Set the method's part on the round thread. This must precede all other calls."""
 
     @property
     def version(self) -> int:
-        """The steps that the script has applied."""
+        """The number of steps that the script has applied."""
 
     @property
     def next_round(self) -> int:
         """The number of the round that the next handover can be part of."""
 
     def count_samples(self, own: int) -> int:
-        """Return the replica's samples in a batch, given this process's; 0 if they do not count."""
+        """Return the replica's samples in a batch, given this process's ``own`` samples.
+
+        The result is 0 if gradients are not weighted by samples.
+        """
 
     def expect_batch(self, has_batch: bool) -> None:
-        """Note whether the script begins a batch now."""
+        """Record whether the script begins a batch now."""
 
     def send_early(self, early: EarlyUpdate | None) -> None:
-        """Offer the thread the buckets that are ready, or withdraw the offer. Any thread may."""
+        """Offer the round thread the buckets that are ready, or withdraw the offer with None.
+
+        Any thread may call this.
+        """
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
-        """Give the thread an update, and return the rounds that the next batch has to wait for."""
+        """Give the round thread an update.
+
+        Returns:
+            The number of rounds that must have ended before the script's next batch.
+        """
 
     def catch_up(self) -> None:
-        """Apply the means that have arrived, unless dealing the batches does that."""
+        """Apply the means that have arrived, unless the back end does so when it deals batches."""
 
     def wait_for_rounds(self, rounds: int) -> None:
-        """Apply the means until that many rounds have ended."""
+        """Apply means until the total number of ended rounds has reached ``rounds``."""
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
-        """Apply the means that have arrived, and further ones until ``is_done`` returns True."""
+        """Apply the means that have arrived, and wait for more until ``is_done()`` is True."""
 
     def close(self) -> None:
-        """End the thread."""
+        """End the round thread."""
 
 
 # Returns the rounds whose means a method applies. Every rank must call it.

@@ -1,4 +1,4 @@
-"""The rounds of "async-allreduce": gradients, of which the late ones join a later round."""
+"""The rounds of "async-allreduce", in which a late gradient joins a later round."""
 
 import math
 from collections.abc import Sequence
@@ -11,6 +11,7 @@ import numpy as np
 from offbeat.core.array_types import Array
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import (
+    UNKNOWN_SPEED,
     BatchInfo,
     FinishedRound,
     RoundNote,
@@ -33,8 +34,11 @@ class GradientPayload(NamedTuple):
     """What a script hands over after a batch.
 
     Attributes:
+        gradient: The gradient, with its weight and the version of its model.
+        info: The optimisers' settings and the gradient's layouts.
+        speed: With ``balance``, this replica's speed.
         scale: The factor that makes the gradient's values the mean over its micro-batches.
-        lead_s: For how long its buckets have been on offer.
+        lead_s: The seconds for which its first bucket has been on offer to the round thread.
     """
 
     gradient: Gradient
@@ -51,15 +55,15 @@ class GradientDetail(NamedTuple):
     speeds: dict[int, Speed]
 
 
-class GradientUpdates(Updates):
-    """Feeds a ``GradientRound``.
+class GradientUpdates(Updates[GradientDetail]):
+    """The part of "async-allreduce" on the round thread. It feeds a ``GradientRound``.
 
     Args:
-        method: The arithmetic.
-        replicas: Their number.
-        me: This one's index.
-        layout: That of a gradient.
-        dtype: Its type.
+        method: The method, which weights the gradients.
+        replicas: The number of replicas.
+        me: This replica's index.
+        layout: The sizes, compressor and device of a gradient.
+        dtype: The type of a gradient's entries.
 
     Attributes:
         has_mixed_weights: Whether a round had gradients with and without a number of samples.
@@ -77,18 +81,18 @@ class GradientUpdates(Updates):
         self._transfer = HandedTransfer()
         self._round = GradientRound(method, replicas, [me], self._transfer, owns_results=True)
         self._own = self._round.contributors[me]
-        self._held: list[BatchInfo] = []  # of the gradients that no step has had yet
+        self._held: list[BatchInfo] = []  # describes the gradients that are in no step yet
         self._speeds: dict[int, Speed] = {}
-        self._lead_s = 0.0  # of the replicas that send during their backward passes
+        self._lead_s = 0.0  # the median of the replicas that send during their backward passes
         self._has_stepped = False  # whether the last round had enough gradients
 
     def count_needed_rounds(self, mailbox: RoundMailbox) -> int:
-        """Follow ``GradientRound.add_gradient``, which has the reasons."""
+        """Make the script wait as ``GradientRound.add_gradient`` does, which gives the reasons."""
         if self._round.deadlines.is_straggler(self._me):
             backlog = len(mailbox.handovers) - max(mailbox.sent - 1, 0)
             return mailbox.rounds + 1 if backlog >= MAX_UNSENT else 0
         needed = mailbox.next_round + 1 - self._method.usual_delay
-        has_backlog = len(mailbox.handovers) > 1  # as while too few machines are there
+        has_backlog = len(mailbox.handovers) > 1  # for example while too few machines are live
         return max(needed, mailbox.rounds + has_backlog)
 
     def expect_duration(self, seconds: float) -> None:
@@ -98,12 +102,16 @@ class GradientUpdates(Updates):
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
     ) -> WeightedSum | None:
-        payloads: list[GradientPayload] = [one.payload for one in handovers if one.payload]
+        payloads: list[GradientPayload] = [
+            handover.payload for handover in handovers if handover.payload
+        ]
         if not payloads:
             return None
-        used = [one for one in payloads if self._round.is_usable(one.gradient)]
-        report, terms = self._round.weigh_gradients(self._me, [one.gradient for one in payloads])
-        note.report, note.infos = list(map(float, report)), [one.info for one in used]
+        used = [payload for payload in payloads if self._round.is_usable(payload.gradient)]
+        report, terms = self._round.weigh_gradients(
+            self._me, [payload.gradient for payload in payloads]
+        )
+        note.report, note.infos = list(map(float, report)), [payload.info for payload in used]
         note.speed, note.lead_s = payloads[-1].speed, payloads[-1].lead_s
         self.late += round(report.stale)
         self.dropped += round(report.dropped)
@@ -119,12 +127,12 @@ class GradientUpdates(Updates):
             return None
         return _add_payloads([payload], self._round.find_factors(self._me, [payload.gradient]))
 
-    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step | None:
+    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[GradientDetail] | None:
         notes = finished.notes
         reports = [Report(*note.report or NO_REPORT) for note in notes.values()]
         sent = {node: note for node, note in notes.items() if note.report}
         self._speeds |= {node: note.speed for node, note in sent.items()}
-        self._speeds = {node: self._speeds.get(node, (0.0, 0.0)) for node in notes}
+        self._speeds = {node: self._speeds.get(node, UNKNOWN_SPEED) for node in notes}
         if leads_s := [note.lead_s for note in sent.values() if 0 < note.lead_s < math.inf]:
             self._lead_s = median_high(leads_s)
         mean = None
@@ -136,7 +144,8 @@ class GradientUpdates(Updates):
             self._transfer.result = Result(values, (), np.array(reports))
             mean, _ = self._round.receive([transfer_s], list(notes))
         self._has_stepped = mean is not None
-        step = self._describe_step(mean, all(one.gradients and not one.stale for one in reports))
+        is_complete = all(report.gradients and not report.stale for report in reports)
+        step = self._describe_step(mean, is_complete)
         held = self.take_held() if finished.is_last else None
         return step or held
 
@@ -146,24 +155,26 @@ class GradientUpdates(Updates):
         zeros[...] = 0
         return cast(Array, zeros)
 
-    def take_held(self) -> Step | None:
+    def take_held(self) -> Step[GradientDetail] | None:
         self._own.was_in_time, self._has_stepped = True, False
         return self._describe_step(self._round.take_held(), is_complete=False)
 
-    def _describe_step(self, mean: Array | None, is_complete: bool) -> Step | None:
+    def _describe_step(self, mean: Array | None, is_complete: bool) -> Step[GradientDetail] | None:
         if mean is None:
             return None
         held, self._held = self._held, []
         return Step(mean, GradientDetail(merge_batches(held, is_complete), dict(self._speeds)))
 
     def find_deadline_s(self, times: RoundTimes) -> float:
-        place = self._me, _find_start_s(times)
-        deadline_s = times.ended_s + self._round.find_deadline_s(*place, self._lead_s)
-        if self._round.is_expected(*place):  # after a pause of all, the slack begins again
+        start_s = _find_start_s(times)
+        deadline_s = times.ended_s + self._round.find_deadline_s(self._me, start_s, self._lead_s)
+        if self._round.is_expected(self._me, start_s):
+            # After all scripts have paused, the slack counts from the first request.
             return max(deadline_s, times.requested_s + self._round.deadlines.find_slack_s(self._me))
+        is_requested = times.requested_s < math.inf
         # After a round without a step, all scripts may be pausing.
-        may_join = times.requested_s < math.inf or (times.joins_early and self._has_stepped)
-        return deadline_s if may_join else math.inf
+        may_join_unrequested = times.joins_early and self._has_stepped
+        return deadline_s if is_requested or may_join_unrequested else math.inf
 
     def dump_state(self) -> Any:
         tree = self._round.state() | {"contributors": {"dict": []}}
@@ -178,7 +189,7 @@ class GradientUpdates(Updates):
 
 
 def _find_start_s(times: RoundTimes) -> float | None:
-    """Return how long after the last round the script's current batch began, if it has one."""
+    """Return the seconds from the last round to the current batch's start, or None without one."""
     return None if times.batch_s is None else times.batch_s - times.ended_s
 
 
@@ -186,5 +197,5 @@ def _add_payloads(
     payloads: Sequence[GradientPayload], factors: Sequence[float]
 ) -> WeightedSum | None:
     pairs = zip(payloads, factors, strict=True)
-    terms = [(one.gradient.values, factor * one.scale) for one, factor in pairs]
+    terms = [(payload.gradient.values, factor * payload.scale) for payload, factor in pairs]
     return WeightedSum(*terms) if terms else None

@@ -1,8 +1,9 @@
-"""The rounds of gossip among machines that come and go.
+"""The rounds of gossip under ``offbeat launch``, where machines may join and leave.
 
-The nodes of the graph all make the same *calls*, one after the other. A call ends in the round in
-which the last node has made it, and tells all of them whether the graph is outdated. If so, they
-all JOIN in their next step, which also waits for the new machines, and begins a new graph.
+The nodes of the graph all make the same sequence of *calls*, which are like collectives. A call
+ends in the round in which the last node has made it, and its result shows whether the graph is
+outdated. If so, all nodes call JOIN in their next step, which also waits for the new machines, and
+begins a new graph.
 """
 
 import math
@@ -24,23 +25,26 @@ from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 
 class CallKind(IntEnum):
-    """What the nodes do together. If the numbers of a JOIN or a COMPARE differ, a MEAN follows."""
+    """The kinds of calls. If the nodes' numbers in a JOIN or a COMPARE differ, a MEAN follows."""
 
-    JOIN = 0
-    COMPARE = 1
-    MEAN = 2
-    EXCHANGE = 3  # messages along the edges
-    GATHER = 4  # only the numbers
+    JOIN = 0  # begin a new graph, and compare the models' checksums
+    COMPARE = 1  # compare the checksums of a vector
+    MEAN = 2  # average a vector
+    EXCHANGE = 3  # send messages along the edges
+    GATHER = 4  # share only the numbers
 
 
 class GraphCall(NamedTuple):
-    """What a script hands over.
+    """One node's call, as its script hands it over.
 
     Attributes:
-        step: That of the run.
-        number: What all nodes get, such as a checksum.
-        make_values: Returns, on the thread, the messages by receiver or the vector to average.
-        on_result: Gets the result on the thread, before the script does.
+        kind: What the nodes do together.
+        step: The step of the run.
+        number: A number that all nodes receive, such as a checksum.
+        speed: With ``balance``, this node's speed.
+        make_values: Returns the messages by receiver, or the vector to average. It runs on the
+            round thread.
+        on_result: Receives the result on the round thread, before the script does.
     """
 
     kind: CallKind
@@ -52,7 +56,7 @@ class GraphCall(NamedTuple):
 
 
 class CallNote(msgspec.Struct, array_like=True):
-    """What all learn of one node's call."""
+    """The fields of one node's ``GraphCall`` that all nodes receive."""
 
     kind: int
     step: int
@@ -61,7 +65,13 @@ class CallNote(msgspec.Struct, array_like=True):
 
 
 class CallResult(NamedTuple):
-    """The nodes' calls, the messages for this one by sender, and whether the members differ now."""
+    """The result of a call that all nodes have made.
+
+    Attributes:
+        calls: Each node's call.
+        messages: The messages for this node, by sender.
+        is_outdated: Whether machines have joined or left since the graph was made.
+    """
 
     calls: dict[int, CallNote]
     messages: dict[int, NDArray]
@@ -69,24 +79,25 @@ class CallResult(NamedTuple):
 
     @property
     def has_equal_numbers(self) -> bool:
-        """Whether all nodes have passed the same."""
+        """Whether all nodes have passed the same ``number``."""
         return len({call.number for call in self.calls.values()}) == 1
 
 
 class GraphState(msgspec.Struct, array_like=True):
-    """What is equal on all members."""
+    """The state of the calls, which is equal on all machines."""
 
-    nodes: set[int] = set()  # those of the graph that still have their part of it
-    size: int = 0  # of the graph
-    calls: dict[int, CallNote] = {}  # that have not ended
-    is_averaging: bool = False
+    nodes: set[int] = set()  # the graph's nodes that still have their state
+    size: int = 0  # the number of nodes with which the graph began
+    calls: dict[int, CallNote] = {}  # the calls that have not ended, by node
+    is_averaging: bool = False  # whether the next call is a MEAN
 
 
-class GraphUpdates(Updates):
-    """The rounds of the machine ``me``, whose model has this ``layout``.
+class GraphUpdates(Updates[CallResult]):
+    """Gossip's part on the round thread of machine ``me``, whose model has this ``layout``.
 
     Attributes:
-        is_reset: Whether the others have yet to learn that it has lost its node and its call.
+        is_reset: Whether this machine has lost its node and its pending call, and has yet to report
+            that to the other machines.
     """
 
     def __init__(self, layout: Layout, me: int) -> None:
@@ -104,7 +115,7 @@ class GraphUpdates(Updates):
         self._terms = 0.0
 
     def choose_layout(self, number: int) -> int:
-        return int(self._state.is_averaging)
+        return 1 if self._state.is_averaging else 0  # the model's layout, or addressed messages
 
     @property
     def is_waiting(self) -> bool:
@@ -118,7 +129,7 @@ class GraphUpdates(Updates):
     ) -> RoundValues:
         if self.is_reset:
             note.is_reset, self.is_reset = True, False
-        calls: list[GraphCall] = [one.payload for one in handovers if one.payload]
+        calls: list[GraphCall] = [handover.payload for handover in handovers if handover.payload]
         if not calls:
             return None
         (call,) = calls
@@ -126,7 +137,7 @@ class GraphUpdates(Updates):
         note.report, note.speed = [float(call.kind), call.step, call.number], call.speed
         return None if call.make_values is None else call.make_values()
 
-    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step | None:
+    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[CallResult] | None:
         state = self._state
         self._add_round(finished)
         expected = state.nodes or finished.active
@@ -142,7 +153,8 @@ class GraphUpdates(Updates):
         result = CallResult(calls, self._messages, is_outdated)
         mean = self._take_mean() if kind == CallKind.MEAN else None
         self._messages = {}
-        state.is_averaging = kind <= CallKind.COMPARE and not result.has_equal_numbers
+        is_comparison = kind <= CallKind.COMPARE  # a JOIN compares too
+        state.is_averaging = is_comparison and not result.has_equal_numbers
         if self._me in calls and self._on_result is not None:
             self._on_result(result)
             self._on_result = None
@@ -170,7 +182,7 @@ class GraphUpdates(Updates):
             self._clear_values()
 
     def _take_mean(self) -> Array | None:
-        """Return the mean of the vectors so far, also of a node that was lost after its call."""
+        """Return the mean of the call's vectors, including those of nodes lost since their call."""
         total, terms = self._sum, self._terms
         self._clear_values()
         if total is not None:

@@ -1,8 +1,9 @@
-"""The rounds of "allreduce" among machines that come and go: a mean waits for every live one.
+"""The rounds of "allreduce" under ``offbeat launch``: a mean waits for every live machine.
 
 A script takes the mean as its gradient, and may clip it before it steps. No other replica could
-repeat that, so there is no step without a member, not even while it copies the model. A member may
-join rounds for other reasons before it has its gradient, so the sum is held until it is complete.
+repeat that, so no step is taken without a live machine, not even while that machine copies the
+model. A machine may join rounds for other reasons before it has its gradient, so the sum is held
+over several rounds until it is complete.
 """
 
 import math
@@ -32,12 +33,13 @@ class LockStepPayload(NamedTuple):
     """What a script hands over after a backward pass.
 
     Attributes:
-        values: Its gradient; None if it has overflowed.
-        factor: That of the gradient in the sum.
-        weight: What it adds to the divisor of that sum.
-        averaging: How often it has averaged in this batch before, as a GAN or a closure does.
-        info: The layouts of its gradients.
-        speed: With ``balance``, its own.
+        values: The gradient, or None if it has overflowed.
+        factor: The factor by which the gradient is multiplied in the sum.
+        weight: What this replica adds to the divisor of that sum.
+        averaging: How often the script has already averaged in this batch. A GAN or an optimiser
+            with a closure averages several times.
+        info: The layouts of the parameters' gradients.
+        speed: With ``balance``, this replica's speed.
     """
 
     values: Array | None
@@ -49,17 +51,17 @@ class LockStepPayload(NamedTuple):
 
 
 class PartialSum(msgspec.Struct, array_like=True):
-    """The gradients that the next mean has so far."""
+    """Describes the gradients that have arrived so far for the next mean."""
 
-    speeds: dict[int, Speed] = {}  # of the replicas that have sent one
+    speeds: dict[int, Speed] = {}  # has an entry for each replica that has sent a gradient
     infos: list[BatchInfo] = []
     weight: float = 0.0
     averaging: int = 0
-    members: int = 1  # by which the values have been divided
+    members: int = 1  # the number by which the summed values have been divided
 
 
-class LockStepUpdates(Updates):
-    """The rounds of the replica ``me``, for gradients with this ``layout``."""
+class LockStepUpdates(Updates[GradientDetail]):
+    """The part of "allreduce" on replica ``me``'s round thread, for gradients of a ``layout``."""
 
     def __init__(self, layout: Layout, me: int) -> None:
         self.report_lengths = {2}
@@ -67,7 +69,7 @@ class LockStepUpdates(Updates):
         self._me = me
         self._sum = PartialSum()
         self._values: Any = None
-        self._last_senders: set[int] = set()  # of the last mean
+        self._last_senders: set[int] = set()  # the replicas that contributed to the last mean
 
     @property
     def is_waiting(self) -> bool:
@@ -79,7 +81,9 @@ class LockStepUpdates(Updates):
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
     ) -> WeightedSum | None:
-        payloads: list[LockStepPayload] = [one.payload for one in handovers if one.payload]
+        payloads: list[LockStepPayload] = [
+            handover.payload for handover in handovers if handover.payload
+        ]
         if not payloads:
             return None
         (payload,) = payloads
@@ -93,28 +97,34 @@ class LockStepUpdates(Updates):
     def make_early_values(self, payload: LockStepPayload) -> WeightedSum | None:
         return None if payload.values is None else WeightedSum((payload.values, payload.factor))
 
-    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step | None:
+    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[GradientDetail] | None:
         total = self._sum
         for node, note in finished.notes.items():
             if note.report:
                 total.speeds[node] = note.speed
+                weight, averaging = note.report
                 total.infos += note.infos
-                total.weight += note.report[0]
-                total.averaging = round(note.report[1])
+                total.weight += weight
+                total.averaging = round(averaging)
         if finished.mean is not None:
             self._add_mean(finished.mean, len(finished.notes))
         # A machine that has joined in the middle of a batch begins with the next.
         expected = finished.active & self._last_senders if total.averaging else finished.active
         if not total.speeds or not expected.issubset(total.speeds):
             return None
-        mean, self._values, self._sum = self._values, None, PartialSum()
+        mean, self._values = self._values, None
+        self._sum = PartialSum()
         self._last_senders = set(total.speeds)
         if mean is not None and (divisor := (total.weight or 1.0) / total.members) != 1:
             mean /= divisor
-        return Step(mean, GradientDetail(merge_batches(total.infos, True), total.speeds))
+        info = merge_batches(total.infos, is_complete=True)
+        return Step(mean, GradientDetail(info, total.speeds))
 
     def _add_mean(self, mean: Any, members: int) -> None:
-        """Add a round's ``mean`` over so many ``members``. The usual single one needs no pass."""
+        """Add a round's ``mean`` over ``members`` replicas to the sum.
+
+        Usually one round has all gradients, which needs no pass over the values.
+        """
         if self._values is not None:
             mean += load_vector(self._values, get_device(mean)) * (self._sum.members / members)
         self._values, self._sum.members = mean, members

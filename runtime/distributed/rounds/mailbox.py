@@ -1,28 +1,31 @@
-"""What a script and its round thread share."""
+"""The mailbox, through which a script and its round thread pass updates and means."""
 
 import threading
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from torch import Tensor
 
 from offbeat.core.array_types import Array
 from offbeat.core.system import find_free_memory
 
-QUEUE_SHARE = 0.25  # of the host's free memory, for the queues of all its ranks
-MIN_QUEUE, MAX_QUEUE = 2, 16384  # means
+QUEUE_SHARE = 0.25  # the share of a host's free memory that all its ranks' queued means may use
+MIN_QUEUE, MAX_QUEUE = 2, 16384  # bounds on the number of means in one queue
+
+# What a method needs beside the mean to apply a round, such as ``GradientDetail``.
+DetailT = TypeVar("DetailT")
 
 
 class Handover(NamedTuple):
-    """What a script has for the next round.
+    """What a script gives the round thread for the next round.
 
     Attributes:
-        payload: The method's update, as its ``Updates`` take it; None if it has none.
-        edits: The new anchors of the parameters that the script has replaced.
-        frozen: The parameters that it has frozen, if the method needs to know them.
-        label: What the back end has attached, such as a fingerprint of the model.
+        payload: The method's update, such as a ``GradientPayload``, or None without an update.
+        edits: The new anchors of the parameters that the script has replaced, by index.
+        frozen: The indices of the frozen parameters, if the method needs them.
+        label: Data that the back end has attached, such as a fingerprint of the model.
     """
 
     payload: Any = None
@@ -33,12 +36,12 @@ class Handover(NamedTuple):
 
 @dataclass
 class EarlyUpdate:
-    """The buckets that a script has of its next handover, while it computes the others.
+    """The finished buckets of the next gradient, while the backward pass computes the rest.
 
     Attributes:
-        payload: As it expects that of the handover to be.
-        ready: The buckets that can be sent.
-        sent: Those that the thread has sent.
+        payload: The payload that the script expects to hand over.
+        ready: The number of buckets that can be sent.
+        sent: The number of buckets that the thread has sent.
     """
 
     payload: Any
@@ -46,29 +49,30 @@ class EarlyUpdate:
     sent: int = 0
 
 
-class Step(NamedTuple):
-    """A ``mean`` that every replica applies, with the ``detail`` that its method needs for that."""
+class Step(NamedTuple, Generic[DetailT]):
+    """The result of a round, which every replica passes to ``RoundMethod.apply_mean``."""
 
     mean: Array | None
-    detail: Any
+    detail: DetailT
 
 
 @dataclass
 class RoundMailbox:
-    """Both threads hold ``changed`` while they use it.
+    """The state that a script and its round thread share. Hold ``changed`` while using it.
 
     Attributes:
         max_means: How many means may wait for the script.
-        ended_s: When the last round ended.
-        handovers: Those that no round has ended with.
-        early: The beginning of the next one, until the thread enters a round.
+        ended_s: The time at which the last round ended.
+        handovers: The handovers that have not been part of a finished round.
+        early: The first buckets of the next handover, until the thread enters a round.
         sent: How many of the handovers are in the round that is under way.
         is_sending: Whether this replica has entered that round.
-        rounds: Those that have ended.
-        outcomes: What they have left for the script, in the form of the back end. Each has a
-            ``mean``, which may be None.
-        batch_began_s: When the script's current batch began; None between batches.
+        rounds: The number of rounds that have ended.
+        outcomes: The results that the script has yet to apply. Their type depends on the back end,
+            but each has a ``mean``, which may be None.
+        batch_began_s: The time at which the script's current batch began; None between batches.
         failure: The error that has ended the thread, for the script to raise.
+        changed: The lock, which is notified when a round ends or fails.
     """
 
     max_means: int
@@ -89,7 +93,7 @@ class RoundMailbox:
         if len(self.outcomes) < self.max_means:
             return False
         with self.changed:
-            return sum(one.mean is not None for one in self.outcomes) >= self.max_means
+            return sum(outcome.mean is not None for outcome in self.outcomes) >= self.max_means
 
     @property
     def next_round(self) -> int:
@@ -98,13 +102,13 @@ class RoundMailbox:
 
     def begin_round(self, count: int) -> list[Handover]:
         """Enter the next round with the first ``count`` handovers, and return them."""
-        if self.early is not None:  # if its script offers it again, that is for another round
+        if self.early is not None:  # if the script offers it again, that is for another round
             self.early.sent = 0
         self.sent, self.is_sending, self.early = count, True, None
         return self.handovers[:count]
 
     def end_round(self, now_s: float) -> None:
-        """Drop the handovers that the round has had."""
+        """Count the round as ended, and drop the handovers that were part of it."""
         del self.handovers[: self.sent]
         self.sent, self.is_sending = 0, False
         self.rounds += 1
@@ -112,7 +116,7 @@ class RoundMailbox:
 
 
 def choose_queue_limit(mean_bytes: int, queues: int) -> int:
-    """Return how many means a process may store for its script, if its host has so many queues."""
+    """Return how many means a process may queue, if its host has ``queues`` such processes."""
     free = find_free_memory()
     share = QUEUE_SHARE / queues
     return min(max(int(share * free / max(mean_bytes, 1)), MIN_QUEUE), MAX_QUEUE)

@@ -1,4 +1,4 @@
-"""What travels with a replica's values in a round, so that all take the very same step."""
+"""The small notes that travel with a round's values, so that all replicas step identically."""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -12,35 +12,36 @@ from offbeat.core.array_types import Array
 # The numbers in the optimisers' groups, by a name for the group and the key, such as "0.lr".
 Settings = dict[str, int | float | list[int | float]]
 
-# With ``balance``: a replica's seconds per micro-batch or 0, and their relative error.
+# With ``balance``: a replica's seconds per micro-batch, and their relative error.
 Speed = tuple[float, float]
+UNKNOWN_SPEED: Speed = (0.0, 0.0)
 
 # The layout of a parameter's gradient is one of these, or else its number of sparse dimensions.
 OVERFLOW, MISSING, DENSE = -2, -1, 0
 
 
 class BatchInfo(msgspec.Struct, array_like=True):
-    """What a script knew when it finished a gradient."""
+    """The script's state when it finished a gradient, which all replicas need to step on it."""
 
     run_step: int
     settings: Settings
-    layouts: dict[int, int]  # by parameter, unless it is DENSE
-    counts_samples: bool  # whether its loader has shown how many it has
+    layouts: dict[int, int]  # by parameter index; DENSE gradients are left out
+    counts_samples: bool  # whether the gradient's weight is a number of samples
 
 
-NO_INFO = BatchInfo(0, {}, {}, counts_samples=False)  # of buckets that are sent before their note
+NO_INFO = BatchInfo(0, {}, {}, counts_samples=False)  # for buckets that are sent before their note
 
 
 class RoundNote(msgspec.Struct, array_like=True):
-    """One replica's part in a round, beside its values."""
+    """What one replica sends to all replicas in a round, beside its values."""
 
     report: list[float] = []  # the method's numbers; empty if the replica has no update
-    infos: list[BatchInfo] = []  # of the gradients in the values
-    speed: Speed = (0.0, 0.0)
-    lead_s: float = 0.0  # by which its first bucket was ready before its last
+    infos: list[BatchInfo] = []  # an entry for each gradient in the values
+    speed: Speed = UNKNOWN_SPEED
+    lead_s: float = 0.0  # the seconds by which its first bucket was ready before its last
     frame: bytes = b""  # compressed values that cannot be added on their way
     edited: list[int] = []  # the parameters whose anchors its script has replaced
-    frozen: list[int] | None = None  # those that it has frozen, if it says so in this round
+    frozen: list[int] | None = None  # the frozen parameters; None if this note does not list them
     is_reset: bool = False  # whether its gossip node is lost
 
 
@@ -48,15 +49,15 @@ class FinishedRound(NamedTuple):
     """The result of a round, which is the same on all replicas that took part.
 
     Attributes:
-        number: The rounds before it.
-        mean: The mean over those replicas, with zeros for the ones without values; or None.
-            Whoever takes the round may overwrite it.
-        notes: The note of each.
-        active: Those of them whose scripts will send further updates.
-        edits: For each parameter that any has edited, the mean of the new anchors.
+        number: The number of earlier rounds.
+        mean: The mean over these replicas, with zeros for a replica without values; or None. The
+            receiver may overwrite it.
+        notes: Each of these replicas' notes.
+        active: The replicas whose scripts will send further updates.
+        edits: For each parameter that any replica has edited, the mean of the new anchors.
         is_last: Whether a meeting or the end of the run follows.
-        messages: What others have addressed to this replica alone, by sender.
-        unavailable: Those that copy a model, or whose scripts have been away for too long.
+        messages: The values that are addressed to this replica alone, by sender.
+        unavailable: The replicas that are copying a model, or whose scripts have paused too long.
     """
 
     number: int
@@ -79,10 +80,12 @@ def describe_layouts(parameters: Sequence[Tensor]) -> dict[int, int]:
 
 
 def merge_batches(batches: Sequence[BatchInfo], is_complete: bool) -> BatchInfo:
-    """Return how to step on the mean of ``batches``: with the settings of the furthest.
+    """Return how to step on the mean of ``batches``.
 
-    If GradScaler has rejected a gradient, it counts as zero. But a round that ``is_complete`` is
-    DistributedDataParallel's step, so all ranks then skip it.
+    The settings, such as the learning rate, come from the batch with the highest step of the run.
+    If GradScaler has rejected a gradient, it counts as zero. But if the round ``is_complete``, with
+    a fresh gradient from every replica, it equals DistributedDataParallel's step, so all ranks then
+    skip it.
     """
     layouts = {}
     for index in {index for batch in batches for index in batch.layouts}:

@@ -1,4 +1,4 @@
-"""The rounds of "async-diloco": the updates of the script's ``OuterRound``, by fragment."""
+"""The rounds of "async-diloco", each of which averages the updates of one model fragment."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -10,6 +10,7 @@ from torch import Tensor
 
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, to_numpy
+from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.lock_step_updates import LockStepUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
@@ -25,12 +26,15 @@ if TYPE_CHECKING:
 
 Shapes = Sequence[tuple[int, ...]]
 
-# A report has the pacer's fields, and then these:
+# A report has the pacer's fields, and then two more at these indices:
 FRAGMENT_STEPS, REPLICA_WEIGHT = REPORT_FIELDS, REPORT_FIELDS + 1
 
 
 class OuterPayload(NamedTuple):
-    """A script's update of one fragment. ``report`` is the pacer's, and the fragment's steps."""
+    """A script's update of one fragment.
+
+    ``report`` has the pacer's fields, the fragment's local steps and the replica's weight.
+    """
 
     values: NDArray
     report: list[float]
@@ -41,8 +45,8 @@ class OuterDetail(NamedTuple):
     """What a script needs for an outer step, beside the mean.
 
     Attributes:
-        fragment: The one that the mean is of.
-        reports: Those of the replicas that took part; empty for one without an update.
+        fragment: The index of the fragment that the mean belongs to.
+        reports: The report of each replica that took part. It is empty without an update.
         edits: The new anchors of the parameters that some script has replaced.
         frozen: The parameters that any script has frozen.
     """
@@ -53,22 +57,25 @@ class OuterDetail(NamedTuple):
     frozen: frozenset[int]
 
 
-class OuterUpdates(Updates):
-    """The rounds of one replica. Round k is of the fragment k modulo their number.
+class OuterUpdates(Updates[OuterDetail | GradientDetail]):
+    """The part of "async-diloco" on the round thread.
+
+    With F fragments, round k carries fragment k % F. The steps of a warm-up have a
+    ``GradientDetail``.
 
     Args:
-        method: Has the compressor.
-        seed: That of a random compressor.
+        method: Specifies the compressor and the warm-up.
+        seed: The seed of a random compressor.
         me: This replica's index.
-        fragments: The shapes of the tensors in each.
-        dtype: Their type.
-        warmup: Carries the warm-up, unless the script's own process group does.
+        fragments: The shapes of the tensors in each fragment.
+        dtype: The type of an update's entries.
+        warmup: Carries the warm-up's gradients, unless the script's own process group does.
 
     Attributes:
-        due_s: When the script expects to have its next update.
-        grace_s: By how much it may be later than that, and than another replica.
-        warmup_left: The steps that ``warmup`` has yet to carry.
-        errors: For each fragment, what its last compressed update has left out.
+        due_s: The time at which the script expects to have its next update.
+        grace_s: The seconds by which the script may be later than that, or than another replica.
+        warmup_left: The number of steps that ``warmup`` has yet to carry.
+        errors: For each fragment, the compression error of its last update.
     """
 
     def __init__(
@@ -85,7 +92,7 @@ class OuterUpdates(Updates):
         self._me = me
         self._dtype = dtype
         self._warmup = warmup
-        self._compressors = [method.compressor.for_shapes(list(one)) for one in fragments]
+        self._compressors = [method.compressor.for_shapes(list(shapes)) for shapes in fragments]
         self._sizes = [list(map(math.prod, shapes)) for shapes in fragments]
         self.layouts = [
             Layout(None, ()) if method.gathers_updates else Layout(method.compressor, sizes)
@@ -107,7 +114,7 @@ class OuterUpdates(Updates):
         return len(self._sizes) if self._current_warmup else number % len(self._sizes)
 
     def count_sendable(self, handovers: Sequence[Handover], number: int) -> int:
-        """Allow one per round, and an update only in its fragment's turn."""
+        """Allow one handover per round, and an update only in its fragment's turn."""
         if self._current_warmup or not handovers:
             return len(handovers)
         payload = handovers[0].payload
@@ -115,7 +122,8 @@ class OuterUpdates(Updates):
 
     @property
     def is_waiting(self) -> bool:
-        return bool((warmup := self._current_warmup) and warmup.is_waiting)
+        warmup = self._current_warmup
+        return warmup is not None and warmup.is_waiting
 
     def list_missing(self, replicas: Sequence[int]) -> list[int]:
         return warmup.list_missing(replicas) if (warmup := self._current_warmup) else []
@@ -140,9 +148,9 @@ class OuterUpdates(Updates):
         return None
 
     def _compress(self, values: NDArray, fragment: int, number: int) -> bytes:
-        stream = self._seed, "update", self._me, number
+        compressor = self._compressors[fragment]
         try:
-            message = compress_message(self._compressors[fragment], values, *stream)
+            message = compress_message(compressor, values, self._seed, "update", self._me, number)
         except ConfigError:
             if is_finite(values):
                 raise
@@ -151,15 +159,20 @@ class OuterUpdates(Updates):
         self.errors[fragment] = values - message.dense()
         return message.encode()[0]
 
-    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step | None:
+    def make_step(
+        self, finished: FinishedRound, transfer_s: float
+    ) -> Step[OuterDetail | GradientDetail] | None:
         if warmup := self._current_warmup:
-            step = warmup.make_step(finished, transfer_s)
-            self.warmup_left -= step is not None
-            return step
+            if (step := warmup.make_step(finished, transfer_s)) is None:
+                return None
+            self.warmup_left -= 1
+            return Step(step.mean, step.detail)
         notes, fragment = finished.notes, self.choose_layout(finished.number)
-        if (own := notes[self._me]).frame and not own.report:  # it was rejected
+        if (own := notes[self._me]).frame and not own.report:  # this replica's update was rejected
             self.errors[fragment] = None
-        self._frozen |= {node: one.frozen for node, one in notes.items() if one.frozen is not None}
+        self._frozen |= {
+            node: note.frozen for node, note in notes.items() if note.frozen is not None
+        }
         reports = {node: note.report for node, note in notes.items()}
         if not (any(reports.values()) or finished.edits):
             return None
@@ -173,7 +186,7 @@ class OuterUpdates(Updates):
 
     def _add_frames(self, frames: Sequence[bytes], size: int, replicas: int) -> NDArray:
         mean = np.zeros(size, self._dtype)
-        if not (self._me or self._has_encoded):
+        if self._me == 0 and not self._has_encoded:
             warn_of_large_frames(self._method.compressor, replicas, len(frames[0]), mean.nbytes)
         self._has_encoded = True
         for item in decode_items(frames, [size] * len(frames), self._dtype):

@@ -1,7 +1,8 @@
-"""The rounds of the server methods. They only order the updates, and the scripts hold the server.
+"""The rounds of AsGrad and delayed Nesterov, the methods that have a parameter server.
 
-Any replica with an update begins a round. The others join it when its grace window ends, or
-earlier with an update of their own. Within a round, updates arrive in the order of the replicas.
+The rounds only put the updates in order, and every script holds a copy of the server. Any replica
+with an update begins a round. The other replicas join it when its grace window ends, or earlier
+with an update of their own. Within a round, updates arrive in the order of the replicas.
 """
 
 import math
@@ -16,7 +17,13 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
-from offbeat.runtime.distributed.rounds.notes import BatchInfo, FinishedRound, RoundNote, Speed
+from offbeat.runtime.distributed.rounds.notes import (
+    UNKNOWN_SPEED,
+    BatchInfo,
+    FinishedRound,
+    RoundNote,
+    Speed,
+)
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.quorum.attempt import RoundValues
@@ -29,12 +36,12 @@ class JobReport(NamedTuple):
     """What all replicas learn about an update.
 
     Attributes:
-        job: The number of the job that it ends, or ``NO_JOB``.
-        start: The updates that the model had from which it has started.
-        run_step: The step of the run in which it has ended.
-        steps: Its local steps.
-        processes: Those of its replica, each of which has had a batch per step.
-        seconds: Its time.
+        job: The number of the job that the update completes, or ``NO_JOB``.
+        start: The number of updates in the model from which the job started.
+        run_step: The step of the run in which the job ended.
+        steps: The job's local steps.
+        processes: The number of the replica's processes, each of which had one batch per step.
+        seconds: The job's duration.
     """
 
     job: int
@@ -46,16 +53,19 @@ class JobReport(NamedTuple):
 
 
 class JobPayload(NamedTuple):
-    """What a script hands over at the end of a job. A gradient's ``values`` are bytes."""
+    """What a script hands over at the end of a job. AsGrad's ``values`` are encoded as bytes."""
 
     values: NDArray | None
     report: JobReport
-    speed: Speed = 0.0, 0.0
+    speed: Speed = UNKNOWN_SPEED
     info: BatchInfo | None = None
 
 
 class JobResult(NamedTuple):
-    """An update in a round, without its values. A gradient without ``info`` has none."""
+    """One replica's update in a finished round, without its values.
+
+    In AsGrad, a result whose ``info`` is None has no gradient.
+    """
 
     replica: int
     report: JobReport
@@ -65,13 +75,13 @@ class JobResult(NamedTuple):
 
 
 class ServerDetail(NamedTuple):
-    """What a round has brought, beside the values.
+    """What a script needs to apply a round to its copy of the server, beside the values.
 
     Attributes:
-        results: Its updates, in the order of their arrival.
+        results: The round's updates, in the order of their arrival.
         workers: The replicas that can take jobs.
-        members: The number of those that took part.
-        is_encoded: Whether the values are the bytes of one gradient after another, and no mean.
+        members: The number of replicas that took part.
+        is_encoded: Whether the values are the bytes of one gradient after another, and not a mean.
     """
 
     results: list[JobResult]
@@ -80,8 +90,11 @@ class ServerDetail(NamedTuple):
     is_encoded: bool
 
 
-class ServerUpdates(Updates):
-    """The base of both kinds. Every round is a step, since it may have changed the workers."""
+class ServerUpdates(Updates[ServerDetail]):
+    """Base class of AsGrad's and delayed Nesterov's parts on the round thread.
+
+    Every round gives a step, even without an update, since it may have changed the workers.
+    """
 
     def __init__(self, layout: Layout) -> None:
         self.layouts = [layout]
@@ -89,18 +102,18 @@ class ServerUpdates(Updates):
 
     def count_sendable(self, handovers: Sequence[Handover], number: int) -> int:
         """Allow one update per round."""
-        places = [place for place, one in enumerate(handovers) if one.payload is not None]
+        places = [place for place, handover in enumerate(handovers) if handover.payload is not None]
         return places[1] if len(places) > 1 else len(handovers)
 
     def count_needed_rounds(self, mailbox: RoundMailbox) -> int:
         """Return the rounds after which all of the script's updates have arrived."""
-        unsent = sum(one.payload is not None for one in mailbox.handovers[mailbox.sent :])
+        unsent = sum(handover.payload is not None for handover in mailbox.handovers[mailbox.sent :])
         return mailbox.next_round + max(unsent, 1)
 
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
     ) -> RoundValues:
-        if (handover := next((one for one in handovers if one.payload), None)) is None:
+        if (handover := next((item for item in handovers if item.payload), None)) is None:
             return None
         values, report, note.speed, info = handover.payload
         note.report, note.frozen = list(map(float, report)), handover.frozen
@@ -109,9 +122,9 @@ class ServerUpdates(Updates):
 
     @abstractmethod
     def _wrap_values(self, values: NDArray) -> RoundValues:
-        """Return them in the form in which they travel."""
+        """Return an update's ``values`` in the form in which they are sent."""
 
-    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step:
+    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[ServerDetail]:
         results = [_read_note(node, note) for node, note in finished.notes.items() if note.report]
         workers = sorted(finished.active - finished.unavailable)
         detail = ServerDetail(results, workers, len(finished.notes), self.layouts[0].is_addressed)
@@ -119,7 +132,7 @@ class ServerUpdates(Updates):
 
     @abstractmethod
     def _receive_values(self, finished: FinishedRound, results: list[JobResult]) -> Array | None:
-        """Return those of a round, if it has any."""
+        """Return the values of a finished round, or None if it has no values."""
 
     def find_listening_s(self, times: RoundTimes) -> float:
         return -math.inf
@@ -134,10 +147,10 @@ def _read_note(node: int, note: RoundNote) -> JobResult:
 
 
 class GatherUpdates(ServerUpdates):
-    """The rounds of AsGrad, in which each gradient's ``nbytes`` go to all ``replicas`` at once.
+    """AsGrad's part on the round thread. It sends a gradient of ``nbytes`` to all ``replicas``.
 
-    Like a server, they apply a stale gradient with the current learning rate: that of the furthest
-    script since the replicas have met.
+    As on a real server, a stale gradient is applied with the current learning rate. That is the
+    rate of the script that has come furthest since the last meeting.
     """
 
     def __init__(self, replicas: int, nbytes: int) -> None:
@@ -178,12 +191,12 @@ class GatherUpdates(ServerUpdates):
 
 
 class WindowUpdates(ServerUpdates):
-    """The rounds of delayed Nesterov, each of which averages the updates of one grace window.
+    """Delayed Nesterov's part on the round thread. A round averages one grace window's updates.
 
     Attributes:
-        grace_s: The length of the next window. None means that the first update has one step, and
-            that the window lasts as long as ``local_steps`` of those.
-        began_s: When the script's job began.
+        grace_s: The length of the next window. None means that no speed is known yet. The first
+            update then has one step, and the window lasts ``local_steps`` times as long as that.
+        began_s: The time at which the script's job began.
     """
 
     def __init__(self, layout: Layout, local_steps: int) -> None:

@@ -1,8 +1,8 @@
-"""The thread that takes part in every round, wherever its replica's script is.
+"""The round thread, which takes part in every round, whatever the script is doing.
 
-It sends as soon as the script has handed something over, and the buckets of a gradient even before.
-If other replicas are waiting at its deadline, it joins the round without an update. It never
-touches the model: the means wait in the mailbox until the script applies them.
+The thread sends as soon as the script has handed over an update, and sends a gradient's finished
+buckets even earlier. If other replicas are waiting at its deadline, it joins the round without an
+update. It never touches the model: the means wait in the mailbox until the script applies them.
 """
 
 import logging
@@ -27,7 +27,7 @@ log = logging.getLogger("offbeat")
 
 
 class RoundExchange(Protocol):
-    """How a back end carries the rounds. Only the thread uses it.
+    """The interface through which a back end carries the rounds. Only the round thread uses it.
 
     Attributes:
         joins_early: Whether a late replica may join a round that nobody has requested yet, because
@@ -37,13 +37,16 @@ class RoundExchange(Protocol):
     joins_early: bool
 
     def running(self) -> AbstractContextManager[None]:
-        """Return the context in which the thread lives. It closes the connections at its end."""
+        """Return the context in which the thread runs. Leaving it closes the connections."""
 
     def is_over(self, now_s: float) -> bool:
-        """Return whether the thread ends."""
+        """Return whether the thread should end."""
 
     def sleep(self, seconds: float, deadline_s: float) -> None:
-        """Wait at most that long for news. Requests matter only from ``deadline_s`` on."""
+        """Wait up to ``seconds`` for a message or a handover.
+
+        Other replicas' requests for a round matter only from the time ``deadline_s`` on.
+        """
 
     def poll(self, now_s: float, deadline_s: float) -> bool:
         """Send and receive what is due, and return whether a round has ended."""
@@ -62,18 +65,18 @@ class RoundExchange(Protocol):
         """Return when to join without an update, as in a meeting; None to follow the deadline."""
 
     def count_handovers(self, sendable: int) -> int:
-        """Return how many of the handovers to send now, of which the method allows so many."""
+        """Return how many handovers to send now, if the method allows ``sendable``."""
 
     def take_round(self, now_s: float) -> FinishedRound:
         """Return the round that ``poll`` has reported."""
 
     def store_step(self, step: Step | None) -> None:
-        """Leave for the script what that round has given."""
+        """Put the finished round's ``step`` into the mailbox, for the script to apply."""
 
     def send_early(self, values: WeightedSum, ready: int) -> None:
         """Send the first ``ready`` buckets of the ``values`` that ``start`` will probably get.
 
-        They count only if it does. Otherwise all replicas send that round's values again.
+        If ``start`` gets other values, all replicas send that round's values again.
         """
 
     def start(
@@ -87,7 +90,7 @@ class RoundExchange(Protocol):
 
 
 class RoundThread:
-    """Runs the rounds of one replica: ``updates`` of a method, over a back end's ``exchange``."""
+    """Runs one replica's rounds: it sends a method's ``updates`` over a back end's ``exchange``."""
 
     def __init__(self, mailbox: RoundMailbox, updates: Updates, exchange: RoundExchange) -> None:
         self._mailbox = mailbox
@@ -102,13 +105,13 @@ class RoundThread:
         self._thread.start()
 
     def join(self, timeout_s: float | None = None) -> None:
-        """Wait for its end. The garbage collector may call this on the thread itself."""
+        """Wait for the thread to end. The garbage collector may call this on the thread itself."""
         if threading.current_thread() is not self._thread:
             self._thread.join(timeout_s)
 
     @property
     def is_alive(self) -> bool:
-        """Whether it runs. In a forked loader it does not."""
+        """Whether the thread is running. In a forked DataLoader worker it is not."""
         return self._thread.is_alive()
 
     def _run(self) -> None:
@@ -120,7 +123,7 @@ class RoundThread:
                 while not exchange.is_over(clock.read_s()):
                     if pause_s := self.advance(clock.read_s()):
                         exchange.sleep(pause_s, self._find_listening_s())
-            except Exception as error:  # others may just have ended, so only the script raises it
+            except Exception as error:  # peers may simply have finished, so the script decides
                 level = logging.INFO if isinstance(error, OffbeatError) else logging.ERROR
                 log.log(level, "a round has failed", exc_info=True)
                 with mailbox.changed:
@@ -128,7 +131,7 @@ class RoundThread:
                     mailbox.changed.notify_all()
 
     def advance(self, now_s: float) -> float:
-        """Do what is due at the time ``now_s``, and return the seconds until more may be."""
+        """Do what is due at the time ``now_s``, and return the seconds until more may be due."""
         exchange, mailbox = self._exchange, self._mailbox
         if exchange.poll(now_s, self._find_listening_s()):
             self._finish_round(now_s)
@@ -141,7 +144,8 @@ class RoundThread:
             elif (early := self._take_early_buckets(now_s)) is None:
                 return turn_s - now_s
         if early is not None:
-            exchange.send_early(*early)
+            values_so_far, ready = early
+            exchange.send_early(values_so_far, ready)
             return 0.0
         self._sent_s = now_s
         note = RoundNote()
@@ -165,7 +169,9 @@ class RoundThread:
     def _take_early_buckets(self, now_s: float) -> tuple[WeightedSum, int] | None:
         """Return the arguments of ``send_early``, if the script has further buckets for it."""
         mailbox, early = self._mailbox, self._mailbox.early
-        if early is None or early.sent == early.ready or mailbox.is_sending:
+        if early is None or mailbox.is_sending:
+            return None
+        if early.sent == early.ready:  # no further bucket is ready
             return None
         # The round waits at least until the others would begin to, which is now at the earliest.
         is_in_time = early.sent or self._updates.may_send_early(self._read_times(now_s), now_s)
@@ -194,7 +200,7 @@ class RoundThread:
             for device in self._devices:  # the script reads on another stream
                 wait_for_stream(device)
             if step is not None and is_tensor(step.mean) and self._has_stored_mean():
-                step = step._replace(mean=step.mean.cpu())  # a device holds only the next one
+                step = step._replace(mean=step.mean.cpu())  # a device holds only the next mean
             self._exchange.store_step(step)
             self._mailbox.changed.notify_all()
 

@@ -1,13 +1,13 @@
-"""A method's part on the round thread: its values, its steps and its deadlines."""
+"""The interface of a method's part on the round thread: its values, steps and deadlines."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
+from offbeat.runtime.distributed.rounds.mailbox import DetailT, Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.node.outer_round import Result, Update
@@ -15,22 +15,24 @@ from offbeat.runtime.gossip.quorum.attempt import RoundValues
 
 
 class RoundTimes(NamedTuple):
-    """Moments on this replica's clock."""
+    """The times, on this replica's clock, from which a method derives its deadline."""
 
-    ended_s: float  # the last round
-    requested_s: float  # another replica began to wait for the next; inf if none has
-    batch_s: float | None  # the script began its current batch
-    joins_early: bool  # as ``RoundExchange`` describes
+    ended_s: float  # when the last round ended
+    requested_s: float  # when another replica began to wait for the next round; inf if none has
+    batch_s: float | None  # when the script began its current batch; None between batches
+    joins_early: bool  # see ``RoundExchange.joins_early``
 
 
-class Updates(ABC):
-    """Turns what a script has handed over into values, and a round into the script's step.
+class Updates(ABC, Generic[DetailT]):
+    """Turns a script's handovers into values to send, and each finished round into a ``Step``.
+
+    The type argument is the ``detail`` of these steps, which ``RoundMethod.apply_mean`` receives.
 
     Attributes:
-        layouts: The forms that the values of a round can have. One without sizes has no values.
-        report_lengths: Those that the report in a note can have, unless it is empty.
-        late: This replica's gradients that have joined a later step.
-        dropped: Those that were too old.
+        layouts: The forms that a round's values can have. A layout without sizes has no values.
+        report_lengths: The valid lengths of a note's ``report``, unless the report is empty.
+        late: The number of this replica's gradients that have joined a later step.
+        dropped: The number of this replica's gradients that were too old to be used.
     """
 
     layouts: list[Layout]
@@ -46,7 +48,7 @@ class Updates(ABC):
         return len(handovers)
 
     def count_needed_rounds(self, mailbox: RoundMailbox) -> int:
-        """Return the rounds that must have ended before the script's next batch."""
+        """Return the number of rounds that must have ended before the script's next batch."""
         return 0
 
     @property
@@ -55,7 +57,7 @@ class Updates(ABC):
         return False
 
     def list_missing(self, replicas: Sequence[int]) -> list[int]:
-        """Return those of the ``replicas`` without whose updates the next step cannot be taken."""
+        """Return the ``replicas`` whose updates the next step is still waiting for."""
         return []
 
     def may_send_early(self, times: RoundTimes, now_s: float) -> bool:
@@ -63,7 +65,7 @@ class Updates(ABC):
         return False
 
     def make_early_values(self, payload: Any) -> WeightedSum | None:
-        """Return what ``make_values`` will, if the next round gets only this ``payload``."""
+        """Return what ``make_values`` would return if the next round had only this ``payload``."""
         return None
 
     @abstractmethod
@@ -73,10 +75,10 @@ class Updates(ABC):
         """Return the values for the round with this ``number``, if any, and fill in the note."""
 
     @abstractmethod
-    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step | None:
+    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[DetailT] | None:
         """Return what the script applies for a round that took ``transfer_s``, if anything."""
 
-    def take_held(self) -> Step | None:
+    def take_held(self) -> Step[DetailT] | None:
         """Return a step on whatever the rounds have held back, since the replicas meet now."""
         return None
 
@@ -85,12 +87,15 @@ class Updates(ABC):
         """Return when to join the next round without an update; inf for never."""
 
     def find_listening_s(self, times: RoundTimes) -> float:
-        """Return from when on requests matter. The ``times`` have the earliest possible one."""
+        """Return the time from which other replicas' requests for a round matter.
+
+        ``times.requested_s`` is the earliest time at which a request is possible.
+        """
         return self.find_deadline_s(times)
 
     @abstractmethod
     def dump_state(self) -> Any:
-        """Return what is equal on all replicas, as plain values and arrays."""
+        """Return the state that is equal on all replicas, as plain values and arrays."""
 
     @abstractmethod
     def load_state(self, state: Any) -> None:
@@ -98,7 +103,10 @@ class Updates(ABC):
 
 
 class HandedTransfer:
-    """A ``Transfer`` whose owner takes the ``update`` to the others, and brings the ``result``."""
+    """A ``Transfer`` that sends nothing itself.
+
+    Its owner fetches each update with ``take_update``, sends it, and then sets ``result``.
+    """
 
     def __init__(self) -> None:
         self._update: Update | None = None
@@ -113,7 +121,7 @@ class HandedTransfer:
         self._update = update
 
     def take_update(self) -> Update:
-        """Return what the round has sent."""
+        """Remove and return the update that was passed to ``start``."""
         update, self._update = self._update, None
         assert update is not None
         return update
@@ -123,7 +131,7 @@ class HandedTransfer:
         return self.result is not None
 
     def take_result(self) -> Result:
-        """Return the result."""
+        """Remove and return the result."""
         result, self.result = self.result, None
         assert result is not None
         return result
