@@ -1,1 +1,4 @@
-"""What a step of a training loop does, for each kind of method."""
+"""The steppers, which implement ``optimizer.step()`` for each training method.
+
+``base.py`` has the interface, and defines the terms that the other files use.
+"""

@@ -1,4 +1,4 @@
-"""Steps on the mean gradient, as under DistributedDataParallel."""
+"""Synchronous training: every rank steps on the mean gradient, as under DDP."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -26,9 +26,15 @@ from offbeat.runtime.experiment.training import is_all_reduce_sgd
 
 
 class AllReduceStepper(Stepper):
-    """Averages the gradients in the backward pass, so all ranks hold one model.
+    """Averages the gradients during the backward pass, so that all ranks hold the same model.
 
-    If the process group does not reach all replicas, ``remote`` averages between them.
+    Args:
+        setup: The model's parameters, the method and its settings.
+        connection: The connection to the other ranks of the process group.
+        optimizers: The script's optimisers.
+        divider: With ``balance``, divides each step's micro-batches among the ranks.
+        remote: Averages between machines under ``offbeat launch``, where the process group spans
+            only one machine. None if the process group reaches all replicas.
     """
 
     def __init__(
@@ -45,18 +51,18 @@ class AllReduceStepper(Stepper):
         method = setup.method  # a DiLoCo's warm-up is not compressed
         is_compressed = is_all_reduce_sgd(method) and not method.exact and remote is None
         is_plain = is_all_reduce_sgd(method) and method.exact and setup.has_optimizer
-        # The state of a machine that may be lost must bring back the model.
+        # A machine that may be lost has to save enough to bring back the model.
         self.has_own_state = not is_plain or remote is not None
         self._averager = GradientAverager(
-            setup.parameters,
-            connection.transport,
-            connection.ranks,
-            self._start_averaging,
-            setup.describe_gradients(setup.parameters.shapes, is_compressed),
-            connection.island_transport,
-            connection.counts,
-            divider,
-            None if remote is None else remote.average,
+            parameters=setup.parameters,
+            transport=connection.transport,
+            ranks=connection.ranks,
+            on_start=self._start_averaging,
+            layout=setup.describe_gradients(setup.parameters.shapes, is_compressed),
+            island=connection.island_transport,
+            counts=connection.counts,
+            divider=divider,
+            on_means=None if remote is None else remote.average,
         )
         self._consistency = ConsistencyCheck(
             setup.parameters, connection, self._averager, setup.has_optimizer
@@ -81,7 +87,8 @@ class AllReduceStepper(Stepper):
 
     def on_gradient(self, index: int) -> None:
         if (divider := self.divider) is not None:
-            if divider.is_dividing and divider.has_sent and self._averager.is_averaged:
+            is_averaged_already = divider.has_sent and self._averager.is_averaged
+            if divider.is_dividing and is_averaged_already:
                 self._connection.board.fail_on_all_ranks(
                     "balance: a backward pass has followed one that has already averaged the "
                     "gradients, but the ranks have unequal numbers of micro-batches. Run all but "
@@ -98,6 +105,7 @@ class AllReduceStepper(Stepper):
         return self._averager.disabled()
 
     def _start_averaging(self) -> float | None:
+        """Count the all-reduce that is about to start, and return this rank's weight in it."""
         connection = self._connection
         connection.inner_ddp.finish()
         if connection.pacer is not None:
@@ -114,7 +122,10 @@ class AllReduceStepper(Stepper):
         return self._optimizers.get_weight()
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        """Apply the mean gradient. If ``GradScaler`` rejects any rank's, all skip the step."""
+        """Apply the mean gradient.
+
+        If any rank's ``GradScaler`` finds an overflow, all ranks skip the step.
+        """
 
         def compute_means() -> Any:
             with self._optimizers.stepping(False):
@@ -139,28 +150,30 @@ class AllReduceStepper(Stepper):
             else:
                 self._own_step.finish_round([self._parameters.read_gradient()])
         elif self._averager.compressed is not None:
-            self._averager.compressed.clear_errors()  # GradScaler now gives up their scale
+            # GradScaler now lowers its scale, and the rounding errors still have the old scale.
+            self._averager.compressed.clear_errors()
         return loss
 
     @property
     def _is_void(self) -> bool:
-        """Whether the gradient is not the mean, so that no other replica steps on it."""
+        """Whether this batch got no mean, so that no other replica steps on its gradient."""
         return self._remote is not None and self._remote.is_void
 
     def _drop_void_gradient(self) -> None:
-        for p in self._parameters.parameters() if self._is_void else ():
-            p.grad = None
+        if self._is_void:
+            for p in self._parameters.parameters():
+                p.grad = None
 
     def end_step(self) -> None:
         self._consistency.finish_step(list(self._optimizers.in_use.values()))
 
     def _average_loss(self, loss: Any) -> Any:
-        """Return the mean of the ranks' losses, so that a line search decides alike on all."""
+        """Return the ranks' mean loss, so that a line search decides alike on every rank."""
         transport = self._connection.transport
         self._connection.exchanges.count_exchange(LOSS)
         own = loss.detach() if isinstance(loss, Tensor) else loss
         is_number = isinstance(own, int | float) or (isinstance(own, Tensor) and own.numel() == 1)
-        sums = torch.zeros(2, dtype=torch.float64, device=transport.device)
+        sums = torch.zeros(2, dtype=torch.float64, device=transport.device)  # count, total loss
         if is_number:
             sums[0].fill_(1)
             sums[1].add_(own.reshape(()).to(sums.device) if isinstance(own, Tensor) else own)
@@ -212,7 +225,7 @@ class AllReduceStepper(Stepper):
 
 
 class WarmupStepper(AllReduceStepper):
-    """Takes the first steps of a DiLoCo, and calls ``on_step`` after each."""
+    """Takes DiLoCo's warm-up steps by all-reduce, and calls ``on_step`` after each step."""
 
     def __init__(
         self,

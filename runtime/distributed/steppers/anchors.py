@@ -1,13 +1,18 @@
 """Restarts a method's outer momentum for the parameters that the user has replaced or frozen.
 
-A rank makes their current values its anchor, without communicating. Where all ranks must have the
-same anchor, it also flags them in its next all-reduce, after which the ranks average those anchors.
+The *anchor* is the model from which a round's local steps start. An *edit* is a change that the
+script makes to the weights between two steps. The method would take loaded weights for progress,
+and its momentum would overshoot them several times. But a clamp or a normalisation after every step
+is part of training.
 
-The method would take loaded weights for progress, and overshoot them several times. But a clamp
-or a normalisation is part of a step. So a change is a replacement, unless it only takes back part
-of the last step, or is small and also followed the step before. A sample of each parameter decides,
-because a copy of the model per step would cost as much as the optimiser. Checksums cover the other
-entries: a change there is a replacement if it is larger than the parameter's last step.
+So an edit counts as a replacement, unless it only takes back part of the last step, or is small and
+also followed the step before. A sample of each parameter's entries decides, because a copy of the
+model per step would cost as much as the optimiser. Checksums cover the other entries: a change
+there is a replacement if it is larger than the parameter's last step.
+
+A rank makes a replaced parameter's current values its anchor, without communicating. If the method
+needs the same anchor on all ranks, the rank also flags the parameter in its next all-reduce, after
+which the ranks average that anchor.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -25,20 +30,23 @@ from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.state_dicts import AnchorState, DetectorState
 
 CHECKSUM_SPREAD = 4  # how many times larger than its entries a weighted sum may be by chance
-MAX_HABITUAL_STEPS = 4  # the size of an edit after every step, relative to that step
-NEGLIGIBLE_WEIGHT = 2.0**-60  # not zero, so that there is a mean also if all ranks have it
-ROUNDING = 1e-5  # of a parameter's largest entry: what swapping by arithmetic and back may leave
+MAX_HABITUAL_STEPS = 4  # an edit that follows every step may be this many times the step's size
+NEGLIGIBLE_WEIGHT = 2.0**-60  # not zero, so that the mean exists even if all ranks have this weight
+ROUNDING = 1e-5  # the relative error left by swapping weights in and out with arithmetic
 
 
 class EditDetector:
-    """Compares the parameters after a step and before the next, on their device."""
+    """Finds the parameters that the script has replaced between two steps.
+
+    It compares sketches (samples and checksums) of the parameters, on their device.
+    """
 
     def __init__(self, parameters: LoopParameters) -> None:
         self._trainable = list(parameters.trainable.values())
         self._device = parameters.device
         self._parameters = parameters
         self._sketcher = Sketcher(self._trainable)
-        self._before = self._after = self._sketcher.sketch()  # the last step
+        self._before = self._after = self._sketcher.sketch()  # before and after the last step
         self._was_edited = torch.zeros(len(self._trainable), dtype=torch.bool, device=self._device)
         self._is_replaced = torch.zeros_like(self._was_edited)
         self._is_first = True
@@ -46,20 +54,20 @@ class EditDetector:
         self._rounding = torch.tensor(shares, device=self._device)
 
     def begin_step(self) -> None:
-        """Judge what has changed since ``end_step``."""
+        """Check which parameters the script has edited or replaced since ``end_step``."""
         now = self._sketcher.sketch()
         if self._device.type == "cpu" and all(map(torch.equal, now, self._after)):
             is_edited = torch.zeros_like(self._was_edited)
-        else:  # a GPU is not asked, because the host would wait
+        else:  # on a GPU, testing for equality first would make the host wait
             is_edited = self._judge_edits(now)
         self._was_edited = is_edited | self._is_first
         self._is_first = False
         self._before = self._after = now
 
     def _judge_edits(self, now: Sketch) -> Tensor:
-        """Note the replaced parameters, and return those whose samples have changed."""
+        """Record the replaced parameters, and return a mask of all whose samples changed."""
         before, after = self._before, self._after
-        if not _have_one_shape(now, after):
+        if not _have_same_shapes(now, after):
             self._parameters.check_shapes()
         edit = now.samples - after.samples
         size = edit.abs().amax(1)
@@ -79,13 +87,13 @@ class EditDetector:
         return find_largest(now.checksums - after.checksums) - self._rounding * scale
 
     def end_step(self) -> None:
-        """Note the parameters as the optimiser and the method have left them."""
+        """Record the parameters as the optimiser and the method have left them."""
         self._after = self._sketcher.sketch()
 
     def has_changed(self) -> bool:
         """Return whether the parameters have changed since ``end_step``."""
         now, after = self._sketcher.sketch(), self._after
-        if not (_have_one_shape(now, after) and torch.equal(now.samples, after.samples)):
+        if not (_have_same_shapes(now, after) and torch.equal(now.samples, after.samples)):
             return True
         return bool((self._measure_checksums(now) > 0).any())
 
@@ -96,7 +104,7 @@ class EditDetector:
         return {index for index, is_replaced in enumerate(flags) if is_replaced}
 
     def state(self) -> DetectorState:
-        """Return the state, whose tensors are never modified."""
+        """Return the detector's state. Its tensors are never modified later."""
         before, after = self._before, self._after
         return {
             "tensors": [before.samples, after.samples, self._was_edited, self._is_replaced],
@@ -105,27 +113,31 @@ class EditDetector:
         }
 
     def restore(self, state: DetectorState) -> None:
-        """Load what ``state`` returned, after the parameters."""
+        """Load what ``state`` returned. The parameters must have been loaded first."""
         tensors = (tensor.to(self._device) for tensor in state["tensors"])
         before, after, self._was_edited, self._is_replaced = tensors
-        first, second = state.get("checksums") or 2 * [self._sketcher.sketch().checksums]
-        self._before = Sketch(before, first.to(self._device))
-        self._after = Sketch(after, second.to(self._device))
+        checksums = state.get("checksums") or 2 * [self._sketcher.sketch().checksums]
+        checksums_before, checksums_after = checksums
+        self._before = Sketch(before, checksums_before.to(self._device))
+        self._after = Sketch(after, checksums_after.to(self._device))
         self._is_first = state["is_first"]
 
 
-def _have_one_shape(first: Sketch, second: Sketch) -> bool:
-    return all(one.shape == other.shape for one, other in zip(first, second, strict=True))
+def _have_same_shapes(first: Sketch, second: Sketch) -> bool:
+    return all(left.shape == right.shape for left, right in zip(first, second, strict=True))
 
 
 class Anchors:
-    """Keeps changes from outside a step out of the outer momentum of one rank's node.
+    """Keeps the script's edits of the weights out of one rank's outer momentum.
+
+    Parameters are identified by their index among the trainable parameters.
 
     Attributes:
+        fields: The names of the method's vectors that hold models and momenta.
         detector: Finds the replaced parameters.
-        flagged: The parameters whose anchor this rank has reset, and not yet told the others of.
-        unequal: Those that any rank has flagged, and whose anchors are not averaged yet.
-        frozen: Those that this rank's script has frozen.
+        flagged: The parameters whose anchor this rank has reset, but has not yet reported.
+        unequal: The parameters that any rank has flagged, and whose anchors are not averaged yet.
+        frozen: The parameters that this rank's script has frozen.
     """
 
     def __init__(
@@ -137,16 +149,16 @@ class Anchors:
         self.flagged: set[int] = set()
         self.unequal: set[int] = set()
         self.frozen: set[int] = set()
-        self._sent: set[int] = set()  # those that it flagged in its last update
+        self._sent: set[int] = set()  # the parameters that this rank flagged in its last update
         if state is not None:
             self.flagged, self.unequal, self.frozen = map(set, state["sets"])
             self._sent = set(state.get("sent", ()))
             self.detector.restore(state["detector"])
 
     def reset_changed(self, fragments: Sequence[Fragment], optimizers: OptimizerSet) -> bool:
-        """Restart the replaced, frozen and unfrozen parameters, and return whether any is replaced.
+        """Restart the replaced, frozen and unfrozen parameters. Return whether any was replaced.
 
-        Changes to those alone that an unwrapped optimiser trains do not count.
+        Changes do not count if they affect only parameters that an unwrapped optimiser trains.
         """
         replaced = self.detector.take_replaced()
         is_replaced = bool(replaced and replaced - optimizers.find_foreign())
@@ -164,11 +176,16 @@ class Anchors:
         return frozen != self.frozen or self.detector.has_changed()
 
     def stop_frozen(self, fragments: Sequence[Fragment], frozen: Collection[int]) -> None:
-        """Remove the momentum that updates from before their freezing have given parameters."""
-        for fragment in fragments if frozen else ():
-            self._clear_momenta(fragment, frozen)
+        """Clear the momentum of the ``frozen`` parameters.
+
+        An update that was computed before they were frozen may have given them some.
+        """
+        if frozen:
+            for fragment in fragments:
+                self._clear_momenta(fragment, frozen)
 
     def _reset(self, fragments: Sequence[Fragment], indices: set[int]) -> None:
+        """Copy the given parameters into the method's models, and clear their momenta."""
         self._parameters.reshard()
         for fragment in fragments:
             fragment.make_writable(self.fields.models)
@@ -187,18 +204,24 @@ class Anchors:
     def take_edits(self, fragments: Sequence[Fragment]) -> dict[int, Tensor]:
         """Return a copy of each flagged parameter's anchor, for ``adopt_edits`` on all ranks."""
         flagged, self.flagged = self.flagged, set()
+        if not flagged:
+            return {}
         pieces: dict[int, list[Tensor]] = {}
-        for fragment in fragments if flagged else ():
+        for fragment in fragments:
             for segment, piece in fragment.list_pieces("anchor", flagged):
                 pieces.setdefault(segment.tensor, []).append(piece)
         return {index: torch.cat(own) for index, own in pieces.items()}
 
     def adopt_edits(self, fragments: Sequence[Fragment], edits: Mapping[int, Tensor]) -> None:
-        """Replace some anchors, unless this rank has newer ones. Its models keep their distance."""
+        """Make the ``edits`` the new anchors, except where this rank has a newer edit.
+
+        The method's other models move by the same amount, so local progress is kept.
+        """
         indices = edits.keys() - self.flagged
         for fragment in fragments:
             node = fragment.vectors
             fragment.make_writable(("anchor", "x", "sent"))
+            # Several names may refer to one vector, which must move only once.
             distinct = {id(getattr(node, name)): name for name in ("sent", "x", "anchor")}
             moved = [name for name in distinct.values() if name != "anchor"]
             for (index, start, size), anchor in fragment.list_pieces("anchor", indices):
@@ -210,27 +233,35 @@ class Anchors:
             self._clear_momenta(fragment, indices)
 
     def flag_unequal(self) -> None:
-        """Flag again the edits of a loaded state, whose average had not begun."""
+        """After loading a state, flag again the edits whose averaging had not begun."""
         self.flagged |= self.unequal & (self._sent | self.frozen)
         self.unequal, self._sent = set(), set()
 
     def take_flags(self, nodes: int) -> list[float]:
-        """Return a number for each parameter, to be averaged over the ranks."""
+        """Return a flag for each parameter, to be averaged over the ranks for ``note_flags``.
+
+        The flag is ``2 * nodes`` if this rank has reset the anchor, 1 if it has frozen the
+        parameter, and 0 otherwise. So the ranks' sum is 0 or ``nodes`` exactly if no rank has reset
+        the anchor and all ranks agree on the freezing.
+        """
         self._sent, self.flagged = self.flagged, set()
-        indices = range(len(self._parameters.sizes))
-        return [2.0 * nodes if at in self._sent else float(at in self.frozen) for at in indices]
+        flags = [float(index in self.frozen) for index in range(len(self._parameters.sizes))]
+        for index in self._sent:
+            flags[index] = 2.0 * nodes
+        return flags
 
     def note_flags(self, means: Collection[float], nodes: int) -> None:
-        """Note the parameters that any rank has flagged, or that only some have frozen so far."""
+        """Add to ``unequal`` the parameters that any rank has flagged or only some have frozen."""
         totals = (round(mean * nodes) for mean in means)
         self.unequal.update(index for index, total in enumerate(totals) if total not in (0, nodes))
 
     def start_averaging(
         self, fragments: Sequence[Fragment], transport: Transport, prefers_edits: bool = False
     ) -> Callable[[], None]:
-        """Start to give all ranks the same anchors and momenta again. Call the result to finish.
+        """Start to average the ``unequal`` anchors and momenta. Call the result to finish.
 
-        If it ``prefers_edits``, a rank whose script has not reached an edit yet does not dilute it.
+        With ``prefers_edits``, only the ranks that have edited a parameter count in its mean. So a
+        rank whose script has not reached the edit yet does not dilute it.
         """
         indices, self.unequal = self.unequal, set()
         edited = self._sent | self.flagged
@@ -238,7 +269,9 @@ class Anchors:
         for fragment, name in product(fragments, self.fields.shared if indices else ()):
             if pairs := fragment.list_pieces(name, indices):
                 pieces = [piece for _, piece in pairs]
-                weights = [1.0 if one.tensor in edited else NEGLIGIBLE_WEIGHT for one, _ in pairs]
+                weights = [
+                    1.0 if segment.tensor in edited else NEGLIGIBLE_WEIGHT for segment, _ in pairs
+                ]
                 wait = _start_means(pieces, weights if prefers_edits else [], transport)
                 started.append((fragment, name, wait))
 
@@ -275,7 +308,10 @@ def _start_means(
 
 
 def _replace_pieces(fragment: Fragment, name: str, indices: set[int], new: list[Tensor]) -> None:
-    """Replace some parameters' entries of a vector. The model keeps its distance to the anchor."""
+    """Replace the given parameters' entries in the method's vector ``name``.
+
+    If that vector is the anchor, the model moves with it, so local progress is kept.
+    """
     node = fragment.vectors
     has_progress = name == "anchor" and node.x is not node.anchor
     fragment.make_writable(["anchor", "x"] if name == "anchor" else [name])

@@ -1,16 +1,18 @@
-"""AsGrad in a script: "shuffled", "pure" and "random", with the server on every replica.
+"""AsGrad's methods "shuffled", "pure" and "random", with a copy of the server on every replica.
 
-The script's optimiser takes one step on each gradient. A job is computed at the weights of its
-assignment, so a replica copies them before it steps on. Outside a batch, the parameters are the
-server's model. A replica without a job waits in ``batches``.
+A *job* is one gradient that the server has assigned to a replica. The script's optimiser takes one
+step on each gradient. A job is computed at the weights that the server had when it assigned the
+job, so a replica copies these weights before it applies further gradients. Outside a batch, the
+parameters hold the server's model. A replica without a job waits in ``optimizer.batches()``.
 
-``replicated_server`` lists the departures from the simulator. In addition, a plain loop computes
-every gradient at the current weights, since nothing announces its batches.
+``replicated_server.py`` lists the departures from the simulator. In addition, a loop that does not
+draw its batches from the optimiser computes every gradient at the current weights, since nothing
+announces its batches.
 """
 
 import threading
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -26,6 +28,7 @@ from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import MIN_QUEUE, Handover
+from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED
 from offbeat.runtime.distributed.rounds.server_updates import (
     NO_JOB,
     GatherUpdates,
@@ -44,8 +47,15 @@ from offbeat.runtime.experiment.momentum import find_step_changes
 from offbeat.runtime.gossip.node.buckets import view_on_host
 
 
-class AsGradStepper(LateGradientStepper):
-    """The stepper of those methods."""
+class JobStart(NamedTuple):
+    """The server's step count and model at the time when it assigned a job."""
+
+    step: int
+    model: Tensor
+
+
+class AsGradStepper(LateGradientStepper[ServerDetail]):
+    """Applies each rank's gradient as it arrives, for AsGrad's "shuffled", "pure" and "random"."""
 
     claims_ahead = False
 
@@ -70,10 +80,10 @@ class AsGradStepper(LateGradientStepper):
         self._device = layout.device or torch.device("cpu")  # where gradients are quantised
         self._partition = partition = Partition(layout.compressor, layout.sizes, dtype, 1)
         self._encoder, self._decoder = PartReducer(partition, 0), PartReducer(partition, 0)
-        room = rounds.mailbox.max_means * partition.d * dtype.itemsize
-        rounds.mailbox.max_means = max(
-            room // max(rounds.replicas * partition.nbytes, 1), MIN_QUEUE
-        )
+        # The queue's limit was chosen for dense means, but a round holds one frame per replica.
+        queue_bytes = rounds.mailbox.max_means * partition.d * dtype.itemsize
+        round_bytes = max(rounds.replicas * partition.nbytes, 1)
+        rounds.mailbox.max_means = max(queue_bytes // round_bytes, MIN_QUEUE)
         rounds.use_updates(GatherUpdates(rounds.replicas, partition.nbytes))
         self._full_weight = FullWeight(setup.parameters, divider)
         self._forget_jobs()
@@ -82,9 +92,9 @@ class AsGradStepper(LateGradientStepper):
 
     def _forget_jobs(self) -> None:
         self._sent: set[int] = set()  # the jobs whose gradients are on their way
-        # By job, the server's step and model at its assignment, unless those are the current ones:
-        self._starts: dict[int, tuple[int, Tensor]] = {}
-        self._batch_start: int | None = None  # the step of the current batch's weights
+        # By job number. A job that starts from the current model has no entry.
+        self._starts: dict[int, JobStart] = {}
+        self._batch_start: int | None = None  # the server's step of the current batch's weights
 
     def _list_waiting_jobs(self) -> list[int]:
         return [job.number for job in self._server.own_jobs if job.number not in self._sent]
@@ -97,32 +107,35 @@ class AsGradStepper(LateGradientStepper):
         return bool(self._list_waiting_jobs())
 
     def _copy_start(self) -> None:
-        """Before the model moves on, copy it for the jobs that were assigned with it."""
+        """Before the model changes, copy it for the waiting jobs that start from it."""
         jobs = [number for number in self._list_waiting_jobs() if number not in self._starts]
         if not jobs or self._is_meeting or self._loop_thread is None:
             return
         parameters = self._parameters
         parameters.reshard()
-        device = torch.device("cpu") if self._starts else self._device  # a GPU holds only one
+        # A GPU holds at most one copy, and further copies go to the host.
+        device = torch.device("cpu") if self._starts else self._device
         model = torch.empty(parameters.dim, dtype=parameters.dtype, device=device)
-        self._starts |= dict.fromkeys(jobs, (self._server.step, parameters.read_parameters(model)))
+        start = JobStart(self._server.step, parameters.read_parameters(model))
+        self._starts |= dict.fromkeys(jobs, start)
 
     def follow_clock(self, follows: bool) -> None:
         super().follow_clock(follows)
-        if follows:  # rounds may arrive before its first batch
+        if follows:  # rounds may arrive before the loop's first batch
             self._loop_thread = threading.get_ident()
 
     def _prepare_batch(self) -> None:
         parameters = self._parameters
-        self._batch_start, model = self._starts.pop(
-            self._find_next_job(), (self._server.step, None)
-        )
-        if model is not None:
-            parameters.reshard()
-            exact = torch.empty(parameters.dim, dtype=parameters.dtype, device=self._device)
-            self._exact = parameters.read_parameters(exact)
-            parameters.write(model)
-            self._batch_sample = sample_entries(self._trainable, SAMPLED_ENTRIES).nan_to_num()
+        start = self._starts.pop(self._find_next_job(), None)
+        if start is None:
+            self._batch_start = self._server.step
+            return
+        self._batch_start = start.step
+        parameters.reshard()
+        exact = torch.empty(parameters.dim, dtype=parameters.dtype, device=self._device)
+        self._exact = parameters.read_parameters(exact)
+        parameters.write(start.model)
+        self._batch_sample = sample_entries(self._trainable, SAMPLED_ENTRIES).nan_to_num()
 
     def _restore_exact(self) -> None:
         if self._exact is None:
@@ -139,7 +152,10 @@ class AsGradStepper(LateGradientStepper):
             )
 
     def divide_step(self, accumulate: int) -> list[int]:
-        """Use its own speed at once: a slow rank begins its next job before a round has it."""
+        """Divide the step, using this rank's latest speed even if no round has carried it yet.
+
+        A slow rank begins its next job before a round reports its speed.
+        """
         assert self.divider is not None
         if self._exact is None and not self._reached:
             self.rounds.catch_up()
@@ -149,7 +165,7 @@ class AsGradStepper(LateGradientStepper):
         return super().divide_step(accumulate)
 
     def estimate_pace(self) -> tuple[int, float | None]:
-        """Count no batch of the others in advance, since they may have no job."""
+        """Count only this replica's own batches, since the other replicas may have no job."""
         return 1, self._processes.weight
 
     # -- Sending ---------------------------------------------------------------------------------
@@ -172,48 +188,59 @@ class AsGradStepper(LateGradientStepper):
         self._copy.discard()
         info = self._take_batch_info(counts_samples=False)
         self._restore_exact()
-        job, start, self._batch_start = self._find_next_job(), self._batch_start, None
+        job = self._find_next_job()
+        start = self._server.step if self._batch_start is None else self._batch_start
+        self._batch_start = None
         self._sent.add(job)
         self._starts.pop(job, None)
-        report = JobReport(job, self._server.step if start is None else start, info.run_step)
-        empty = JobPayload(None, report, (0.0, 0.0) if divider is None else divider.own_speed)
+        speed = UNKNOWN_SPEED if divider is None else divider.own_speed
+        empty = JobPayload(values=None, report=JobReport(job, start, info.run_step), speed=speed)
         source = UpdateSource(values, list(map(get_local, self._trainable)), replacement=empty)
         payload = empty._replace(values=self._encode(values), info=info)
         needed = rounds.hand_over(Handover(payload), source)
         del values, source, payload
         self._sample = self._sample_model()  # an edit before this batch is part of the model by now
-        if is_in_batch or job == NO_JOB or self._loop_thread is None:
+        must_wait = is_in_batch or job == NO_JOB or self._loop_thread is None
+        if must_wait:
             rounds.wait_for_rounds(needed)
         else:
             self.hurry()
 
     def _encode(self, values: Array) -> NDArray | None:
-        """Return a gradient's bytes. What they round away is added to the next."""
+        """Return a gradient's bytes, or None in a process that does not send.
+
+        The rounding error is added to the next gradient.
+        """
         if self._processes.rank:
             return None
         data, rows = to_numpy(self._encoder.encode(view_on_host(values))), self._partition.format
+        may_overflow = len(data) > 0 and not rows.is_exact
         with np.errstate(all="ignore"):
-            if len(data) and not rows.is_exact and rows.has_overflow(data.reshape(-1, rows.nbytes)):
+            if may_overflow and rows.has_overflow(data.reshape(-1, rows.nbytes)):
                 self._encoder.clear_errors()
         return data
 
     # -- The server's steps ----------------------------------------------------------------------
 
     def apply_mean(self, mean: Tensor | None, detail: ServerDetail) -> None:
-        """Step on one gradient after another. ``mean`` has their bytes."""
+        """Take one optimiser step on each gradient of a round.
+
+        Here ``mean`` is not an average: it holds the encoded gradients, one after another.
+        """
         server, size = self._server, self._partition.d
         frames = iter(() if mean is None else mean.split(max(self._partition.nbytes, 1)))
         for result in detail.results:
             if result.info is not None:
                 self._copy_start()
                 whole = self._decode(next(frames, torch.empty(0, dtype=torch.uint8)))
-                self._step_on(self._processes.scatter_vector(whole, size, True), result.info)
-                del whole
+                gradient = self._processes.scatter_vector(whole, size, to_device=True)
+                self._step_on(gradient, result.info)
+                del whole, gradient
             server.add_result(result)
         server.end_round(detail)
         queued = {job.number for job in server.own_jobs}
         self._sent &= queued
-        self._starts = {job: one for job, one in self._starts.items() if job in queued}
+        self._starts = {job: start for job, start in self._starts.items() if job in queued}
 
     def _decode(self, frame: Tensor) -> Array | None:
         if self._processes.rank:
@@ -227,7 +254,7 @@ class AsGradStepper(LateGradientStepper):
         self._starts.clear()
 
     def state(self) -> Entry:
-        errors = {name: torch.from_numpy(one) for name, one in self._encoder.state().items()}
+        errors = {name: torch.from_numpy(error) for name, error in self._encoder.state().items()}
         return {"server": {"jobs": self._server.state()}, "errors": errors}
 
     def restore(self, state: Entry) -> None:
@@ -236,7 +263,9 @@ class AsGradStepper(LateGradientStepper):
         self._encoder.clear_errors()
         is_same_size = "server" in state and self._server.restore(state["server"]["jobs"])
         if is_same_size and state["index"] == self._connection.transport.index:
-            self._encoder.restore({name: to_numpy(one) for name, one in state["errors"].items()})
+            self._encoder.restore(
+                {name: to_numpy(error) for name, error in state["errors"].items()}
+            )
 
     def read_shared(self) -> dict[str, Any]:
         return super().read_shared() | {"jobs": self._server.state()}

@@ -1,4 +1,7 @@
-"""The script's side of "async-allreduce": it hands over gradients, and applies the means."""
+"""The script's side of "async-allreduce": it hands over gradients, and applies their means.
+
+``rounds/gradient_updates.py`` is the other side, which runs on the round thread.
+"""
 
 from contextlib import AbstractContextManager
 from typing import Any
@@ -16,12 +19,12 @@ from offbeat.runtime.distributed.rounds.gradient_updates import (
     GradientUpdates,
 )
 from offbeat.runtime.distributed.rounds.mailbox import Handover
-from offbeat.runtime.distributed.rounds.notes import NO_INFO
+from offbeat.runtime.distributed.rounds.notes import NO_INFO, UNKNOWN_SPEED
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
-from offbeat.runtime.distributed.steppers.early_sender import EarlySender, Weight
+from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.torch_internals import (
     call_after_backward,
@@ -32,8 +35,12 @@ from offbeat.runtime.experiment.training import has_gradient_rounds
 from offbeat.runtime.gossip.node.gradient_round import Gradient
 
 
-class AsyncAllReduceStepper(LateGradientStepper):
-    """The stepper of "async-allreduce". ``position`` is that of the script."""
+class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
+    """Steps on the mean of the gradients that reach a round in time, for "async-allreduce".
+
+    A slow rank's gradient joins a later round. With ``overlap``, a batch is computed while the
+    last round is still under way, at weights that are extrapolated from the last two models.
+    """
 
     def __init__(
         self,
@@ -68,7 +75,7 @@ class AsyncAllReduceStepper(LateGradientStepper):
         before = divider.counts
         counts = divider.divide(accumulate)
         if before and counts[divider.node] < before[divider.node]:
-            with self.rounds.mailbox.changed:  # it need not be a straggler any more
+            with self.rounds.mailbox.changed:  # with less work, it may no longer be a straggler
                 self._updates.expect_duration(divider.find_planned_s(counts[divider.node]))
         return counts
 
@@ -81,7 +88,8 @@ class AsyncAllReduceStepper(LateGradientStepper):
         self._expect_backward_pass()
 
     def _expect_backward_pass(self) -> None:
-        if not self._setup.offloads_gradients:  # else no copy may be on the device during that pass
+        # With offloading, no copy of the gradient may be on the device during the backward pass.
+        if not self._setup.offloads_gradients:
             self._early.expect_batch()
 
     def count_samples(self, samples: int | None) -> None:
@@ -117,18 +125,20 @@ class AsyncAllReduceStepper(LateGradientStepper):
         if not self._connection.ranks.is_wrapped:
             self._note_version(index)
         elif index == next(iter(self._reached)):
-            # DDP and fully_shard write the gradient again, in a callback that this one follows.
+            # DDP and fully_shard write the gradient again in a callback. Queue this one after it.
             call_after_backward(lambda: call_after_backward(lambda: self._note_last_version(index)))
         self._early.add_gradient(index, lambda: self._weigh_share(self._count_batch_samples()))
 
-    def _expect_payload(self, vector: Tensor, weight: Weight) -> GradientPayload:
-        gradient = Gradient(vector, self.rounds.version, 0.0, round(weight[0]))
-        return GradientPayload(gradient, NO_INFO, (0.0, 0.0), weight[1])
+    def _expect_payload(self, vector: Tensor, weight: GradientWeight) -> GradientPayload:
+        """Return the payload that ``_hand_over`` will probably make, for sending early."""
+        gradient = Gradient(vector, self.rounds.version, 0.0, round(weight.share))
+        return GradientPayload(gradient, NO_INFO, UNKNOWN_SPEED, scale=weight.factor)
 
     def no_sync(self) -> AbstractContextManager[None]:
         return self._early.accumulating()
 
     def _note_version(self, index: int) -> None:
+        """Record the version counter of a gradient, which shows later changes in place."""
         gradient = self._trainable[index].grad
         self._reached[index] = 0 if gradient is None else get_version(gradient)
 
@@ -142,9 +152,11 @@ class AsyncAllReduceStepper(LateGradientStepper):
             self._expect_backward_pass()
 
     def _check_gradient(self, indices: set[int]) -> None:
-        """Warn if the script has clipped it."""
+        """Warn if the script has changed the gradient since the backward pass, as by clipping."""
+        if self.steps.max_grad_norm is not None:
+            return
         index = next((index for index in self._reached if index in indices), None)
-        if index is None or self._reached[index] is None or self.steps.max_grad_norm is not None:
+        if index is None or self._reached[index] is None:
             return
         gradient = self._trainable[index].grad
         if gradient is not None and get_version(gradient) != self._reached[index]:
@@ -159,20 +171,21 @@ class AsyncAllReduceStepper(LateGradientStepper):
         local = self._copy.complete_vector()
         samples = self._count_batch_samples()
         info = self._take_batch_info(counts_samples=samples > 0)
-        speed, spare_s = (0.0, 0.0), 0.0
+        speed, spare_s = UNKNOWN_SPEED, 0.0
         if (divider := self.divider) is not None:
             divider.end_work()
             speed = divider.own_speed
             spare_s = divider.find_spare_s() if divider.is_dividing else 0.0
-        weight, scale = self._weigh_share(samples)
-        lead_s = self._early.end_batch((weight, scale))
+        weight = self._weigh_share(samples)
+        lead_s = self._early.end_batch(weight)
         local = local.cpu() if self._setup.offloads_gradients else local
         values = self._processes.collect(local)
-        gradient = Gradient(values, version, clock.read_s() - rounds.free_s + spare_s, weight)
+        compute_s = clock.read_s() - rounds.free_s + spare_s
+        gradient = Gradient(values, version, compute_s, round(weight.share))
         self._restore_exact()
         # A rank that has stalled catches up first, because afterwards the rounds expect it again.
         rounds.catch_up()
-        handover = Handover(GradientPayload(gradient, info, speed, scale, lead_s))
+        handover = Handover(GradientPayload(gradient, info, speed, weight.factor, lead_s))
         model = list(map(get_local, self._trainable))
         needed = rounds.hand_over(handover, UpdateSource(values, model))
         del local, values, gradient, handover
@@ -186,13 +199,14 @@ class AsyncAllReduceStepper(LateGradientStepper):
             return self.rounds.count_samples(self._samples)
         return round(given * len(self._connection.island))
 
-    def _weigh_share(self, samples: int) -> tuple[int, float]:
-        """Return a gradient's weight, and the factor that makes it its micro-batches' mean."""
+    def _weigh_share(self, samples: int) -> GradientWeight:
+        """Return the gradient's weight, and the factor that makes it its micro-batches' mean."""
         batches, divider = self._processes.weight, self.divider
         if divider is None or not divider.is_dividing:
-            return samples or batches, 1.0
+            return GradientWeight(share=samples or batches, factor=1.0)
         weight = (samples or batches * divider.taken) * divider.scale
-        return round(weight), divider.nominal / divider.taken  # the script has divided by nominal
+        # The script has divided each loss by the nominal number of micro-batches.
+        return GradientWeight(share=round(weight), factor=divider.nominal / divider.taken)
 
     def _warn_of_rounds(self) -> None:
         connection = self._connection

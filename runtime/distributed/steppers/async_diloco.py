@@ -1,15 +1,15 @@
 """The script's side of "async-diloco", whose rounds end by the clock and wait for no script.
 
-At the end of a step the script applies the means that have arrived, and hands over an update if its
-time is up. The thread joins a round without one for a script that is late. The script then
-*follows* that round: it takes the outer step, and its own steps stay on top.
+At the end of a step, the script applies the means that have arrived. If the round's time is up, it
+also hands its update to the round thread. If the script is late, the thread joins the round without
+an update. The script later *follows* that round: it takes the round's outer step, and keeps its own
+local steps on top.
 """
 
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any
 
 import numpy as np
 import torch
@@ -18,6 +18,7 @@ from torch import Tensor
 from offbeat.core import clock
 from offbeat.core.state import Tree, load_state
 from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.model.fragments import InPlaceFragment
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
@@ -38,20 +39,24 @@ from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.outer_round import Result, Update
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 
-REQUEST_SHARE = 0.25  # of the local steps, after which late ranks are to join without an update
-GRACE_STEPS = 2  # of the fastest rank, by which a script may miss its deadline
+# After this share of the next round's local steps, a rank asks late ranks to join without updates.
+REQUEST_SHARE = 0.25
+GRACE_STEPS = 2  # a script may miss its deadline by this many steps of the fastest rank
 
 
 class Access(Enum):
-    """What applying a mean may do with the parameters."""
+    """What the stepper may do with the model's parameters while it applies a mean."""
 
-    READ = auto()  # read their steps first, and write them afterwards
-    WRITE = auto()  # only the latter, as another process of the replica has had to
-    NONE = auto()  # they may be in use, or have other weights swapped in
+    READ = auto()  # read the local steps from them first, and write the new model afterwards
+    WRITE = auto()  # only write afterwards, because another process of the replica could not read
+    NONE = auto()  # nothing, because they may be in use or have other weights swapped in
 
 
-class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
-    """The stepper of "async-diloco" with a thread. Each back end completes it with a subclass."""
+class AsyncDiLoCoStepper(OuterStepper, RoundMethod[OuterDetail]):
+    """Takes local steps for "async-diloco", while the round thread averages the updates.
+
+    ``torchrun/steppers.py`` and ``peers/diloco.py`` each complete it with a subclass.
+    """
 
     def __init__(
         self,
@@ -69,11 +74,17 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         self._processes = rounds.processes
         network = Network(setup.network_settings)
         network.release_start()
-        options = method.warmup_steps, method.max_delay, method.carry, method.weights
-        exact = OuterRounds(method.outer, "identity", *options)  # the thread compresses
+        exact = OuterRounds(
+            method.outer,
+            "identity",  # the round thread compresses
+            warmup_steps=method.warmup_steps,
+            max_delay=method.max_delay,
+            carry=method.carry,
+            weights=method.weights,
+        )
         self._transfer = HandedTransfer()
         super().__init__(setup, connection, optimizers, network, exact, self._transfer, remote)
-        shapes = [one.list_shapes() for one in self._fragments]
+        shapes = [fragment.list_shapes() for fragment in self._fragments]
         self._updates = OuterUpdates(
             method,
             setup.seed,
@@ -84,13 +95,15 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         )
         rounds.use_updates(self._updates)
         self._access = Access.READ
-        self._is_in_step = self._has_edit = False
+        self._is_in_step = False
+        self._has_edit = False  # whether the next round has to wait for the script's new weights
         self._speeds: dict[int, float] = {}  # the batches per second of each other replica
 
     def start(self) -> None:
         super().start()
-        self._unsent_fragments = set(range(len(self._fragments)))  # in its current pass
-        self._has_judged = self._is_restored = False
+        self._unsent_fragments = set(range(len(self._fragments)))  # in this pass over the model
+        self._has_checked_edits = False  # since the last step
+        self._is_restored = False
 
     # -- Local steps -----------------------------------------------------------------------------
 
@@ -100,13 +113,15 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
 
     @property
     def _fastest_step_s(self) -> float:
-        """The step of the fastest rank, or of this one until that is known."""
+        """The step time of the fastest rank, or of this rank until the others' are known."""
         return self.pacer.fastest_step_s or min(self.pacer.durations_s, default=0.0)
 
     def _set_deadline(self) -> None:
-        """Tell the thread until when it leaves the next round to the script."""
+        """Set the time until which the round thread waits for the script's next update."""
         step_s = self._fastest_step_s
-        left_s = self.pacer.left_s + self.pacer.is_sending * self._setup.round_steps * step_s
+        left_s = self.pacer.left_s
+        if self.pacer.is_sending:  # the next update is due a whole round later
+            left_s += self._setup.round_steps * step_s
         self._updates.due_s = math.inf if self._has_edit else clock.read_s() + max(left_s, 0.0)
         self._updates.grace_s = GRACE_STEPS * step_s
 
@@ -116,39 +131,49 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
     def begin_step(self) -> None:
         self._check_not_failed()
         self.adopt_initial_weights()
-        self._judge_edits()
+        self._check_edits()
         self._is_in_step = True
 
-    def _judge_edits(self) -> None:
+    def _check_edits(self) -> None:
         """Check once per step whether the script has changed the weights.
 
         A clamp after every step then still counts as a part of training.
         """
-        if not self._has_judged or self.anchors.detector.has_changed():
+        if not self._has_checked_edits or self.anchors.detector.has_changed():
             self.anchors.detector.begin_step()
-        self._has_judged = True
+        self._has_checked_edits = True
 
     def end_step(self) -> None:
         seconds, is_held = self._processes.find_maxima(self._timer.end_step(), self._is_held)
         self._count_step(seconds)
-        ends_round = not (self._follows_clock or self._count_round_steps())
-        self._apply_means(
-            lambda: not (self.pacer.is_sending and (ends_round or self.pacer.must_wait)),
-            Access.WRITE if is_held else Access.READ,
-        )
+        ends_round = not self._follows_clock and self._count_round_steps() == 0
+
+        def may_continue() -> bool:
+            needs_mean = ends_round or self.pacer.must_wait
+            return not (self.pacer.is_sending and needs_mean)
+
+        self._apply_means(may_continue, Access.WRITE if is_held else Access.READ)
         if self.pacer.is_sending:
             self._hurry_if_due()
-        elif ends_round or (
-            self._follows_clock and self._processes.find_maxima(self.pacer.should_send)[0]
-        ):
+        elif ends_round or self._is_time_up():
             self._send(self._unsent_fragments)
             self._hurry_if_due()
         self._set_deadline()
         self.anchors.detector.end_step()
-        self._is_in_step = self._has_judged = False
+        self._is_in_step = self._has_checked_edits = False
+
+    def _is_time_up(self) -> bool:
+        """Return whether the clock makes an update due in any process of this replica."""
+        if not self._follows_clock:
+            return False
+        (should_send,) = self._processes.find_maxima(self.pacer.should_send)
+        return bool(should_send)
 
     def _hurry_if_due(self) -> None:
-        """With equal weights a round needs the slow ranks' steps, so it waits while it may."""
+        """Ask late ranks to join the round without an update, once it has waited long enough.
+
+        With equal weights a round needs the slow ranks' steps, so it waits as long as it may.
+        """
         patience = REQUEST_SHARE * self._setup.round_steps - GRACE_STEPS
         if self._method.weights == "steps" and self.pacer.steps >= patience:
             self.hurry()
@@ -158,14 +183,14 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
     @contextmanager
     def _lending_parameters(self) -> Iterator[None]:
         if not self._is_in_step:
-            self._judge_edits()
+            self._check_edits()
         with super()._lending_parameters():
             yield
         if not self._is_in_step:
             self.anchors.detector.end_step()
 
     def _choose_fragment(self, candidates: set[int]) -> int:
-        """Return the one of the ``candidates`` whose turn comes first."""
+        """Return the index of the fragment whose turn comes first among the ``candidates``."""
         if (count := len(self._fragments)) == 1:
             return 0
         number = int(self._processes.find_maxima(self.rounds.next_round)[0])
@@ -174,9 +199,10 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         return min(candidates, key=lambda index: (index - number) % count)
 
     def _send(self, candidates: set[int]) -> None:
-        """Hand over the update of one of these fragments."""
+        """Hand over the update of one fragment among the ``candidates``."""
         index = self._choose_fragment(candidates)
-        self._unsent_fragments = self._unsent_fragments - {index} or {*range(len(self._fragments))}
+        remaining = self._unsent_fragments - {index}
+        self._unsent_fragments = remaining or set(range(len(self._fragments)))
         if not self._follows_clock:
             self._connection.exchanges.count_exchange()
         self.round.select(index)
@@ -191,20 +217,27 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         edits, frozen = self.anchors.take_edits(self._fragments), sorted(self.anchors.frozen)
         anchors = [
             piece
-            for one in self._fragments
-            for piece in torch.from_numpy(one.vectors.anchor).split(self._list_sizes(one))
+            for fragment in self._fragments
+            for piece in torch.from_numpy(fragment.vectors.anchor).split(self._list_sizes(fragment))
         ]
-        source = UpdateSource(update.values, anchors, steps, weight, bool(self._list_unsent()))
+        source = UpdateSource(
+            update.values,
+            model=anchors,
+            local_steps=steps,
+            weight=weight,
+            is_partial=bool(self._list_unsent()),
+        )
         self.rounds.hand_over(Handover(payload, edits, frozen), source)
 
-    def _list_sizes(self, fragment: Any) -> list[int]:
-        is_whole = len(self._fragments) == 1  # then also empty shards have a piece
-        return self._parameters.sizes if is_whole else [one.size for one in fragment.segments]
+    def _list_sizes(self, fragment: InPlaceFragment) -> list[int]:
+        if len(self._fragments) == 1:  # then empty shards have a piece too
+            return self._parameters.sizes
+        return [segment.size for segment in fragment.segments]
 
     def _list_unsent(self) -> set[int]:
-        """Return the fragments with steps that no update has."""
+        """Return the indices of the fragments whose latest local steps are in no update yet."""
         pairs = enumerate(self._fragments)
-        return {index for index, one in pairs if one.steps + one.unread_steps}
+        return {index for index, fragment in pairs if fragment.steps + fragment.unread_steps}
 
     def _join_round(self) -> None:
         self._apply_means(lambda: not self.pacer.is_sending, self._access)
@@ -231,7 +264,7 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
             self.finish_means()
 
     def apply_mean(self, mean: Tensor | None, detail: OuterDetail) -> None:
-        """Take the outer step, after the edits that have come with the round."""
+        """Adopt the edited weights that came with the round, and then take the outer step."""
         self._check_not_failed()
         if detail.edits:
             self._hold_parameters()
@@ -245,15 +278,24 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
         self.round.select(detail.fragment)
         self._apply_result(result, is_own=bool(detail.reports[self.rounds.index]))
         self.anchors.stop_frozen(self._fragments, detail.frozen)
-        self._speeds = {
-            node: row[REPLICA_WEIGHT] / row[1] if row[1] else self._speeds.get(node, 0.0) / 2
-            for node, row in zip(detail.reports, table.tolist(), strict=True)
-            if node != self.rounds.index
-        }
+        self._update_speeds(dict(zip(detail.reports, table.tolist(), strict=True)))
         if self._access is not Access.NONE:  # else the script is no nearer to its next update
             self._set_deadline()
 
+    def _update_speeds(self, reports: dict[int, list[float]]) -> None:
+        """Estimate the other replicas' speeds. A replica without a step time counts half."""
+        speeds = {}
+        for node, report in reports.items():
+            if node == self.rounds.index:
+                continue
+            if step_s := report[1]:
+                speeds[node] = report[REPLICA_WEIGHT] / step_s
+            else:
+                speeds[node] = self._speeds.get(node, 0.0) / 2
+        self._speeds = speeds
+
     def _apply_result(self, result: Result, is_own: bool) -> None:
+        """Take a round's outer step. ``is_own`` is whether the round had this rank's update."""
         self._transfer.result = result if is_own else None
         if is_own and self._access is Access.READ:
             with self._lending_parameters():
@@ -269,14 +311,20 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
     def finish_means(self) -> None:
         if self._is_held and self._access is not Access.NONE:
             with self._lending_parameters():
-                pass
+                pass  # leaving the block writes the round's model to the parameters
 
     # -- Meetings --------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        own = self.anchors.detector.has_changed(), self._is_held
-        has_changed, is_held = self._processes.find_maxima(*own)
-        self._access = Access.NONE if has_changed else Access.WRITE if is_held else Access.READ
+        has_changed, is_held = self._processes.find_maxima(
+            self.anchors.detector.has_changed(), self._is_held
+        )
+        if has_changed:
+            self._access = Access.NONE
+        elif is_held:
+            self._access = Access.WRITE
+        else:
+            self._access = Access.READ
         if not self._follows_clock:
             self._apply_means(lambda: not self.pacer.is_sending, self._access)
 
@@ -300,7 +348,7 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod):
     # -- States ----------------------------------------------------------------------------------
 
     def _dump_tree(self) -> Tree:
-        """Return the state in the form of ``DiLoCoStepper``, so that either can load it."""
+        """Return the state in ``DiLoCoStepper``'s format, so that either stepper can load it."""
         return self._dump_round() | {"means": None}
 
     def state(self) -> Entry:

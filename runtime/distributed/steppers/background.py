@@ -1,4 +1,8 @@
-"""A thread that acts for a script that is busy or blocked, and fetches the other ranks' notices."""
+"""A thread that acts for a script that is busy or blocked, and fetches the other ranks' notices.
+
+This is not the round thread of ``rounds/``. It serves every method, and uses the script's own
+process group.
+"""
 
 import atexit
 import logging
@@ -31,7 +35,10 @@ _running: "weakref.WeakSet[BackgroundThread]" = weakref.WeakSet()
 
 
 class BackgroundThread:
-    """Makes up for skipped steps, fetches notices and logs long waits, until it is stopped."""
+    """Makes up for skipped steps, fetches notices and logs long waits, until it is stopped.
+
+    The thread holds only a weak reference to this object, so it also ends when the object is freed.
+    """
 
     def __init__(
         self, connection: GroupConnection, stepper: Stepper, monitor: ScriptMonitor
@@ -41,13 +48,17 @@ class BackgroundThread:
         self._monitor = monitor
         self._rank = dist.get_rank()
         self._script = threading.get_ident()
-        self._last_call: FrameType | None = None  # in which the script was blocked
+        self._last_call: FrameType | None = None  # the collective that blocked the last poll
         self._stalled_polls = 0
         self._due_s: dict[str, float] = {}
         self._stopped = threading.Event()
         device = connection.transport.model_device
-        arguments = weakref.ref(self), self._stopped, find_shortest_pause_s(), device
-        self._thread = threading.Thread(target=_run, args=arguments, name="offbeat", daemon=True)
+        self._thread = threading.Thread(
+            target=_run,
+            args=(weakref.ref(self), self._stopped, find_shortest_pause_s(), device),
+            name="offbeat",
+            daemon=True,
+        )
         self._thread.start()
         _running.add(self)
 
@@ -63,7 +74,7 @@ class BackgroundThread:
         return True
 
     def poll(self) -> float:
-        """Do what is due, and return the pause until the next call."""
+        """Run the jobs that are due, and return the seconds until the next call."""
         board = self._connection.board
         try:
             if self._monitor.loop:
@@ -75,7 +86,7 @@ class BackgroundThread:
             if self._is_due("warning", WARN_AFTER_S / 2):
                 self._warn_of_long_wait()
             self._make_room()
-        except ConfigError as error:  # other ranks may need further rounds to get to it
+        except ConfigError as error:  # keep running: other ranks may need more rounds to reach it
             board.failure = error
         except Exception as error:  # the script raises it at its next step or wait
             log.info("the background thread of rank %d has failed", self._rank, exc_info=True)
@@ -95,21 +106,22 @@ class BackgroundThread:
     def _relay_skipped_steps(self) -> None:
         """End the deadlock of a script that has skipped a step, and waits in its own collective.
 
-        The others wait for its round, and will reach that collective only afterwards. On NCCL the
-        host does not wait inside the collective, and this cannot help.
+        The other ranks wait for this rank's round, and will reach that collective only afterwards.
+        So this thread takes part in the round. On NCCL the host does not wait inside the
+        collective, and this cannot help.
         """
         connection, stepper = self._connection, self._stepper.current
-        is_possible = (
-            connection.transport.device.type == "cpu" and not connection.ranks.is_in_island
-        )
-        if not (is_possible and isinstance(stepper, RoundStepper)):
+        if connection.transport.device.type != "cpu" or connection.ranks.is_in_island:
+            return
+        if not isinstance(stepper, RoundStepper):
             return
         # The others also begin a round just after the collective has ended for them. So the stall
         # must last from one poll to the next, and only a long one is served at full speed.
         call = find_blocking_call(self._script)
         if call and not (connection.is_usable and connection.exchanges.find_missed_exchange()):
             call = None
-        self._stalled_polls = self._stalled_polls + 1 if call and call is self._last_call else 0
+        is_still_blocked = call is not None and call is self._last_call
+        self._stalled_polls = self._stalled_polls + 1 if is_still_blocked else 0
         self._last_call = call
         if not (self._stalled_polls and connection.lock.acquire(blocking=False)):
             return
@@ -131,9 +143,12 @@ class BackgroundThread:
 
     def _warn_of_long_wait(self) -> None:
         waiting = self._connection.transport.waiting
-        if waiting is not None and (waited_s := clock.read_s() - waiting[0]) > WARN_AFTER_S:
+        if waiting is None:
+            return
+        since_s, ranks = waiting
+        if (waited_s := clock.read_s() - since_s) > WARN_AFTER_S:
             text = "rank %d has waited %.0f s for ranks %s. %s"
-            log.warning(text, self._rank, waited_s, waiting[1], ADVICE)
+            log.warning(text, self._rank, waited_s, ranks, ADVICE)
 
 
 def _run(
@@ -142,7 +157,7 @@ def _run(
     shortest_s: float,
     device: torch.device,
 ) -> None:
-    # It works on the script's tensors, so a stream of its own would race with the script's kernels.
+    # The thread uses the script's tensors, so a separate stream would race with the script's work.
     select_device_for_thread(device)
     while not stopped.is_set() and (owner := reference()) is not None:
         pause_s = owner.poll()
@@ -152,6 +167,6 @@ def _run(
 
 @atexit.register
 def _stop_all() -> None:
-    """A daemon thread that is inside torch when the interpreter ends would abort the process."""
+    """Stop all threads, because a daemon thread inside torch at exit would abort the process."""
     for thread in list(_running):
         thread.stop()

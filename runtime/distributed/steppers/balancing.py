@@ -1,7 +1,10 @@
-"""``balance="micro-batches"``: a fast rank takes more of a step's micro-batches than a slow one.
+"""``balance="micro-batches"``: a fast rank takes more of a step's micro-batches than a slow rank.
+
+With ``accumulate=4``, two ranks might take 6 and 2 micro-batches in place of 4 each. The
+micro-batches that a rank takes in one step are its *share*.
 
 Each rank times its own micro-batches. Its estimate travels with its gradient, so all ranks know all
-speeds without a message of their own, and derive the same division from them.
+speeds without a further message, and derive the same division from them.
 """
 
 import logging
@@ -15,7 +18,7 @@ from torch import Tensor
 
 from offbeat.core import clock
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.rounds.notes import Speed
+from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, Speed
 from offbeat.runtime.distributed.steppers.step_timer import CudaSpanTimer, SpanTimer
 from offbeat.workers.fleet.balance import CHANGE_JOBS, Balance, Balancer
 from offbeat.workers.fleet.division import divide_step, find_step_s
@@ -24,19 +27,19 @@ log = logging.getLogger("offbeat")
 
 
 class MicroBatchDivider:
-    """Divides each step of one replica. Every rank must create it.
+    """Chooses and times one replica's share of each step. Every rank must create a divider.
 
     Attributes:
         node: This replica's index.
-        counts: Each node's micro-batches in the current step.
-        taken: Those that are in this rank's gradient.
-        nominal: Those that would be in it under DDP.
-        has_sent: Whether that gradient has left.
-        scale: The factor by which this rank's gradient has the weight that it has under DDP.
-        count_scale: The same factor for a count of the share's tokens, which the script gives.
+        counts: The number of micro-batches that each node takes in the current step.
+        taken: The number of micro-batches in this rank's gradient.
+        nominal: The number of micro-batches that the gradient would have under DDP.
+        has_sent: Whether that gradient is complete and has been sent.
+        scale: The factor that gives this rank's gradient the weight that it has under DDP.
+        count_scale: The same factor for the token count that the script passes to ``weigh_batch``.
         is_dividing: Whether the script is in a step in which the ranks may have unequal counts.
-        is_accumulating: Whether its last backward pass was inside ``no_sync``.
-        own_speed: This rank's estimate.
+        is_accumulating: Whether the script's last backward pass was inside ``no_sync``.
+        own_speed: This rank's seconds per micro-batch, and their relative error.
     """
 
     def __init__(
@@ -51,7 +54,7 @@ class MicroBatchDivider:
         self._timer: SpanTimer | CudaSpanTimer = SpanTimer(connection.transport)
         if self._delayed is not None and not clock.is_emulated():
             self._timer = CudaSpanTimer(device)
-        # A GPU's times arrive two steps later, so one of them has to be enough to show a change.
+        # A GPU's times arrive two steps later, so a single time must be enough to show a change.
         change_jobs = CHANGE_JOBS if self._delayed is None else 1
         self._balancer = Balancer(Balance(None, None), 1, 1, change_jobs=change_jobs)
         self._named: set[int] = set()  # the nodes that the log has called slow
@@ -60,12 +63,12 @@ class MicroBatchDivider:
         self.counts: list[int] = []
         self.scale = self.count_scale = 1.0
         self.is_dividing = self.is_accumulating = False
-        self.own_speed: Speed = 0.0, 0.0
+        self.own_speed: Speed = UNKNOWN_SPEED
 
     # -- The division ----------------------------------------------------------------------------
 
     def divide(self, accumulate: int) -> list[int]:
-        """Choose and return ``counts``. In a synchronous method, all ranks get the same."""
+        """Choose and return ``counts``. In a synchronous method, all ranks get the same list."""
         if self._delayed is not None and (values := self._delayed.advance()) is not None:
             self._speeds = np.reshape(values, self._speeds.shape)
         present = self._present
@@ -95,20 +98,21 @@ class MicroBatchDivider:
                 )
 
     def find_planned_s(self, count: int) -> float:
-        """Return when a step should end in which this rank has ``count`` micro-batches."""
+        """Return the planned duration of a step in which this rank has ``count`` micro-batches."""
         seconds = self._speeds[:, 0]
         return max(find_step_s(seconds, self.counts), float(seconds[self.node]) * count)
 
     def find_spare_s(self) -> float:
-        """Return by how much this rank's share is shorter than the planned step."""
+        """Return the seconds by which this rank's share is shorter than the planned step."""
         return self.find_planned_s(self.taken) - float(self._speeds[self.node, 0]) * self.taken
 
     # -- This rank's part in a step --------------------------------------------------------------
 
     def begin_share(self, count: int, accumulate: int, keeps_weight: bool) -> None:
-        """Start to time ``count`` micro-batches, of which the script expects ``accumulate``.
+        """Start to time ``count`` micro-batches, where the script expects ``accumulate``.
 
-        If the rank ``keeps_weight``, its gradient counts as if it had as many as the others.
+        With ``keeps_weight``, this rank's gradient counts as if it had ``accumulate``
+        micro-batches. A rank that has its own data needs that.
         """
         if self.has_sent:  # else the script accumulates over several steps of the run
             self.nominal = self.taken = 0
@@ -120,15 +124,15 @@ class MicroBatchDivider:
         self._timer.start(count)
 
     def keep_gradient(self) -> None:
-        """Note that the script itself makes this share's gradient a mean, and gives its weight."""
+        """Leave this share's gradient unscaled, because the script normalises and weights it."""
         self.nominal, self.scale = self.taken, 1.0
 
     def restart_timer(self, count: int) -> None:
-        """Leave the time so far out of the measurement."""
+        """Start to time ``count`` micro-batches again, discarding the time so far."""
         self._timer.start(count)
 
     def excluding(self) -> AbstractContextManager[None]:
-        """Return a context whose time does not grow with the number of micro-batches."""
+        """Return a context that is not timed, for work that is the same for any share."""
         return self._timer.paused()
 
     def end_work(self) -> None:
@@ -142,7 +146,7 @@ class MicroBatchDivider:
                 self.own_speed = estimate.seconds, estimate.error
 
     def end_share(self) -> None:
-        """Note that the script has left the share's loop body."""
+        """Record that the script has left the loop body of this share."""
         self._timer.cancel()
         self.is_dividing = self.is_accumulating = False
         self.scale = self.count_scale = 1.0
@@ -151,17 +155,20 @@ class MicroBatchDivider:
 
     @property
     def table_size(self) -> int:
-        """The numbers that an all-reduce has to carry for ``write_speed``."""
+        """The number of entries in the table that ``write_speed`` fills."""
         return self._speeds.size
 
     def write_speed(self, table: Tensor) -> None:
-        """Fill ``table`` so that its sum over the ranks has the speeds of all."""
+        """Write this rank's speed into ``table``, so that the ranks' sum has all speeds."""
         table.zero_()
         for place, value in enumerate(self.own_speed, 2 * self.node):
             table[place].fill_(value)
 
     def read_speeds(self, table: Tensor) -> None:
-        """Take that sum. The ranks of a node need equal counts, so its slowest one decides."""
+        """Read all speeds from the sum of the tables that ``write_speed`` has filled.
+
+        The ranks of a node need equal counts, so the node's slowest rank decides.
+        """
         table = self._connection.ranks.reduce_island_maxima(table).to(table.device)
         if self._delayed is None:
             self._speeds = np.reshape(table.tolist(), self._speeds.shape)
@@ -169,17 +176,17 @@ class MicroBatchDivider:
             self._delayed.start(table)
 
     def set_speeds(self, speeds: Mapping[int, Speed]) -> None:
-        """Take the speeds that a round has brought. Other nodes have no part in the next steps."""
+        """Use the speeds that came with a round. Nodes that are not listed get no share."""
         self._present = sorted({*speeds, self.node})
         for node in range(len(self._speeds)):
-            self._speeds[node] = speeds.get(node, (0.0, 0.0))
+            self._speeds[node] = speeds.get(node, UNKNOWN_SPEED)
 
 
 def assign_slots(counts: Sequence[int], node: int) -> list[int]:
     """Return which of a step's micro-batches a ``node`` takes, if the nodes take these ``counts``.
 
-    Under DDP they are dealt in turn. Each node keeps as many of those as it can, so equal counts
-    change nothing, and a new division changes few.
+    Under DDP the micro-batches are dealt in turn. Each node keeps as many of its usual ones as it
+    can, so equal counts change nothing, and a new division moves few micro-batches.
 
     >>> [assign_slots([3, 2, 1], node) for node in range(3)]
     [[0, 3, 5], [1, 4], [2]]
@@ -202,11 +209,11 @@ class DelayedReader:
     """Reads a small tensor from a GPU one whole step later, so that the GPU's queue stays full."""
 
     def __init__(self) -> None:
-        self._buffers: list[Tensor] = []  # that of the current step, and that of the one before
+        self._buffers: list[Tensor] = []  # for the current step, and for the step before
         self._events: list[torch.cuda.Event | None] = [None, None]
 
     def start(self, tensor: Tensor) -> None:
-        """Queue a copy of ``tensor``, in place of any other of the current step."""
+        """Queue a copy of ``tensor`` to the host. It replaces an earlier copy of the same step."""
         if not self._buffers:
             self._buffers = [
                 torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)

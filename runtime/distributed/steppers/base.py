@@ -1,4 +1,17 @@
-"""The interface between a replica and its method."""
+"""The interface between a replica and its training method.
+
+The steppers use these terms:
+
+- A *replica*, or node, is one copy of the model. It is one rank, or an *island* of ranks that hold
+  the model together by DDP or ``fully_shard``.
+- The *script* is the user's training code, and the thread that runs it.
+- A *round* is one exchange of gradients or updates between the replicas. The asynchronous methods
+  leave it to the *round thread* (see ``rounds/``), to which the script *hands over* its update.
+- A *meeting* is a call that all ranks make, such as ``optimizer.averaged()`` or
+  ``optimizer.synchronize()``. It brings them to the same round.
+- A loop *follows the clock* if a fast rank may take more steps than a slow rank, as in
+  ``optimizer.batches()``.
+"""
 
 # ruff: noqa: B027 (most steppers need only some of the hooks)
 
@@ -32,7 +45,7 @@ FAILED_ROUND = (
 
 
 def evaluate_closure(closure: Closure | None) -> Any:
-    """Return the closure's loss, or None without one."""
+    """Call ``closure`` with gradients enabled and return its loss, or None if it is None."""
     if closure is None:
         return None
     with torch.enable_grad():
@@ -40,14 +53,19 @@ def evaluate_closure(closure: Closure | None) -> Any:
 
 
 class Stepper(ABC):
-    """Takes one rank's steps, and its part in the exchanges. To communicate, it needs the lock.
+    """Takes one rank's optimiser steps, and exchanges gradients or models with the other ranks.
+
+    A step calls ``begin_step``, then ``step`` for each optimiser, and then ``end_step``. A meeting
+    calls ``settle``, then ``join_exchange`` and ``poll_meeting`` while it waits for other ranks,
+    and then ``finish_meeting``. The caller holds the connection's lock whenever the stepper may
+    communicate.
 
     Attributes:
-        anchors: Keeps edits out of the method's outer momentum, if it has one.
+        anchors: Keeps the script's edits of the weights out of the outer momentum, if there is any.
         overlaps: Whether transfers on the connection's group run during the next steps.
         claims_ahead: Whether a rank may claim batches before it is free to take them.
         has_own_state: Whether a rank has to save more than it would under DDP.
-        divider: Divides each step among the ranks, with ``balance``.
+        divider: With ``balance``, divides each step's micro-batches among the ranks.
         arrivals: The latest updates of a server method, in the order in which they were applied.
     """
 
@@ -65,14 +83,17 @@ class Stepper(ABC):
 
     @property
     def current(self) -> "Stepper":
-        """The one that takes the next step: another during a warm-up, and else this one."""
+        """The stepper that takes the next step: the warm-up's during a warm-up, else ``self``."""
         return self
 
     def follow_clock(self, follows: bool) -> None:
         """Specify whether ranks may take unequal numbers of steps from now on."""
 
     def adopt_initial_weights(self) -> None:
-        """Start again, if all ranks have loaded the same weights before any step. All must call."""
+        """Restart the method if all ranks have loaded the same weights before the first step.
+
+        All ranks must call this.
+        """
 
     @property
     def has_job(self) -> bool:
@@ -80,30 +101,36 @@ class Stepper(ABC):
         return True
 
     def wait_for_job(self, seconds: float) -> None:
-        """Apply the rounds that have arrived, or the next if it comes within that time."""
+        """Apply the rounds that have arrived, or wait up to ``seconds`` for the next round."""
 
     def expect_step(self, has_batch: bool) -> None:
-        """Note whether the script, in a loop with unequal steps, gets a batch now."""
+        """Prepare for the script's next batch in a loop that follows the clock.
+
+        ``has_batch`` is False if this rank gets no batch now.
+        """
 
     def count_samples(self, samples: int | None) -> None:
-        """Note the size of a batch that the script gets; None if the loader does not show it."""
+        """Record the size of a batch that the script gets, or None if the size is unknown."""
 
     def weigh_gradient(self, weight: float) -> None:
         """Give the next step's gradient a weight, if the method averages gradients."""
 
     def divide_step(self, accumulate: int) -> list[int]:
-        """With ``balance``, return the batches that each node accumulates in the next step."""
+        """With ``balance``, return how many micro-batches each node takes in the next step."""
         assert self.divider is not None
         return self.divider.divide(accumulate)
 
     def hurry(self) -> None:
-        """Ask the other ranks' threads to join the exchange that this one has started."""
+        """Ask the other ranks' round threads to join the round that this rank has started."""
 
     def make_room(self) -> None:
-        """On the background thread, apply a mean for which the script's absence leaves no room."""
+        """Apply a mean if the queue of means is full because the script is busy elsewhere.
+
+        The background thread calls this.
+        """
 
     def on_gradient(self, index: int) -> None:
-        """Note that a backward pass has reached a parameter."""
+        """Called when a backward pass has accumulated the gradient of parameter ``index``."""
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Return a context in which backward passes do not communicate."""
@@ -114,7 +141,10 @@ class Stepper(ABC):
 
     @abstractmethod
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        """Step the optimiser with this ``number``. Its ``wrapper`` has what GradScaler found."""
+        """Step the optimiser with this ``number``, and return the closure's loss, if any.
+
+        ``wrapper`` is its ``DistributedOptimizer``, on which ``GradScaler`` sets ``found_inf``.
+        """
 
     def _step_locally(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
         """Step on this rank's own gradient, unless GradScaler has rejected it."""
@@ -128,27 +158,33 @@ class Stepper(ABC):
 
     @abstractmethod
     def settle(self) -> None:
-        """Finish what is under way, before the ranks meet."""
+        """Finish this rank's pending work at the start of a meeting."""
 
     @abstractmethod
     def join_exchange(self, kind: str) -> None:
-        """Take part in an exchange of the other ranks without a batch, while waiting for them."""
+        """Take part, without a batch, in an exchange that other ranks start during a meeting."""
 
     def poll_meeting(self) -> None:
-        """Use the time while waiting for the other ranks."""
+        """Called repeatedly while this rank waits for the other ranks to reach a meeting."""
 
     def finish_meeting(self) -> None:
-        """Reach the same round as the other ranks, which have all arrived."""
+        """Reach the same round as the other ranks, once all have arrived at the meeting."""
 
     def check_model(self) -> None:
-        """Raise ConfigError if ranks that should hold one model do not. All must call it."""
+        """Raise ConfigError if the ranks' models should be equal and are not.
+
+        All ranks must call this.
+        """
 
     def convert_to_model(self, point: Tensor) -> Tensor:
-        """Turn a copy of the parameters into the node's model, which differs for a few methods."""
+        """Return the node's model, given a copy of the parameters.
+
+        The two differ only for the few methods that compute gradients at another point.
+        """
         return point
 
     def average_vector(self, vector: Tensor) -> Tensor:
-        """Return the nodes' mean of a ``vector`` of the model's shape, which it may overwrite."""
+        """Return the nodes' mean of a model-sized ``vector``, which may be overwritten."""
         return self._connection.transport.average_in_place(vector)
 
     def average_number(self, number: Tensor) -> float:
@@ -161,10 +197,10 @@ class Stepper(ABC):
 
     @abstractmethod
     def restore(self, state: Entry) -> None:
-        """Load what ``state`` returned, after the parameters. All ranks must."""
+        """Load what ``state`` returned, after the parameters. All ranks must call this."""
 
     def discard_messages(self) -> None:
-        """Wait for what is in flight after a meeting, before all ranks close."""
+        """Wait for the messages that are still in flight after the last meeting."""
 
     @abstractmethod
     def close(self) -> None:
@@ -172,13 +208,13 @@ class Stepper(ABC):
 
 
 class RoundStepper(Stepper):
-    """The base of the methods in which each rank has its own model, and communicates in rounds."""
+    """Base class of gossip and DiLoCo, where each rank has its own model between rounds."""
 
     _has_started = False
 
     @abstractmethod
     def start(self) -> None:
-        """Start the method from the parameters. All ranks must."""
+        """Start the method from the current parameters. All ranks must call this."""
 
     @abstractmethod
     def _differs_from_start(self) -> bool:
@@ -202,7 +238,10 @@ class RoundStepper(Stepper):
             self._join_round()
 
     def relay_exchange(self, kind: str) -> None:
-        """Like ``join_exchange``, on the background thread, for a step that was skipped."""
+        """Make up for a step that the script has skipped, on the background thread.
+
+        Unlike ``join_exchange``, this does not touch the parameters.
+        """
         if kind == START:
             self._exchange_start(has_changed=False)
         else:
@@ -210,7 +249,7 @@ class RoundStepper(Stepper):
             self._optimizers.steps += self._setup.round_steps - self._count_round_steps()
 
     def _count_round_steps(self) -> int:
-        """Return the steps since the last round of a loop in which all ranks take equally many."""
+        """Return the steps since the last round, in a loop where all ranks take every step."""
         steps = self._optimizers.steps - self._setup.warmup_steps
         return steps % self._setup.round_steps
 
@@ -224,7 +263,7 @@ class RoundStepper(Stepper):
         self._restart_if_loaded(has_changed)
 
     def _restart_if_loaded(self, has_changed: bool) -> bool:
-        """Start again if all ranks have changed to the same parameters, and return whether so."""
+        """Restart if all ranks have loaded the same new weights, and return whether they have."""
         tensors = [get_local(p) for p in self._parameters.trainable.values()]
         own = compute_checksums(tensors) if has_changed else None
         with self._connection.transport.waiting_for(None):

@@ -1,7 +1,8 @@
-"""The compressed buckets of "allreduce", whose two halves both run during the backward pass.
+"""Averages compressed gradient buckets for "allreduce", during the backward pass.
 
-A GPU quantises them between the kernels of that pass. On the CPU a thread does, on connections of
-its own, so that the pass waits neither for the arithmetic nor for the other ranks.
+Both halves of the all-reduce, the reduce-scatter and the all-gather, run during that pass. A GPU
+quantises the buckets between the pass's kernels. On the CPU a thread with separate connections does
+so, and the pass waits neither for the arithmetic nor for the other ranks.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,14 +25,16 @@ from offbeat.runtime.gossip.node.buckets import Layout
 
 
 class CompressedBuckets:
-    """Replaces each bucket by its mean over the ranks, with error feedback. All must create it.
+    """Replaces each bucket by its mean over the ranks, with error feedback.
+
+    All ranks must create this object together.
 
     Args:
         transport: Connects the ranks.
-        island: Connects those that have the same buckets as this one, if there are any.
-        layout: Has the compressor and the device.
-        sizes: The lengths of the tensors in each bucket. One without entries is never started.
-        dtype: The type in which it computes.
+        island: Connects the ranks that have the same buckets as this rank, if there are any.
+        layout: Specifies the compressor and the device.
+        sizes: The lengths of the tensors in each bucket. An empty bucket is never started.
+        dtype: The type in which the means are computed.
     """
 
     def __init__(
@@ -46,15 +49,20 @@ class CompressedBuckets:
         self._is_in_island = island is not None
         self._dtype = dtype
         self._is_scaled = layout.is_scaled
-        layouts = {at: layout._replace(sizes=one) for at, one in enumerate(sizes) if any(one)}
+        layouts = {
+            number: layout._replace(sizes=lengths)
+            for number, lengths in enumerate(sizes)
+            if any(lengths)
+        }
         is_on_host = layout.device is None and transport.device.type == "cpu"
         self._has_thread = is_on_host and island is None and len(layouts) > 1
         self._wire = transport.open_for_threads() if self._has_thread else transport
-        form = dtype_of(torch.empty(0, dtype=dtype)), count_owners(transport, island)
-        self._means = {
-            number: PartitionedMean(self._wire, one.make_partition(one.sizes, *form), island)
-            for number, one in layouts.items()
-        }
+        array_dtype = dtype_of(torch.empty(0, dtype=dtype))
+        owners = count_owners(transport, island)
+        self._means: dict[int, PartitionedMean] = {}
+        for number, bucket in layouts.items():
+            partition = bucket.make_partition(bucket.sizes, array_dtype, owners)
+            self._means[number] = PartitionedMean(self._wire, partition, island)
         # The averaging in progress:
         self._pipeline = self._make_pipeline()
         self._jobs: list[PostedTransfers] = []
@@ -74,15 +82,15 @@ class CompressedBuckets:
         self._pipeline.add(mean.start(values, out=values))
 
     def _run(self, job: Callable[[], None]) -> None:
-        """Run a ``job`` after the earlier ones, and on a thread if it has one."""
+        """Run ``job`` after the earlier jobs: on a thread if threads are used, else at once."""
         if not self._has_thread:
             job()
             return
-        earlier = self._jobs[-1:]
+        previous = self._jobs[-1] if self._jobs else None
 
         def run_in_turn() -> None:
-            for one in earlier:
-                one.requests[0].wait()
+            if previous is not None:
+                previous.requests[0].wait()
             job()
 
         self._jobs.append(self._wire.start_thread(run_in_turn))
@@ -100,23 +108,23 @@ class CompressedBuckets:
         return sum(mean.last_bytes for mean in self._means.values())
 
     def dump_errors(self) -> list[dict[str, Tensor]]:
-        """Return this rank's errors for each bucket."""
+        """Return this rank's compression errors for each bucket."""
         return [mean.state() for mean in self._means.values()]
 
     def load_errors(self, errors: Sequence[Mapping[str, Tensor]], ranks: Ranks) -> None:
-        """Load what ``dump_errors`` returned. All ``ranks`` must."""
+        """Load what ``dump_errors`` returned. All ``ranks`` must call this."""
         for number, mean in enumerate(self._means.values()):
             mean.restore(errors[number] if number < len(errors) else None)
         if self._is_scaled:
             drop_unequal_scales(list(self._means.values()), ranks)
 
     def clear_errors(self) -> None:
-        """Forget what this rank has yet to send."""
+        """Discard the compression errors that would be added to the next gradients."""
         for mean in self._means.values():
             mean.reducer.clear_errors()
 
     def close(self) -> None:
-        """Free the errors and the connections."""
+        """Free the compression errors and the thread's connections."""
         self._means.clear()
         if self._has_thread:
             self._wire = self._transport

@@ -31,7 +31,8 @@ ADVICE = (
 class ConsistencyCheck:
     """Compares the models of the ranks that ``averager`` connects, and repairs them if it can.
 
-    Unless it ``is_strict``, a difference is only logged: a method's own node adopts local edits.
+    Without ``is_strict``, a difference is only logged. That is for a script without an optimiser,
+    where the method's own node adopts each rank's edits of the weights.
     """
 
     def __init__(
@@ -50,18 +51,18 @@ class ConsistencyCheck:
         self._all_reduces = 0
         self._wants_digest = False
         self._digest: Digest | None = None
-        # Not judged yet: each rank's digest, and whether it has missed the others' clipping.
+        # Exchanged but not yet compared: each rank's digest, and whether it missed the clipping.
         self._reports: list[tuple[Digest | None, bool]] = []
 
     def count_all_reduce(self) -> None:
-        """Exchange the digests if that is due. The next step judges them."""
+        """Count an all-reduce, and exchange the digests if due. ``finish_step`` compares them."""
         self._all_reduces += 1
         self._wants_digest |= (self._all_reduces + DIGEST_LEAD) % INTERVAL == 0
         if self._all_reduces % INTERVAL == 0:
             self._exchange()
 
     def finish_step(self, optimizers: Sequence[Optimizer]) -> None:
-        """Judge the exchanged digests, and take one if it is due.
+        """Compare the exchanged digests, and take a new digest if that is due.
 
         Raises:
             ConfigError: On all ranks, if their models differ for a reason that cannot be undone.
@@ -70,7 +71,8 @@ class ConsistencyCheck:
         digests = [digest for digest, _ in reports if digest is not None]
         late = [was_late for _, was_late in reports]
         if any(late) and not are_equal(digests):
-            self._repair(late.index(min(late)), optimizers)
+            source = late.index(min(late))  # the first rank that was not late, if there is any
+            self._repair(source, optimizers)
         else:
             self._compare(digests)
         if self._wants_digest:

@@ -1,16 +1,18 @@
-"""Delayed Nesterov in a script, with or without DyLU. Every replica holds the server on its host.
+"""Delayed Nesterov in a script, with or without DyLU (dynamic local updates).
 
-A job is some local steps from the server's model. Its update is that start minus the parameters.
-A replica that misses a grace window keeps its old start, and so sends a stale update.
+Every replica holds a copy of the server on its host. A *job* is a number of local steps from the
+server's model, and its update is that start minus the parameters. The first update to arrive opens
+a *grace window*, and the server applies all updates of the window before it assigns new jobs. A
+replica that misses a window keeps its old start, and so sends a stale update.
 
-``replicated_server`` lists departures from the simulator, and there are three more:
+``replicated_server.py`` lists departures from the simulator, and there are three more:
 
-- A round has the mean of its window's k updates, which is applied k times. The rule is linear, so
-  that is exact unless a momentum step falls inside the window. It is then the mean over the orders
-  in which the updates could have arrived.
+- A round carries the mean of its window's k updates, which is applied k times. The rule is linear,
+  so that is exact unless a momentum step falls inside the window. The result is then the mean over
+  the orders in which the updates could have arrived.
 - A call that all ranks make, such as ``averaged``, ends their jobs early. So it shows the server's
-  model, with all steps.
-- In a loop in which all ranks take every step, DyLU is off, and each window has all of them.
+  model, including all local steps.
+- In a loop in which all ranks take every step, DyLU is off, and each window has all ranks.
 """
 
 import math
@@ -51,7 +53,14 @@ VECTORS = "x", "m", "total"
 
 
 class OuterModel:
-    """This process's part of the server's model ``x``, with the state of ``DelayedNesterov``."""
+    """This process's part of the server's model, with the state of ``DelayedNesterov``.
+
+    Attributes:
+        x: The server's model.
+        m: The outer momentum.
+        total: The sum of the updates since the last momentum step.
+        t: The number of updates that have been applied.
+    """
 
     def __init__(self, setup: Setup, replicas: int) -> None:
         assert setup.server_method is not None
@@ -66,27 +75,40 @@ class OuterModel:
         self.t = 0
 
     def apply_window(self, mean: Tensor, members: int, updates: int, is_in_place: bool) -> None:
-        """Apply so many ``updates``, given their ``mean`` with the zeros of the other members."""
+        """Apply the updates of one grace window.
+
+        Args:
+            mean: The sum of the updates, divided by ``members``.
+            members: The number of replicas in the round, with or without an update.
+            updates: The number of updates.
+            is_in_place: Whether ``x`` may be overwritten. It may not while it is a job's start.
+        """
         if not is_in_place:
             self.x = self.x.clone()
-        slices = (one.split(SLICE_ENTRIES) for one in (self.x, self.m, self.total, mean))
+        slices = (vector.split(SLICE_ENTRIES) for vector in (self.x, self.m, self.total, mean))
         for tensors in zip(*slices, strict=True):
-            x, m, total, piece = (one.numpy() for one in tensors)
-            rule, g = replace(self._rule, t=self.t, m=m, total=total), piece * (members / updates)
+            x, m, total, piece = (tensor.numpy() for tensor in tensors)
+            rule = replace(self._rule, t=self.t, m=m, total=total)
+            update = piece * (members / updates)
             for _ in range(updates):
-                x -= self._lr * rule.step(g)
+                x -= self._lr * rule.step(update)
         self.t += updates
 
     def clear_momentum(self, indices: Collection[int], *others: Tensor) -> None:
-        """Stop the parameters with these ``indices``, and zero them in ``others`` too."""
-        for vector in (self.m, self.total, *others) if indices else ():
+        """Zero the given parameters' entries in the momentum, its buffer and ``others``."""
+        if not indices:
+            return
+        for vector in (self.m, self.total, *others):
             pieces = vector.split(self._sizes)
             for index in indices:
                 pieces[index].zero_()
 
 
-class DelayedNesterovStepper(Stepper, RoundMethod):
-    """The stepper of those methods. ``position`` is that of the script."""
+class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
+    """Takes a job's local steps, and applies all replicas' updates with delayed Nesterov.
+
+    ``position`` is the script's position in the run, whose step is reported with each update.
+    """
 
     def __init__(
         self,
@@ -107,10 +129,12 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
         self._updates = WindowUpdates(layout, setup.local_steps)
         rounds.use_updates(self._updates)
         self._detector = EditDetector(setup.parameters)
-        self._reports: dict[int, JobReport] = {}  # the last of each worker
+        self._reports: dict[int, JobReport] = {}  # each worker's latest report
         self._follows_clock = False
-        self._has_met = True  # whether the script has not trained since all had the server's model
-        self._is_swapped = False  # whether it has come to a meeting with other weights than its own
+        # Whether the script has not trained since a meeting gave all ranks the server's model.
+        self._has_met = True
+        # Whether the script came to a meeting with other weights, such as a moving average.
+        self._is_swapped = False
         self._restart_job()
         self.finish_means()
 
@@ -122,9 +146,11 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
 
     def _restart_job(self) -> None:
         """Start from the server's model, which ``finish_means`` writes to the parameters."""
-        self._start: Tensor | None = self._outer.x  # None while its update is on its way
+        self._start: Tensor | None = self._outer.x  # None while the job's update is on its way
         self._start_step = self._server.step
-        self._steps, self._seconds, self._must_write = 0, 0.0, True
+        self._steps = 0
+        self._seconds = 0.0
+        self._must_write = True
         self._updates.grace_s = self._server.find_window_s()
 
     def finish_means(self) -> None:
@@ -140,7 +166,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
         self._updates.began_s = clock.read_s()
 
     def _list_edited(self) -> list[int]:
-        """After a meeting, return the parameters that are not those of the server's model."""
+        """After a meeting, return the indices of the parameters that differ from the server's."""
         parameters, x = self._parameters, self._outer.x
         parameters.reshard()
         if not parameters.have_their_shapes():
@@ -150,11 +176,12 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
         return [index for index, is_edited in enumerate(flags) if is_edited]
 
     def _leave_meeting(self) -> None:
-        """Make weights that all scripts have loaded since then the server's model."""
+        """Resume training after a meeting. Weights loaded since then become the server's model."""
         self._is_swapped = False
         if not self._has_met:
             return
-        parameters, outer, self._has_met = self._parameters, self._outer, False
+        self._has_met = False
+        parameters, outer = self._parameters, self._outer
         if edited := self._list_edited():
             parameters.check_shapes()
             outer.x = torch.as_tensor(
@@ -162,7 +189,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
             )
             outer.clear_momentum(edited)
         self._restart_job()
-        self._must_write, self._detector = False, EditDetector(parameters)
+        self._must_write = False
+        self._detector = EditDetector(parameters)
 
     # -- Local steps -----------------------------------------------------------------------------
 
@@ -186,21 +214,23 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
         self._steps += 1
         self._seconds += self._timer.end_step()
         self._detector.end_step()
-        if self._steps >= (self._job.steps if self._follows_clock else self._setup.local_steps):
+        job_steps = self._job.steps if self._follows_clock else self._setup.local_steps
+        if self._steps >= job_steps:
             self.flush()
         else:
             self.rounds.catch_up()
 
     def flush(self) -> None:
-        """End the job, and wait for the end of its window."""
+        """End the job, hand over its update, and wait for the end of its grace window."""
         if self._is_swapped or not self._steps:
             return
         self.rounds.wait_for_rounds(self._hand_over())
-        if self._start is None:  # it has had no job, or has left the run
+        if self._start is None:  # this replica had no job, or has left the run
             self._restart_job()
         self.finish_means()
 
     def _hand_over(self) -> int:
+        """Hand over the job's update, and return how many rounds must end before the next job."""
         parameters, processes, x = self._parameters, self._processes, self._outer.x
         replaced = self._detector.take_replaced() - self._optimizers.find_foreign()
         seconds, is_replaced = processes.find_maxima(self._seconds, bool(replaced))
@@ -210,42 +240,53 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
                 "outer momentum would take for progress. Call optimizer.synchronize() first, and "
                 "then load the same weights on all ranks."
             )
-        start, steps, self._start, self._steps = self._start, self._steps, None, 0
+        start, self._start = self._start, None
+        steps, self._steps = self._steps, 0
         assert start is not None
         parameters.reshard()
+        # An old start may be overwritten, but the server's current model may not.
         update = parameters.subtract_from(start, torch.empty_like(x) if start is x else start)
-        place = self._job.number, self._start_step, self._position.step
-        payload = JobPayload(
-            np.asarray(processes.collect(update.numpy())),
-            JobReport(*place, steps, processes.weight, seconds),
+        report = JobReport(
+            job=self._job.number,
+            start=self._start_step,
+            run_step=self._position.step,
+            steps=steps,
+            processes=processes.weight,
+            seconds=seconds,
         )
-        source = UpdateSource(update.numpy(), x.split(parameters.sizes), steps)
-        return self.rounds.hand_over(Handover(payload, {}, sorted(self._optimizers.frozen)), source)
+        payload = JobPayload(np.asarray(processes.collect(update.numpy())), report)
+        source = UpdateSource(update.numpy(), x.split(parameters.sizes), local_steps=steps)
+        handover = Handover(payload, edits={}, frozen=sorted(self._optimizers.frozen))
+        return self.rounds.hand_over(handover, source)
 
     def estimate_pace(self) -> tuple[int, float | None]:
         reports, steps = self._reports, self._setup.local_steps
         own = reports.get(self.rounds.index)
-        if own is None or not all(one.seconds > 0 for one in reports.values()):
+        if own is None or not all(report.seconds > 0 for report in reports.values()):
             return steps, self._processes.weight * self._server.n
-        rate = sum(one.processes * one.steps / one.seconds for one in reports.values())
+        rate = sum(report.processes * report.steps / report.seconds for report in reports.values())
         return steps, rate * own.seconds / own.steps
 
     # -- The server's steps ----------------------------------------------------------------------
 
     def apply_mean(self, mean: Tensor | None, detail: ServerDetail) -> None:
+        """Apply a grace window's updates to the server, and start a new job if one is assigned."""
         server, outer, job = self._server, self._outer, self._job
         if mean is not None:
-            outer.clear_momentum({index for one in detail.results for index in one.frozen}, mean)
+            frozen = {index for result in detail.results for index in result.frozen}
+            outer.clear_momentum(frozen, mean)
             is_in_place = self._start is not outer.x
             outer.apply_window(mean, detail.members, len(detail.results), is_in_place)
         for result in detail.results:
             server.add_result(result)
         server.end_round(detail)
         self._updates.grace_s = server.find_window_s()
-        reports = self._reports | {one.replica: one.report for one in detail.results}
+        reports = self._reports | {result.replica: result.report for result in detail.results}
         self._reports = {node: reports[node] for node in detail.workers if node in reports}
-        has_new_start = mean is not None if self._has_met else self._job != job
-        if has_new_start and not (self._steps or self._is_swapped):
+        # After a meeting, a job that has not begun starts from the latest model.
+        has_new_start = (mean is not None) if self._has_met else (self._job != job)
+        has_begun = self._steps > 0
+        if has_new_start and not has_begun and not self._is_swapped:
             self._restart_job()
 
     # -- Meetings --------------------------------------------------------------------------------
@@ -255,7 +296,10 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
         self.flush()
 
     def _has_other_weights(self) -> bool:
-        """Return whether the script has swapped some in since its last step. A clamp is no swap."""
+        """Return whether the script has swapped in other weights since its last step.
+
+        A small edit after every step, such as a clamp, does not count.
+        """
         detector = self._detector
         self._parameters.reshard()
         is_swapped = detector.has_changed()
@@ -305,7 +349,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
     def _load_server(self, saved: dict[str, Any]) -> None:
         outer = self._outer
         outer.x, outer.m, outer.total, outer.t = (saved[name] for name in (*VECTORS, "t"))
-        if not self._server.restore(saved["jobs"]):  # its buffer has had another length
+        if not self._server.restore(saved["jobs"]):  # the buffer's length follows the replicas
             outer.t, outer.total = 0, outer.total.zero_()
         self._is_swapped = False
         self._restart_job()
@@ -323,4 +367,5 @@ class DelayedNesterovStepper(Stepper, RoundMethod):
             scatter, size = self._processes.scatter_vector, len(state["x"])
             self._load_server(state | {key: scatter(np.array(state[key]), size) for key in VECTORS})
         self.finish_means()
-        self._has_met, self._detector = state is None, EditDetector(self._parameters)
+        self._has_met = state is None
+        self._detector = EditDetector(self._parameters)

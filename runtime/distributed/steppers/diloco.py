@@ -1,14 +1,11 @@
 """DiLoCo on collectives that the script itself starts, so that a round waits for every script.
 
-That is plain "diloco", and "async-diloco" with ``step_counts`` or on an NCCL ``group``, where no
-thread can send. A rank's part in a round is three moves:
-
-    OPEN     announce the round, and start to average the anchors of edited parameters, if any
-    SEND     finish that average, and start the transfer
-    APPLY    wait for the mean, and take the outer step
+This covers plain "diloco". It also covers "async-diloco" with ``step_counts`` or on an NCCL
+``group``, where no thread can send. A rank's part in a round is the three moves of ``Move``.
 """
 
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -30,7 +27,13 @@ from offbeat.runtime.gossip.node.outer_round import Action
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
-OPEN, SEND, APPLY = range(3)
+
+class Move(Enum):
+    """The parts of a rank's round, in their order. Local steps may lie between two moves."""
+
+    OPEN = auto()  # announce the round, and start to average the anchors of edited parameters
+    SEND = auto()  # finish that average, and start the transfer of the update
+    APPLY = auto()  # wait for the mean update, and take the outer step
 
 
 def _find_round_method(network: Network) -> "OuterRounds":
@@ -43,7 +46,7 @@ def _find_round_method(network: Network) -> "OuterRounds":
 
 
 class DiLoCoStepper(OuterStepper):
-    """A DiLoCo whose exchanges are collectives of the script."""
+    """Takes DiLoCo's local steps, and averages the updates by collectives within ``step()``."""
 
     def __init__(self, setup: Setup, connection: GroupConnection, optimizers: OptimizerSet) -> None:
         self._transport = connection.transport
@@ -63,7 +66,9 @@ class DiLoCoStepper(OuterStepper):
     def start(self) -> None:
         super().start()
         if len(self._fragments) > 1:
-            self._transfer.divide([[one.size for one in part.segments] for part in self._fragments])
+            self._transfer.divide(
+                [[segment.size for segment in fragment.segments] for fragment in self._fragments]
+            )
 
     # -- The script's side -----------------------------------------------------------------------
 
@@ -71,22 +76,24 @@ class DiLoCoStepper(OuterStepper):
         self._check_not_failed()
         self.adopt_initial_weights()
         self.anchors.detector.begin_step()
-        if self._parameters.device.type == "cpu":  # a GPU is asked only once per round
+        if self._parameters.device.type == "cpu":  # a GPU's result is read only once per round
             self._reset_changed()
 
     def end_step(self) -> None:
         if not self._method.is_timed:
             self._finish_step(0.0, has_result=False, is_paced=self._method.step_counts is not None)
             return
-        own = self._timer.end_step(), not self._transfer.is_done(self._index)
-        seconds, is_missing = self._connection.ranks.find_island_maxima(*own)
-        self._finish_step(seconds, not is_missing, self._follows_clock)
+        seconds, is_missing = self._connection.ranks.find_island_maxima(
+            self._timer.end_step(), not self._transfer.is_done(self._index)
+        )
+        self._finish_step(seconds, has_result=not is_missing, is_paced=self._follows_clock)
 
     def _finish_step(self, seconds: float, has_result: bool, is_paced: bool) -> None:
         """Count a step, and make the moves that are due.
 
-        Unless it ``is_paced``, all ranks send at the same steps. They may then make collective
-        calls between any two, and none ends its loop while another still waits for its update.
+        With ``is_paced``, the pacer decides when this rank sends. Otherwise all ranks send at the
+        same steps. They may then make collective calls between any two steps, and no rank ends its
+        loop while another still waits for its update.
         """
         self._count_step(seconds)
         self._optimizers.add_weight()
@@ -97,13 +104,13 @@ class DiLoCoStepper(OuterStepper):
         if applies or sends or self._is_held:
             with self._lending_parameters():
                 if applies:
-                    self._move_until(OPEN)
-                if ends_round or (
-                    is_paced and not self.pacer.is_sending and self.pacer.should_send
-                ):
+                    self._move_until(Move.OPEN)
+                # Applying a mean changes the pacer, so ``sends`` may be out of date.
+                is_due = is_paced and not self.pacer.is_sending and self.pacer.should_send
+                if ends_round or is_due:
                     self._send_update()
                     if self.pacer.must_wait:
-                        self._move_until(OPEN)
+                        self._move_until(Move.OPEN)
         self.anchors.detector.end_step()
 
     def _update_between_steps(self, make_moves: Callable[[], None]) -> None:
@@ -116,35 +123,36 @@ class DiLoCoStepper(OuterStepper):
         self._update_between_steps(self._run_round)
 
     def settle(self) -> None:
-        """Wait for the mean. With a clock, apply it unless the script has swapped in weights."""
+        """Wait for the mean. A timed method applies it, unless other weights are swapped in."""
         self._receive_result()
         if self._method.is_timed:
             ranks = self._connection.ranks
             (has_changed,) = ranks.find_island_maxima(self.anchors.detector.has_changed())
             if not has_changed and (self.pacer.is_sending or self._is_held):
-                self._update_between_steps(partial(self._move_until, OPEN))
+                self._update_between_steps(partial(self._move_until, Move.OPEN))
         elif self._is_held:
             self._update_between_steps(lambda: None)
 
     # -- The moves -------------------------------------------------------------------------------
 
     @property
-    def _next_move(self) -> int:
+    def _next_move(self) -> Move:
         if self.pacer.is_sending:
-            return APPLY
-        return OPEN if self._finish_opening is None else SEND
+            return Move.APPLY
+        return Move.OPEN if self._finish_opening is None else Move.SEND
 
-    def _move_until(self, move: int) -> None:
+    def _move_until(self, move: Move) -> None:
+        """Make moves until ``move`` is the next. With ``Move.OPEN``, that ends an open round."""
         while self._next_move != move:
             self._make_move()
 
     def _send_update(self) -> None:
-        self._move_until(OPEN)
-        self._move_until(APPLY)
+        self._move_until(Move.OPEN)
+        self._move_until(Move.APPLY)
 
     def _run_round(self) -> None:
         self._send_update()
-        self._move_until(OPEN)
+        self._move_until(Move.OPEN)
 
     def _relay_round(self) -> None:
         self._hold_parameters()
@@ -154,7 +162,13 @@ class DiLoCoStepper(OuterStepper):
         self._check_not_failed()
         try:
             with self.pacer.leaving_out(self._unread_steps):
-                (self._open, self._send, self._apply)[self._next_move]()
+                match self._next_move:
+                    case Move.OPEN:
+                        self._open()
+                    case Move.SEND:
+                        self._send()
+                    case Move.APPLY:
+                        self._apply()
         except (ComputeError, Diverged):
             self._has_failed = True
             raise
@@ -166,11 +180,15 @@ class DiLoCoStepper(OuterStepper):
         self._finish_opening = partial(self._wait, finish) if is_averaging else finish
 
     def _start_averaging(self) -> Callable[[], None]:
-        for fragment in self._fragments if self.anchors.unequal else ():
-            self._read_if_lent(fragment)
-            fragment.finish_reading()
-            fragment.has_moved = True
-        return self.anchors.start_averaging(self._fragments, self._transport, self._method.is_timed)
+        """Start to average the anchors of edited parameters. Call the result to finish."""
+        if self.anchors.unequal:
+            for fragment in self._fragments:
+                self._read_if_lent(fragment)
+                fragment.finish_reading()
+                fragment.has_moved = True
+        return self.anchors.start_averaging(
+            self._fragments, self._transport, prefers_edits=self._method.is_timed
+        )
 
     def _send(self) -> None:
         assert self._finish_opening is not None
@@ -184,8 +202,9 @@ class DiLoCoStepper(OuterStepper):
         self._receive_result()
         self.round.apply()
         self.anchors.stop_frozen(self._fragments, self.anchors.frozen)
-        if not self._method.max_delay:  # all ranks are here, so this need not wait for the next
-            self._start_averaging()()
+        if not self._method.max_delay:  # all ranks are here, so do not wait for the next round
+            finish_averaging = self._start_averaging()
+            finish_averaging()
 
     def _receive_result(self) -> None:
         transfer = self._transfer
@@ -202,7 +221,10 @@ class DiLoCoStepper(OuterStepper):
     # -- Checkpoints -----------------------------------------------------------------------------
 
     def state(self) -> Entry:
-        """A transfer cannot be repeated, since other ranks may have applied it. So it waits."""
+        """Wait for the pending transfer, and return the state with its result.
+
+        The transfer could not be repeated after loading, since other ranks may have applied it.
+        """
         self._check_not_failed()
         self._receive_result()
         tree = self._dump_round() | self._transfer.state()

@@ -1,8 +1,9 @@
-"""Offers the round thread a gradient's buckets while the backward pass computes the others."""
+"""Offers the round thread a gradient's finished buckets while the backward pass continues."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -15,7 +16,8 @@ from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 
-WARNED_MISTAKES = 2  # the first may be due to the number of backward passes, which was a guess
+# The first wrong forecast is not warned of, since it had to guess the number of backward passes.
+WARNED_MISTAKES = 2
 OFF_IN_ISLANDS = (
     "algorithm: nothing is sent during the backward pass, because DistributedDataParallel or "
     "fully_shard completes the gradient only at its end."
@@ -27,18 +29,28 @@ OFF_FOR_CHANGES = (
     "backward() (call it before), and a varying number of backward passes (use no_sync())."
 )
 
-Weight = tuple[float, float]  # of a gradient among the others, and a factor for its values
+
+class GradientWeight(NamedTuple):
+    """How one replica's gradient counts in the mean.
+
+    Attributes:
+        share: The gradient's weight relative to the other replicas' gradients.
+        factor: The number by which its values are multiplied.
+    """
+
+    share: float
+    factor: float
 
 
 class EarlySender:
     """Offers the buckets of a gradient as soon as the device has written them.
 
     Args:
-        copy: Has the gradient.
-        rounds: Sends it.
-        connection: The replica's.
+        copy: Copies the gradient into one vector, bucket by bucket.
+        rounds: The rounds that send the buckets.
+        connection: The connection to the other ranks of the process group.
         divider: With ``balance``, it times the micro-batches.
-        make_payload: Returns what the method would hand over for a vector with some weight.
+        make_payload: Returns what the method would hand over for a given vector and weight.
     """
 
     def __init__(
@@ -47,7 +59,7 @@ class EarlySender:
         rounds: Rounds,
         connection: GroupConnection,
         divider: MicroBatchDivider | None,
-        make_payload: Callable[[Tensor, Weight], object],
+        make_payload: Callable[[Tensor, GradientWeight], object],
     ) -> None:
         self._make_payload = make_payload
         self._copy = copy
@@ -56,9 +68,10 @@ class EarlySender:
         self._divider = divider
         self._is_enabled = len(copy.buckets) > 1 and not connection.ranks.is_in_island
         self._is_accumulating = False
-        self._waiter: ThreadPoolExecutor | None = None  # waits for a GPU, which no other thread may
+        # This thread waits for the GPU, because neither the script nor the round thread may.
+        self._waiter: ThreadPoolExecutor | None = None
         # The current batch:
-        self._weight: Weight | None = None
+        self._weight: GradientWeight | None = None
         self._offer: EarlyUpdate | None = None
         self._began_s = 0.0
         self._waits: list[Future[None]] = []
@@ -79,8 +92,11 @@ class EarlySender:
         finally:
             self._is_accumulating = before
 
-    def add_gradient(self, index: int, weigh: Callable[[], Weight]) -> None:
-        """Note that a backward pass has reached a parameter. ``weigh`` returns the weight."""
+    def add_gradient(self, index: int, weigh: Callable[[], GradientWeight]) -> None:
+        """Offer the buckets that are complete now that parameter ``index`` has its gradient.
+
+        ``weigh`` returns the gradient's weight, and is called at most once per batch.
+        """
         if not self._is_enabled or self._is_accumulating or self._is_capturing():
             return
         copy = self._copy
@@ -104,8 +120,9 @@ class EarlySender:
         event = torch.cuda.Event(blocking=True)  # or the thread that waits for it would spin
         event.record(torch.cuda.current_stream(device))
         self._waiter = self._waiter or ThreadPoolExecutor(1, "offbeat buckets")
-        job = self._offer, copy.ready, event, device
-        self._waits.append(self._waiter.submit(self._offer_after_event, *job))
+        self._waits.append(
+            self._waiter.submit(self._offer_after_event, self._offer, copy.ready, event, device)
+        )
 
     def _is_capturing(self) -> bool:
         """Return whether a CUDA graph records this pass. Its replays will call no hook."""
@@ -124,8 +141,11 @@ class EarlySender:
         offer.ready = ready
         self._rounds.send_early(offer)
 
-    def end_batch(self, weight: Weight) -> float:
-        """End the offer of a gradient with this weight, and return for how long it has stood."""
+    def end_batch(self, weight: GradientWeight) -> float:
+        """Withdraw the offer, and return the seconds since its first bucket was ready.
+
+        ``weight`` is the gradient's final weight. If it has changed, the forecast was wrong.
+        """
         copy = self._copy
         for wait in self._waits:
             wait.result()

@@ -13,14 +13,15 @@ from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 
 
 class FullWeight:
-    """Corrects for a script that divides each loss by ``accumulate``.
+    """Rescales the gradient of a script that divides each loss by ``accumulate``.
 
-    It does so in the first backward pass outside ``no_sync``, so that the script clips the gradient
-    which is applied. A parameter that is sharded, or that this pass does not reach, is corrected at
-    the step.
+    With ``accumulate=4``, a rank that gets 6 micro-batches has 6/4 of their mean gradient, so the
+    gradient is multiplied by 4/6. That happens in the first backward pass outside ``no_sync``, so
+    that the script clips the gradient which is applied. A parameter that is sharded, or that this
+    pass does not reach, is corrected at the step.
 
-    If it ``weighs_samples``, it corrects only a rank with its own data. With a shared sampler, a
-    gradient then counts by its micro-batches.
+    With ``weighs_samples``, only a rank that has its own data is corrected. With a shared sampler,
+    a gradient then counts in proportion to its micro-batches.
     """
 
     def __init__(
@@ -37,7 +38,7 @@ class FullWeight:
         self._tensors = tensors
         self._is_accumulating = False
         self._unscaled: set[int] = set()  # the parameters whose gradients lack the factor so far
-        self._scaled: set[int] = set()  # those that have it
+        self._scaled: set[int] = set()  # the parameters whose gradients have the factor
         self._hooks = []
         for index, p in enumerate(tensors):
             if index not in self._sharded:
@@ -55,7 +56,7 @@ class FullWeight:
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
-        """Within the block, no backward pass is the last, so that one product serves them all."""
+        """Postpone the scaling within the block, so that one product serves all its passes."""
         before, self._is_accumulating = self._is_accumulating, True
         try:
             yield
@@ -63,9 +64,11 @@ class FullWeight:
             self._is_accumulating = before
 
     def _scale_term(self, index: int, gradient: Tensor) -> Tensor | None:
+        """Scale a further backward pass's gradient, if it is added to a sum that is scaled."""
         return gradient * self._factor if index in self._scaled and self._factor != 1 else None
 
     def _scale_sum(self, index: int, parameter: Tensor) -> None:
+        """Scale a parameter's accumulated gradient, unless further passes are announced."""
         if index in self._scaled:
             return
         self._unscaled.add(index)
@@ -75,13 +78,14 @@ class FullWeight:
     @torch.no_grad()
     def _scale_gradients(self, indices: set[int]) -> None:
         if indices and self._factor != 1:
-            for gradient in self._parameters.list_gradients([self._tensors[at] for at in indices]):
+            tensors = [self._tensors[index] for index in indices]
+            for gradient in self._parameters.list_gradients(tensors):
                 gradient.mul_(self._factor)
         self._unscaled -= indices
         self._scaled |= indices
 
     def prepare_step(self, indices: Collection[int]) -> None:
-        """Complete the gradient of the parameters with these ``indices``."""
+        """Scale the gradients that still lack the factor, among the given parameters."""
         self._scale_gradients((self._unscaled | self._sharded).intersection(indices))
         self._scaled.difference_update(indices)
 

@@ -1,6 +1,6 @@
-"""A gossip node whose gradients a training loop computes.
+"""The steppers of the gossip methods, which feed a gossip node from the script's loop.
 
-Between two rounds, the parameters hold the point at which the method wants its next gradient.
+Between two rounds, the parameters hold the *point* at which the method wants its next gradient.
 Messages that the method does not need yet travel during the next forward and backward pass.
 """
 
@@ -65,16 +65,17 @@ EDITABLE_METHODS = frozenset(
         "sparta",
     ]
 )
-CARRIED = "carried"  # all that the state of a node has whose graph may change
+# Under ``offbeat launch`` the graph may change, and this is the only key in a node's saved state.
+CARRIED = "carried"
 OTHER_LAUNCHER = (
     "load_state_dict: a state of gossip continues only under the launcher that has saved it. To "
     "change between torchrun and offbeat launch, start from a model saved in averaged()."
 )
-EDIT_CHECK_ROUNDS = 50  # between two reads from a GPU of whether the parameters were modified
+EDIT_CHECK_ROUNDS = 50  # on a GPU, the flag for modified parameters is read only this often
 
 
 class GossipStepper(RoundStepper):
-    """Keeps a model's parameters and a ``DistributedNode`` in step."""
+    """Base class of the gossip steppers: it keeps the parameters at the gossip node's point."""
 
     def __init__(
         self,
@@ -90,8 +91,9 @@ class GossipStepper(RoundStepper):
         self._full_weight = FullWeight(setup.parameters, divider, weighs_samples=True)
         self._method = setup.method
         self._unwritten: Collection[int] = ()  # frozen parameters, which differ from the point
-        self._held_point: Array | None = None  # of the parameters, if the node has moved on
-        self._exchange: PostedTransfers | None = None  # of a thread that has the node
+        # The point that the parameters still hold, if the node has taken rounds without them.
+        self._held_point: Array | None = None
+        self._exchange: PostedTransfers | None = None  # set while a thread is using the node
         self._open_node()
 
     def _open_node(self) -> None:
@@ -122,7 +124,7 @@ class GossipStepper(RoundStepper):
 
     @property
     def points(self) -> tuple[Array, ...]:
-        """Where the method wants its next gradients."""
+        """The weights at which the method wants its next gradients. Most methods have one set."""
         if self.node.job is None:
             raise ComputeError(FAILED_ROUND)
         return self.node.job.points
@@ -138,9 +140,11 @@ class GossipStepper(RoundStepper):
         self._catch_up()
 
     def _weigh_gradients(self, closure: Closure | None) -> Closure | None:
-        """With ``balance``, end the share now, or return a ``closure`` that does so afterwards.
+        """With ``balance``, stop timing this rank's micro-batches and rescale their gradient.
 
-        A node with its own data keeps its full weight, however many micro-batches it has had.
+        Without a ``closure`` that happens now. Otherwise the returned closure does it, after it has
+        computed the gradient. A node with its own data keeps its full weight, however many
+        micro-batches it has had.
         """
         divider = self.divider
         if divider is None or not divider.is_dividing:
@@ -152,9 +156,11 @@ class GossipStepper(RoundStepper):
             self._full_weight.prepare_step(range(len(self._parameters.sizes)))
             return loss
 
-        if closure is None and not divider.has_sent:  # else an earlier optimiser has done it
+        if closure is not None:
+            return compute_and_weigh
+        if not divider.has_sent:  # else an earlier optimiser has done it
             compute_and_weigh()
-        return closure and compute_and_weigh
+        return None
 
     def no_sync(self) -> AbstractContextManager[None]:
         return self._full_weight.accumulating()
@@ -174,7 +180,7 @@ class GossipStepper(RoundStepper):
             divider.read_speeds(table)
 
     def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
-        """Take the node through a round, without touching the parameters. None means zeros."""
+        """Run the node's round on ``gradients``, or on zeros, without touching the parameters."""
         node = self.node
         gradients = gradients or [self._parameters.allocate().zero_() for _ in self.points]
         if weight is not None:
@@ -239,7 +245,8 @@ class GossipStepper(RoundStepper):
         self._catch_up()
 
     def _restart_or_refuse(self) -> None:
-        # It is refused if the others go on.
+        """Restart if all ranks have loaded the same weights, and otherwise raise ConfigError."""
+        # If another rank starts an exchange instead, it has not loaded any weights.
         self._connection.exchanges.wait_for_all(lambda kind: self._refuse_edit(), lambda: None)
         if not self._restart_if_loaded(has_changed=True):
             self._refuse_edit()
@@ -292,7 +299,7 @@ class GossipStepper(RoundStepper):
 
 
 class LocalStepGossipStepper(GossipStepper):
-    """The optimiser takes local steps, and the method gets their sum in place of a gradient."""
+    """Gossips the sum of the optimiser's local steps, which the method treats as a gradient."""
 
     def start(self) -> None:
         super().start()
@@ -311,7 +318,7 @@ class LocalStepGossipStepper(GossipStepper):
         super().begin_step()
         if self.anchors is not None:
             self.anchors.detector.begin_step()
-            if self._parameters.device.type == "cpu":  # a GPU is asked only once per round
+            if self._parameters.device.type == "cpu":  # a GPU's result is read once per round
                 self._reset_anchors(self.anchors)
 
     def end_step(self) -> None:
@@ -341,7 +348,8 @@ class LocalStepGossipStepper(GossipStepper):
             transport = self._connection.transport
             flags = transport.compute_mean(torch.tensor(anchors.take_flags(self.node.n)))
             anchors.note_flags(flags.tolist(), self.node.n)
-            anchors.start_averaging(self._fragments, transport)()
+            finish_averaging = anchors.start_averaging(self._fragments, transport)
+            finish_averaging()
         self._follow_model(anchors)
 
     def _reset_anchors(self, anchors: Anchors) -> None:
@@ -350,7 +358,7 @@ class LocalStepGossipStepper(GossipStepper):
         self._follow_model(anchors)
 
     def _follow_model(self, anchors: Anchors) -> None:
-        """Make the node's model its point again, after ``anchors`` has replaced it."""
+        """Make the node's model its next point again, after ``anchors`` has replaced the model."""
         if "x" in anchors.fields.models and self.node.job is not None:
             self.node.job = self.node.job._replace(points=(self.node.node.x,))
 
@@ -361,7 +369,7 @@ class LocalStepGossipStepper(GossipStepper):
 
 
 class GradientGossipStepper(GossipStepper):
-    """The method gets each gradient, and steps by its own rule or with the user's ``optimizer``."""
+    """Passes each gradient to the method, which steps by its own rule or the user's optimiser."""
 
     _tracked_step: TrackedStep | None = None
     _was_modified: Tensor | bool = False  # on a GPU, it is read from time to time
@@ -378,7 +386,7 @@ class GradientGossipStepper(GossipStepper):
         super()._load_point()
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        """Give the method the gradient at each of its points; zero if ``GradScaler`` rejects it."""
+        """Give the method a gradient at each of its points, or zeros after an overflow."""
         if (count := len(self.points)) > 1 and closure is None:
             raise ConfigError(
                 f"algorithm: it needs gradients at {count} points on one batch. Call "

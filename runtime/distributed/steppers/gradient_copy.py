@@ -1,12 +1,12 @@
 """Copies a batch's gradient into one vector, as early as the backward pass allows.
 
-A script may still change its gradient until that is handed over, which "async-allreduce" does in
-``step()``. So a bucket that is copied and sent during the backward pass is only a forecast, which
-is then compared with the gradient, bit by bit. If they differ, the round gets a new vector, and all
-replicas send again.
+A script may still change its gradient until the gradient is handed over, which "async-allreduce"
+does in ``step()``. So a bucket that is copied and sent during the backward pass is only a
+*forecast*. It is later compared with the gradient, bit by bit. If they differ, the round gets a new
+vector, and all replicas send again.
 
-To make that rare, a forecast is sent only if the last one was right, and it expects as many
-backward passes outside ``no_sync`` as the last step has had.
+To make that rare, a forecast is sent only if the previous forecast was right. It also expects as
+many backward passes outside ``no_sync`` as the last step had.
 """
 
 from collections import Counter
@@ -21,18 +21,18 @@ from offbeat.core.tensors import PIECE
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.gossip.node.buckets import Layout
 
-MAX_PAUSE_STEPS = 1024  # without a forecast, after many wrong ones
-FORGIVING_STEPS = 32  # with right ones, after which the earlier mistakes count half
+MAX_PAUSE_STEPS = 1024  # the longest pause of the forecasts, after many wrong forecasts
+FORGIVING_STEPS = 32  # after this many right forecasts, the count of mistakes is halved
 
 
 class GradientCopy:
-    """The gradient of the ``parameters`` in the current batch.
+    """A flat copy of the gradient of the ``parameters`` in the current batch.
 
     Attributes:
-        vector: The copy so far; None before it has begun.
-        ready: The buckets that the backward pass has copied.
-        is_trusted: Whether they may be sent.
-        mistakes: The recent forecasts that were wrong.
+        vector: The copy so far, or None before the copying has begun.
+        ready: The number of buckets that have been copied during the backward pass.
+        is_trusted: Whether these buckets may be sent, because the last forecast was right.
+        mistakes: The number of recent forecasts that were wrong.
         has_steps: Whether an optimiser has stepped on the gradient.
     """
 
@@ -63,20 +63,20 @@ class GradientCopy:
     # -- The backward pass -----------------------------------------------------------------------
 
     def prepare_forecast(self) -> None:
-        """Allocate the vector before a batch, unless that has no forecast."""
+        """Allocate the vector before a batch, unless forecasts are paused after a mistake."""
         if self.vector is None and self._skipped_steps >= self._pause_steps:
             self._use_vector(self._parameters.allocate())
 
     @torch.no_grad()
     def add_gradient(self, index: int) -> bool:
-        """Note that a backward pass has reached a parameter, and return whether ``ready`` grew."""
+        """Copy the buckets that parameter ``index`` completes. Return whether there are any."""
         self._passes[index] += 1
         is_last_pass = self._passes[index] == self._expected[index]
         if not is_last_pass or self.has_steps or self.vector is None:
             return False
         before = self.ready
         for bucket in self.buckets[before:]:
-            if any(self._passes[at] < self._expected[at] for at in bucket.indices):
+            if any(self._passes[member] < self._expected[member] for member in bucket.indices):
                 break
             self._copy_gradients(bucket.indices)
             self._forecast.update(bucket.indices)
@@ -95,9 +95,13 @@ class GradientCopy:
 
     @torch.no_grad()
     def read_gradients(self, indices: set[int], has_overflow: bool) -> None:
-        """Copy the gradients of some parameters, since the script may reset them after a step."""
+        """Copy the given parameters' gradients now, since the script may reset them afterwards.
+
+        With ``has_overflow``, their copies are zero.
+        """
         self.has_steps = True
-        if self.vector is None and len(indices) == len(self._trainable) and not has_overflow:
+        is_whole_model = len(indices) == len(self._trainable)
+        if self.vector is None and is_whole_model and not has_overflow:
             self.vector, self._confirmed = self._parameters.read_gradient(), indices
             return
         if self.vector is None:
@@ -105,7 +109,7 @@ class GradientCopy:
         self._confirm(indices, are_usable=not has_overflow)
 
     def _confirm(self, indices: set[int], are_usable: bool) -> None:
-        """Make the copy of some parameters their gradient, or zero unless they ``are_usable``."""
+        """Make the given parameters' copies final: their gradients, or zero if not usable."""
         assert self.vector is not None
         if self._differs(indices & self._forecast, are_usable):
             self._withdraw()
@@ -127,7 +131,7 @@ class GradientCopy:
         return bool(torch.stack(found).any())  # the host waits once
 
     def _withdraw(self) -> None:
-        """Leave the forecast to the thread, which may be reading it, and continue in a copy."""
+        """Continue in a copy of the vector, since the round thread may be reading the forecast."""
         assert self.vector is not None
         self._use_vector(self.vector.clone())
         self._forecast, self._is_wrong = set(), True
@@ -141,14 +145,16 @@ class GradientCopy:
         return self.vector
 
     def end_batch(self, has_same_weight: bool) -> None:
-        """Give up the vector, and judge the forecast, which included the gradient's weight."""
+        """Release the vector, and record whether the forecast and its weight were right."""
         if self._is_wrong or not has_same_weight:
             self.mistakes += 1
             # The first forecast has had to guess the number of passes, so it gets a second chance.
             self._pause_steps = min(2 ** (self.mistakes - 1) - 1, MAX_PAUSE_STEPS)
-            self._skipped_steps, self._right_steps, self.is_trusted = 0, 0, False
+            self._skipped_steps = self._right_steps = 0
+            self.is_trusted = False
         elif self.ready:
-            self._right_steps, self.is_trusted = self._right_steps + 1, True
+            self._right_steps += 1
+            self.is_trusted = True
             if self._right_steps % FORGIVING_STEPS == 0:
                 self.mistakes //= 2
         else:
@@ -175,4 +181,4 @@ def _find_difference(first: Tensor, second: Tensor) -> Tensor:
     a, b = first.numpy().reshape(-1), second.numpy().reshape(-1)
     size = 8 * PIECE
     pieces = (slice(start, start + size) for start in range(0, len(a), size))
-    return torch.tensor(not all(np.array_equal(a[one], b[one]) for one in pieces))
+    return torch.tensor(not all(np.array_equal(a[piece], b[piece]) for piece in pieces))

@@ -3,16 +3,17 @@
 So clipping and ``GradScaler`` see the mean gradient, and all ranks decide alike. The parameters are
 divided into buckets, from the last to the first. A bucket's all-reduce starts once it and all
 buckets before it have their gradients, which gives every rank the same order. With a compressor,
-``compressed_buckets`` runs its two halves.
+``compressed_buckets.py`` runs the all-reduce.
 
 A rank whose backward pass did not reach the model, or failed, is *late*: it averages only in
-``step()``, after the others may have clipped the mean. It then takes their gradient.
+``step()``, after the other ranks may have clipped the mean. It then takes their final gradient.
 """
 
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
@@ -38,10 +39,19 @@ SPARSE_DIMS = 1  # the number of sparse dimensions, times the number of ranks wi
 WEIGHT = -3  # the mean weight of the ranks
 LATE = -2  # the number of late ranks
 USERS = -1  # the number of ranks that will use the means
+TOTALS = 3
 FAILED_ALONE = (
     "a backward pass failed on this rank, but not on all, so the others have taken a step without "
     "it. After such a failure, call optimizer.step() all the same."
 )
+
+
+class Overlap(Enum):
+    """Whether a bucket's all-reduce may start before the backward pass has ended."""
+
+    UNTESTED = auto()  # not yet: a first pass has to show that no parameter is reached twice
+    ON = auto()
+    OFF = auto()
 
 
 class Bucket(NamedTuple):
@@ -56,27 +66,28 @@ class GradientAverager:
 
     Args:
         parameters: The model's parameters.
-        transport: Connects the ranks.
-        ranks: The same ranks.
-        on_start: Called before each averaging. It returns this rank's weight, or None if all are
-            equal.
-        layout: Has the compressor of the gradients; None sends them exactly.
-        island: Connects the ranks that have the same gradient as this one, if there are any.
-        counts: Receives the "bytes" of compressed gradients.
-        divider: With ``balance``, it scales this rank's gradient, and has the last bucket carry
-            the ranks' speeds in front of the flags.
-        on_means: Does the averaging and sends the speeds, if ``transport`` has only this rank and
-            other replicas are beyond it.
+        transport: Carries tensors between the ranks.
+        ranks: Carries Python objects between the same ranks.
+        on_start: Called before each averaging. It returns this rank's weight, or None if all
+            weights are equal.
+        layout: Specifies the compressor of the gradients. Without a compressor they are exact.
+        island: Connects the ranks that have the same gradient as this rank, if there are any.
+        counts: The counter to whose "bytes" the size of compressed gradients is added.
+        divider: With ``balance``, it scales this rank's gradient, and has the last bucket carry the
+            ranks' speeds in front of the flags.
+        on_means: Averages the gradients and sends the speeds in place of this object. It is for
+            ``offbeat launch``, where ``transport`` does not reach the other replicas.
 
     Attributes:
         compressed: Sends the buckets, if there is a compressor.
-        follows_backward: Whether it averages in the backward pass, and not in the step. In an
-            island DDP or ``fully_shard`` must come first, so there it does only with ``on_means``:
-            a machine without an island clips the mean, and so all others must.
+        follows_backward: Whether the averaging happens in the backward pass, and not in the step.
+            In an island, DDP or ``fully_shard`` must come first, so there it is True only with
+            ``on_means``: a machine without an island clips the mean, and so all other machines
+            must.
         is_averaged: Whether a backward pass has left means, which the optimiser has not applied.
-        looks_for_late_ranks: Whether each step does. On a GPU that makes the host wait, so there
-            it begins only once ``consistency`` has found one.
-        was_late: Whether this rank has been late while the others did not look.
+        looks_for_late_ranks: Whether each step checks for late ranks. On a GPU that makes the host
+            wait, so there it begins only once ``ConsistencyCheck`` has found a late rank.
+        was_late: Whether this rank has been late while the other ranks did not check for that.
     """
 
     def __init__(
@@ -105,15 +116,16 @@ class GradientAverager:
         self._island = island
         self.compressed = None
         if layout.compressor is not None:
-            sizes = [[parameters.sizes[index] for index in one.indices] for one in self._buckets]
+            sizes = [
+                [parameters.sizes[index] for index in bucket.indices] for bucket in self._buckets
+            ]
             self.compressed = CompressedBuckets(transport, island, layout, sizes, parameters.dtype)
         self._is_enabled = True
         self._has_failed_alone = False
         self.follows_backward = on_means is not None or not ranks.is_in_island
-        # It is None until a pass has shown that it is safe.
-        self._overlaps: bool | None = False if ranks.is_in_island or on_means else None
+        self._overlap = Overlap.OFF if ranks.is_in_island or on_means else Overlap.UNTESTED
         self._served: set[int] | None = None  # optimisers that have applied the current means
-        self._optimizer = 0  # the one that is stepping
+        self._optimizer = 0  # the number of the optimiser that is stepping
         self._has_late_ranks = False
         self.is_averaged = False
         self.looks_for_late_ranks = transport.device.type == "cpu"
@@ -144,7 +156,7 @@ class GradientAverager:
     # -- The backward pass -----------------------------------------------------------------------
 
     def on_gradient(self, index: int) -> None:
-        """Note that a backward pass has reached a parameter, and start what can be started."""
+        """Record that parameter ``index`` has its gradient, and start the complete buckets."""
         self.is_averaged = False
         self._served = None
         self.discard_failed_pass()
@@ -153,30 +165,35 @@ class GradientAverager:
                 return
             call_after_backward(self._make_callback())
         if index in self._ready:  # reentrant checkpointing of a shared parameter
-            self._overlaps = False
-            if any(index in one.indices for one in self._buckets[: len(self._sums)]):
+            self._overlap = Overlap.OFF
+            if any(index in bucket.indices for bucket in self._buckets[: len(self._sums)]):
                 raise RuntimeError(
                     "a parameter received a second gradient in one backward pass, after its "
                     "all-reduce had started. Use checkpoint(..., use_reentrant=False)."
                 )
         self._ready.add(index)
-        while self._overlaps and len(self._sums) < len(self._buckets) - 1:
+        while self._overlap is Overlap.ON and len(self._sums) < len(self._buckets) - 1:
             if not self._ready.issuperset(self._buckets[len(self._sums)].indices):
                 break
             with nullcontext() if self._divider is None else self._divider.excluding():
                 self._start_bucket()
 
     def _make_callback(self, is_last: bool = False) -> Callable[[], None]:
+        """Return a callback for the end of the backward pass.
+
+        Only autograd holds it strongly. If it is freed without a call, the pass has failed.
+        """
         callback = partial(self._complete if is_last else self._end_pass)
         self._callback = weakref.ref(callback)
         return callback
 
     def _end_pass(self) -> None:
-        """Finish the averaging; or, after a reentrant pass, when the pass around it ends."""
+        """Finish the averaging, or after a reentrant pass postpone that to the outer pass's end."""
         caller = get_autograd_node()
         following = [node for node, _ in caller.next_functions if node] if caller else []
         if not following:
-            self._overlaps = self._overlaps is not False
+            if self._overlap is Overlap.UNTESTED:
+                self._overlap = Overlap.ON
             if self._ranks.is_wrapped:  # queue it behind the wrapper's callback
                 call_after_backward(self._make_callback(is_last=True))
             else:
@@ -196,7 +213,8 @@ class GradientAverager:
         Raises:
             ComputeError: The pass succeeded on another rank, whose model now differs.
         """
-        if self._ready and self._callback is not None and self._callback() is None:
+        has_failed_pass = self._callback is not None and self._callback() is None
+        if self._ready and has_failed_pass:
             if self._on_means is None:
                 self._has_failed_alone = bool(self._sum_remaining(is_user=False)[USERS])
             self._ready.clear()
@@ -206,17 +224,23 @@ class GradientAverager:
     # -- The all-reduce --------------------------------------------------------------------------
 
     @torch.no_grad()
-    def _start_bucket(self, totals: tuple[bool, bool] | None = None) -> Tensor:
-        """Start the next all-reduce, and return its flags. Only the last has any, and totals."""
+    def _start_bucket(
+        self, is_last: bool = False, is_late: bool = False, is_user: bool = True
+    ) -> Tensor:
+        """Start the next bucket's all-reduce, and return the bucket's flags.
+
+        Only the last bucket has flags. They include whether this rank is late, and whether it will
+        use the means.
+        """
         if not self._sums:
             self.release_late_ranks()
             self._weight = self._on_start()
         indices, dtype = self._buckets[len(self._sums)]
         sizes = [self._parameters.sizes[index] for index in indices]
-        flag_count = 2 * len(self._trainable) - WEIGHT if totals else 0
-        # New memory each time, because the previous means are gradients that the user may hold.
+        flag_count = 2 * len(self._trainable) + TOTALS if is_last else 0
         divider = self._divider
-        lengths = [*sizes, self._table_size if totals else 0, flag_count]
+        lengths = [*sizes, self._table_size if is_last else 0, flag_count]
+        # New memory each time, because the previous means are gradients that the user may hold.
         bucket = torch.empty(sum(lengths), dtype=dtype, device=self._parameters.device)
         *pieces, speeds, flags = bucket.split(lengths)
         is_compressed = self.compressed is not None and any(sizes)
@@ -231,8 +255,8 @@ class GradientAverager:
             else:
                 torch.div(get_dense(gradient), divisor, out=share)
                 self._layouts[index] = gradient.sparse_dim() if gradient.is_sparse else 0
-        if totals:
-            self._write_flags(flags, 1 / (n / weight), *totals)
+        if is_last:
+            self._write_flags(flags, 1 / (n / weight), is_late, is_user)
         if divider and len(speeds):
             self._speeds = speeds
             divider.write_speed(speeds)
@@ -270,14 +294,14 @@ class GradientAverager:
             self._divider.end_work()
         while len(self._sums) < len(self._buckets) - 1:
             self._start_bucket()
-        flags = self._start_bucket((is_late, is_user))
+        flags = self._start_bucket(is_last=True, is_late=is_late, is_user=is_user)
         sums = self._sums
         self._sums = []
         self._ready.clear()
-        pending = [one for _, of_bucket in sums for one in of_bucket]
+        pending = [transfer for _, of_bucket in sums for transfer in of_bucket]
         if self._island is not None:  # NCCL forbids using its group while these are in flight
-            for one in pending:
-                one.wait()
+            for transfer in pending:
+                transfer.wait()
         if self.compressed is not None:
             self._counts["bytes"] += self.compressed.finish()
         for finish in pending:
@@ -310,7 +334,7 @@ class GradientAverager:
         n = len(self._transport.ranks)
         if self.looks_for_late_ranks:
             late, users = flags[LATE:].tolist()
-            self._has_late_ranks = 0 < late < n == users
+            self._has_late_ranks = 0 < late < n and users == n
         else:
             self.was_late |= is_late
         # Reading waits for a GPU, so only a rank that lacks a gradient does.
@@ -327,13 +351,14 @@ class GradientAverager:
     # -- The step --------------------------------------------------------------------------------
 
     def begin_step(self, optimizer: int) -> None:
-        """Name the optimiser that steps now. Several share the means of one backward pass."""
+        """Record which optimiser steps now. Several may share the means of one backward pass."""
         self._optimizer = optimizer
-        if self._served and optimizer not in self._served and self.follows_backward:
+        is_further_optimizer = bool(self._served and optimizer not in self._served)
+        if is_further_optimizer and self.follows_backward:
             self.is_averaged = any(p.grad is not None for p in self._trainable)
 
     def finish(self) -> None:
-        """Average the gradients unless the last backward pass has, before they are applied."""
+        """Average the gradients before a step, unless the last backward pass has done so."""
         if self._has_failed_alone:
             raise ComputeError(FAILED_ALONE)
         is_late = not self.is_averaged
@@ -346,7 +371,11 @@ class GradientAverager:
 
     @torch.no_grad()
     def _share_final_gradients(self, is_late: bool) -> bool:
-        """Give all ranks the gradients of one that is not late; return False if none steps yet."""
+        """Give all ranks the gradients of a rank that is not late.
+
+        Returns:
+            False if no such rank steps yet, as while it accumulates a further batch.
+        """
         self._has_late_ranks = False
         has_gradient = [p.grad is not None for p in self._trainable]
         offers = self._ranks.gather(None if is_late else has_gradient)
@@ -365,23 +394,26 @@ class GradientAverager:
         return False
 
     def release_late_ranks(self) -> None:
-        """Answer the ranks that wait for this one's final gradient, if it does not step now."""
+        """Stop late ranks from waiting for this rank's final gradient, as it does not step now."""
         if self._has_late_ranks:
             self._share_final_gradients(is_late=True)
 
     def contribute_nothing(self) -> None:
-        """Take part in another rank's averaging without a batch."""
+        """Take part in the other ranks' averaging without a batch."""
         for p in self._trainable:
             p.grad = None
         self._sum_remaining(is_user=False)
 
 
 def _divide_into_buckets(parameters: LoopParameters) -> list[Bucket]:
-    """Return the buckets in their order. The last holds the flags, so it has full precision."""
+    """Return the buckets in order. The last bucket holds the flags, so it has full precision."""
     dtypes = parameters.dtypes
     nbytes = [size * dtype.itemsize for size, dtype in zip(parameters.sizes, dtypes, strict=True)]
     *full, last = divide_into_buckets(nbytes, dtypes, parameters.dtype, BUCKET_BYTES)
-    return [*(Bucket(one, dtypes[one[0]]) for one in full), Bucket(last, parameters.dtype)]
+    return [
+        *(Bucket(indices, dtypes[indices[0]]) for indices in full),
+        Bucket(last, parameters.dtype),
+    ]
 
 
 def set_gradient(p: Tensor, mean: Tensor, sparse_dims: int) -> None:

@@ -1,7 +1,8 @@
-"""The ``OuterRound`` of a training loop: it works in place, on one fragment after another.
+"""DiLoCo's round for a training loop: it works in place, on one fragment after another.
 
-Each fragment has its own anchor and outer momentum, as in Streaming DiLoCo. Its update has the
-steps since its last turn, and is weighted by them.
+A *fragment* is a part of the model with its own anchor and outer momentum, as in Streaming DiLoCo.
+The fragments take turns, one per round. A fragment's update has the local steps since its last
+turn, and is weighted by their number.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,9 +31,9 @@ class InPlaceTransfer(Transfer, Protocol):
 
 
 class InPlaceRound(OuterRound):
-    """The rounds of one rank, which start from its parameters.
+    """The ``OuterRound`` of one rank, which starts from the rank's parameters.
 
-    ``vectors`` are those of the current fragment, and a snapshot needs a copy of them.
+    ``vectors`` belong to the current fragment. They change in place, so a snapshot needs a copy.
     """
 
     _transfer: InPlaceTransfer
@@ -59,12 +60,12 @@ class InPlaceRound(OuterRound):
         self.select(turn % len(self.fragments))
 
     def select(self, index: int) -> None:
-        """Make a fragment the current one. After each round, that is the next in turn."""
+        """Make fragment ``index`` the current fragment. Each round selects the next in turn."""
         self.fragment = self.fragments[index]
         self.vectors = self.fragment.vectors
 
     def describe_update(self) -> tuple[int, float]:
-        """Return the steps that the next update would have, and their factor in it."""
+        """Return the number of local steps in the next update, and the factor of their sum."""
         return self.fragment.steps, self._list_weights()[0]
 
     def send(self, buffers: Sequence[Array] = (), weight: Any = 1.0) -> None:
@@ -81,7 +82,7 @@ class InPlaceRound(OuterRound):
         return buffers[:-1] if self._is_divided else buffers
 
     def follow(self, result: Result) -> None:
-        """Take the outer step of a round without this rank, whose own steps stay on top."""
+        """Take the outer step of a round that this rank missed, keeping its local steps on top."""
         mean: Any = result.mean
         factor = self._normalize_weights(result)
 
@@ -100,8 +101,8 @@ class InPlaceRound(OuterRound):
     def _list_weights(self) -> list[float]:
         if not self._is_divided:
             return super()._list_weights()
-        steps = self.fragment.steps, self.fragment.carried_steps
-        return [self.method.compute_weight(*steps, self._setup.local_steps)]
+        fragment, local_steps = self.fragment, self._setup.local_steps
+        return [self.method.compute_weight(fragment.steps, fragment.carried_steps, local_steps)]
 
     def _normalize_weights(self, result: Result) -> float:
         if not self._is_divided:
@@ -111,7 +112,7 @@ class InPlaceRound(OuterRound):
     def _choose_compressor(self) -> Compressor:
         if not self._is_divided:
             return super()._choose_compressor()
-        method: Any = self._setup.method  # the network's has the whole model's shapes
+        method: Any = self._setup.method  # the network's compressor has the whole model's shapes
         return method.compressor.for_shapes(self.fragment.list_shapes())
 
     def _make_update(self, weight: Any, compress: Callable[[Array], Array]) -> Array:
@@ -139,20 +140,23 @@ class InPlaceRound(OuterRound):
         self.fragment.update(apply_slice)
 
     def state(self) -> Tree:
-        """Return the vectors. On the host they are not copied."""
+        """Return the fragments' vectors and step counts. Vectors on the host are not copied."""
         if not self._is_divided:
             return {"vectors": _dump_vectors(self.fragment)}
         return {
-            "fragments": [_dump_vectors(one) for one in self.fragments],
-            "steps": [[one.unread_steps, one.steps, one.carried_steps] for one in self.fragments],
+            "fragments": [_dump_vectors(fragment) for fragment in self.fragments],
+            "steps": [
+                [fragment.unread_steps, fragment.steps, fragment.carried_steps]
+                for fragment in self.fragments
+            ],
         }
 
     def restore(self, state: Tree) -> None:
-        """Take over what ``state`` returned, after the pacer has been restored."""
+        """Load what ``state`` returned, without copying. The pacer must be restored first."""
         trees = state["fragments"] if self._is_divided else [state["vectors"]]
         device = get_device(self.vectors.x)
         for index, (fragment, tree) in enumerate(zip(self.fragments, trees, strict=True)):
-            vectors = {name: load_state(None, one) for name, one in tree.items()}
+            vectors = {name: load_state(None, dumped) for name, dumped in tree.items()}
             vars(fragment.vectors).update(vectors)  # which frees the old ones first
             if device is not None:
                 vars(fragment.vectors).update(move_arrays(vectors, device, {}))
@@ -165,6 +169,6 @@ class InPlaceRound(OuterRound):
 def _dump_vectors(fragment: InPlaceFragment) -> Tree:
     """Return a fragment's fields. A vector with several names is stored once."""
     fields = fragment.vectors.fields()
-    distinct = {id(one): one for one in fields.values()}
-    dumped = {key: dump_state(one) for key, one in distinct.items()}
-    return {name: dumped[id(one)] for name, one in fields.items()}
+    distinct = {id(vector): vector for vector in fields.values()}
+    dumped = {key: dump_state(vector) for key, vector in distinct.items()}
+    return {name: dumped[id(vector)] for name, vector in fields.items()}

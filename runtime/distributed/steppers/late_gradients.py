@@ -1,7 +1,9 @@
-"""What the methods share whose replicas step on gradients that rounds bring, whenever they come.
+"""The base of the steppers whose gradients may be applied some steps after they were computed.
 
-All replicas take the same steps in the same order. Each does so when its script is between two
-batches, so a slow one is some steps behind until the replicas meet.
+These are "async-allreduce" and AsGrad. ``optimizer.step()`` hands the gradient to the round thread,
+and the wrapped optimiser steps when a round returns a gradient. All replicas take the same steps in
+the same order. Each does so when its script is between two batches, so a slow replica is some steps
+behind until the replicas meet.
 """
 
 import threading
@@ -17,6 +19,7 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener
+from offbeat.runtime.distributed.rounds.mailbox import DetailT
 from offbeat.runtime.distributed.rounds.notes import DENSE, MISSING, OVERFLOW, BatchInfo
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
@@ -29,8 +32,17 @@ from offbeat.runtime.distributed.steppers.mean_steps import MeanSteps
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 
 
-class LateGradientStepper(Stepper, RoundMethod):
-    """Their base. ``position`` is that of the script."""
+class LateGradientStepper(Stepper, RoundMethod[DetailT]):
+    """Hands each gradient to the round thread, and steps on the gradients that rounds return.
+
+    Args:
+        setup: The model's parameters, the method and its settings.
+        connection: The connection to the other ranks of the process group.
+        optimizers: The script's optimisers.
+        position: The script's position in the run, whose step is sent with each gradient.
+        open_rounds: Returns the back end's rounds for this stepper.
+        divider: With ``balance``, divides each step's micro-batches among the ranks.
+    """
 
     def __init__(
         self,
@@ -51,12 +63,12 @@ class LateGradientStepper(Stepper, RoundMethod):
         self._copy = GradientCopy(setup.parameters)
         self._sample = self._sample_model()  # of the model after the last step
         self._is_meeting = False
-        self._loop_thread: int | None = None  # which draws batches that have unequal steps
-        self._exact: Tensor | None = None  # the model, while a batch has other weights
+        self._loop_thread: int | None = None  # draws the batches, if the loop follows the clock
+        self._exact: Tensor | None = None  # the true model, while a batch uses other weights
         # The parameters with a new gradient, and its version if that is known to be the last:
         self._reached: dict[int, int | None] = {}
-        self._layouts: dict[int, int] = {}
-        self._has_sent = False
+        self._layouts: dict[int, int] = {}  # of the gradients that are read but not handed over
+        self._has_sent = False  # whether the current step has handed over a gradient
 
     # -- Between batches -------------------------------------------------------------------------
 
@@ -79,7 +91,7 @@ class LateGradientStepper(Stepper, RoundMethod):
 
     @abstractmethod
     def _restore_exact(self) -> None:
-        """Give them those of the model again."""
+        """Put the true model back into the parameters, undoing ``_prepare_batch``."""
 
     # -- A batch ---------------------------------------------------------------------------------
 
@@ -92,7 +104,10 @@ class LateGradientStepper(Stepper, RoundMethod):
             )
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        """Note the gradient. Optimisers that one backward pass has served share a round."""
+        """Copy the optimiser's gradient for the next round, without stepping yet.
+
+        Optimisers whose gradients come from the same backward pass share a round.
+        """
         if self._loop_thread not in (None, threading.get_ident()):
             self._connection.board.fail_on_all_ranks(
                 f"{self._setup.name}: drawing a batch updates the model, so another thread must "
@@ -107,8 +122,9 @@ class LateGradientStepper(Stepper, RoundMethod):
         if is_scaled:
             has_overflow = bool(self._processes.find_maxima(has_overflow)[0])
         self._read_gradient(own, has_overflow)
-        waiting = [optimizers.find_indices(one) for one in optimizers.list_waiting(number)]
-        if waiting and self._layouts and all(one.isdisjoint(self._reached) for one in waiting):
+        waiting = [optimizers.find_indices(other) for other in optimizers.list_waiting(number)]
+        others_lack_gradients = all(indices.isdisjoint(self._reached) for indices in waiting)
+        if waiting and self._layouts and others_lack_gradients:
             self._hand_over(is_in_batch=True)  # as in a GAN, whose next pass needs this step
         return loss
 
@@ -119,7 +135,7 @@ class LateGradientStepper(Stepper, RoundMethod):
         self._reached.clear()
 
     def _check_gradient(self, indices: set[int]) -> None:
-        """Look at the gradient of these parameters, as the script has left it for ``step``."""
+        """Inspect the given parameters' gradients, as the script has left them for ``step``."""
 
     def _read_gradient(self, indices: set[int], has_overflow: bool) -> None:
         for index in indices:
@@ -129,7 +145,7 @@ class LateGradientStepper(Stepper, RoundMethod):
         self._copy.read_gradients(indices, has_overflow)
 
     def _take_batch_info(self, counts_samples: bool) -> BatchInfo:
-        """Return what travels with the gradient, which is complete."""
+        """Return the settings and layouts that travel with the gradient, once it is complete."""
         layouts = dict.fromkeys(range(len(self._trainable)), MISSING) | self._layouts
         unusual = {index: layout for index, layout in layouts.items() if layout != DENSE}
         self._layouts, self._has_sent = {}, True
@@ -142,7 +158,10 @@ class LateGradientStepper(Stepper, RoundMethod):
     # -- The steps -------------------------------------------------------------------------------
 
     def _step_on(self, gradient: Tensor, info: BatchInfo) -> None:
-        """Step the optimisers, but at a meeting not on top of weights that were just loaded."""
+        """Step the optimisers on ``gradient``.
+
+        At a meeting, weights that the script has just loaded or swapped in are left as they are.
+        """
         self._parameters.reshard()
         self._check_not_resized()
         is_edited = self._is_meeting and self._is_edited()

@@ -1,6 +1,8 @@
-"""Steps the user's optimisers on a mean gradient, with the settings that came with it.
+"""Steps the user's optimisers on a mean gradient, with the settings that came with the mean.
 
-The ranks' schedulers are at different steps, but all replicas must use the same learning rate.
+The ranks' schedulers are at different steps, but all replicas must use the same learning rate. So
+the numbers in ``param_groups`` travel with each gradient, and replace the local numbers for the
+duration of the step.
 """
 
 from collections.abc import Iterator
@@ -19,11 +21,12 @@ from offbeat.workers.work.optimizers.momentum import StepChanges, without_moment
 
 
 class MeanSteps:
-    """Takes the steps of one replica.
+    """Applies mean gradients to one replica's model, using the script's optimisers.
 
     Attributes:
-        max_grad_norm: The norm to which it clips each mean, or None.
+        max_grad_norm: The norm to which each mean is clipped, or None.
         changes: How the method changes the optimisers' settings in each step, if it does.
+        state_names: The entries of the groups that a step has changed. They are not sent.
     """
 
     def __init__(
@@ -39,7 +42,10 @@ class MeanSteps:
         self.state_names: set[str] = set()
 
     def _list_entries(self) -> Iterator[tuple[str, dict[str, Any], str]]:
-        """Yield the name, the group and the key of each setting. A parameter names its group."""
+        """Yield the name, the parameter group and the key of each setting.
+
+        A name such as "0.lr" consists of the index of the group's first parameter, and the key.
+        """
         for optimizer in self._optimizers.in_use.values():
             for group in optimizer.param_groups:
                 if not group["params"]:
@@ -53,13 +59,16 @@ class MeanSteps:
                         yield name, group, key
 
     def read_settings(self) -> Settings:
-        """Return the numbers in the optimisers' groups."""
+        """Return the numeric settings of the optimisers' groups, such as ``{"0.lr": 0.001}``."""
         found = {name: _convert_to_numbers(group[key]) for name, group, key in self._list_entries()}
         return {name: value for name, value in found.items() if value is not None}
 
     @contextmanager
     def _using_settings(self, settings: Settings) -> Iterator[None]:
-        entries = [one for one in self._list_entries() if one[0] in settings]
+        """Use ``settings`` within the block, and then restore the script's own values."""
+        entries = [
+            (name, group, key) for name, group, key in self._list_entries() if name in settings
+        ]
         own = [group[key] for _, group, key in entries]
         for name, group, key in entries:
             group[key] = _convert_like(group[key], settings[name])
@@ -73,7 +82,7 @@ class MeanSteps:
 
     @torch.no_grad()
     def step(self, mean: Tensor, info: BatchInfo) -> None:
-        """Step each optimiser that has a gradient in ``mean``. The script's own gradients stay."""
+        """Step each optimiser that has a gradient in ``mean``. The script's gradients are kept."""
         parameters = self._parameters
         pairs = parameters.pair_with(mean.to(parameters.device))
         own = [p.grad for p, _ in pairs]
@@ -95,7 +104,7 @@ class MeanSteps:
             p.grad = gradient
 
     def _clip_gradients(self, max_norm: float) -> None:
-        """Like ``clip_grad_norm_``, which takes no sparse gradients."""
+        """Clip like ``clip_grad_norm_``, but also support sparse gradients."""
         tensors = self._parameters.parameters()
         gradients = [p.grad for p in tensors if p.grad is not None]
         norm = torch.nn.utils.get_total_norm([g.values() if g.is_sparse else g for g in gradients])
@@ -111,15 +120,15 @@ def _convert_to_numbers(value: object) -> Any:
     if isinstance(value, Tensor):
         return _convert_to_numbers(value.item()) if value.numel() == 1 else None
     if isinstance(value, tuple | list):
-        numbers = [_convert_to_numbers(one) for one in value]
-        return numbers if all(isinstance(one, int | float) for one in numbers) else None
+        numbers = [_convert_to_numbers(item) for item in value]
+        return numbers if all(isinstance(number, int | float) for number in numbers) else None
     if isinstance(value, Integral):
         return int(value)
     return float(value) if isinstance(value, Real) else None
 
 
 def _convert_like(example: object, numbers: Any) -> Any:
-    """Invert ``_convert_to_numbers``."""
+    """Return ``numbers`` in the type of ``example``, inverting ``_convert_to_numbers``."""
     if isinstance(example, Tensor):
         return torch.full_like(example, numbers)
     if isinstance(example, tuple | list):

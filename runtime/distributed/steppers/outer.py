@@ -1,8 +1,8 @@
-"""What both DiLoCo steppers share: they feed an ``InPlaceRound`` with a loop's local steps.
+"""The base of both DiLoCo steppers, which feed an ``InPlaceRound`` with the script's steps.
 
 The parameters are read only when an update leaves, and written only when a mean is applied. The
-round can also move on without them. It then *holds* the model that they started from, and adds
-their steps when it next reads them.
+round can also move on while the parameters are in use. It then *holds* the model that they started
+from, and adds their local steps when it next reads them.
 """
 
 from collections.abc import Iterator
@@ -28,19 +28,21 @@ from offbeat.runtime.gossip.node.network import Network
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
-FIELDS = Fields(("anchor", "x", "sent", "held"), ("u", "error"), ("anchor", "u"))
+FIELDS = Fields(
+    models=("anchor", "x", "sent", "held"), momenta=("u", "error"), shared=("anchor", "u")
+)
 
 
 class OuterStepper(RoundStepper):
-    """The base of the DiLoCos.
+    """Base class of the DiLoCo steppers: it runs the warm-up, and counts the local steps.
 
     Args:
-        setup: The parameters and the method.
-        connection: The other ranks.
-        optimizers: They take the local steps.
-        network: The run's size and seed.
+        setup: The model's parameters, the method and its settings.
+        connection: The connection to the other ranks of the process group.
+        optimizers: The script's optimisers, which take the local steps.
+        network: Specifies the number of nodes and the seed.
         method: The arithmetic of the rounds.
-        transfer: Takes the updates.
+        transfer: Carries the updates to the other replicas.
         remote: Averages in the warm-up, if the process group does not reach all replicas.
     """
 
@@ -65,19 +67,19 @@ class OuterStepper(RoundStepper):
         self._warmup = WarmupStepper(setup, connection, optimizers, remote, self._count_warmup_step)
         self._has_failed = self._follows_clock = False
         self._fragments: list[InPlaceFragment] = []
-        self._lent: list[InPlaceFragment] = []  # those that the round may still read
+        self._lent: list[InPlaceFragment] = []  # whose parameters the round may read, but has not
         self._restart_timer()
         self.start()
 
     def start(self) -> None:
-        for old in self._fragments:  # there may be no room for both
+        for old in self._fragments:  # the old and the new vectors may not both fit in memory
             vars(old.vectors).clear()
         self.round = InPlaceRound(
             self._method, self._network, self._setup, self._index, self._round_transfer
         )
         self._fragments = self.round.fragments
         self.pacer = self.round.pacers[self._index]
-        self._unread_steps = 0  # those that the parameters have, and the round's model has not
+        self._unread_steps = 0  # local steps that are in the parameters, but not yet in the round
         self.anchors = Anchors(self._parameters, FIELDS, None)
 
     def _differs_from_start(self) -> bool:
@@ -124,7 +126,7 @@ class OuterStepper(RoundStepper):
 
     @contextmanager
     def _lending_parameters(self) -> Iterator[None]:
-        """Give the round the local steps before the block, and load its model afterwards."""
+        """Let the round read the local steps within the block, and load its model afterwards."""
         self._reset_changed()
         self._read_parameters()
         try:
@@ -155,8 +157,9 @@ class OuterStepper(RoundStepper):
 
     def _hold_parameters(self) -> None:
         """Let the round move on without the parameters."""
-        for fragment in () if self._is_held else self._fragments:
-            fragment.vectors.held = fragment.vectors.x
+        if not self._is_held:
+            for fragment in self._fragments:
+                fragment.vectors.held = fragment.vectors.x
 
     def _check_not_failed(self) -> None:
         if self._has_failed or any(fragment.is_torn for fragment in self._fragments):
@@ -171,7 +174,7 @@ class OuterStepper(RoundStepper):
         return self.round.state() | counts
 
     def _restore_round(self, state: Entry) -> Tree:
-        """Load what ``_dump_round`` has given to an entry, and return the entry's whole tree."""
+        """Load what ``_dump_round`` has saved in ``state``, and return the whole saved tree."""
         tree = migrate_round(convert_to_arrays(state["node"]), state["format"])
         self.start()
         if tree["pacer"] is not None:

@@ -1,10 +1,11 @@
-"""One replica's copy of a parameter server's queues. It runs the method's own plan.
+"""One replica's copy of a parameter server's job queues.
 
-All replicas give it the same rounds, so they assign the same jobs without a message. It departs
-from the simulator's server in three ways:
+The copy runs the method's *plan*, the same object that assigns jobs in the simulator. All replicas
+give it the same rounds, so they assign the same jobs without a message. It departs from the
+simulator's server in three ways:
 
-- When the workers change, the plan starts again on the live ones. Each keeps its oldest job or
-  gets a new one, so there are always as many jobs as workers.
+- When the workers change, the plan starts again on the live workers. Each keeps its oldest job or
+  gets a new job, so there are always as many jobs as workers.
 - A script may have to take a batch without a job, as in a loop in which all ranks take every step.
   That update is applied like any other, and no job is assigned for it.
 - After a call that all ranks make, such as ``averaged``, queued jobs start from the current model.
@@ -24,7 +25,7 @@ from offbeat.core.randomness import rng
 from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.records import AppliedUpdate
-from offbeat.runtime.distributed.rounds.notes import Speed
+from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, Speed
 from offbeat.runtime.distributed.rounds.server_updates import JobResult, ServerDetail
 from offbeat.runtime.distributed.server_settings import has_windows
 from offbeat.runtime.distributed.settings import Setup
@@ -33,25 +34,25 @@ MAX_ARRIVALS = 10_000
 
 
 class Job(NamedTuple):
-    """One that has been assigned, with its local ``steps``."""
+    """A job that the server has assigned: its serial ``number``, and its local ``steps``."""
 
     number: int
     steps: int
 
 
 class ReplicatedServer:
-    """The part of ``Server`` that plans use. Their worker i is the i-th live replica.
+    """The part of the ``Server`` interface that plans use. Worker i is the i-th live replica.
 
     Args:
-        setup: Has the method.
-        replicas: Their number.
-        me: This one's index.
-        status: Gets the staleness of its updates.
+        setup: Specifies the method, the seed and the local steps.
+        replicas: The number of replicas.
+        me: This replica's index.
+        status: This rank's status, which counts its updates and their staleness.
 
     Attributes:
-        step: The updates that have arrived.
-        arrivals: The latest of those that this process has applied.
-        speeds: With ``balance``, the last of each worker.
+        step: The number of updates that have arrived.
+        arrivals: The latest updates that this process has applied.
+        speeds: With ``balance``, each worker's latest speed.
     """
 
     def __init__(self, setup: Setup, replicas: int, me: int, status: RankStatus) -> None:
@@ -77,7 +78,7 @@ class ReplicatedServer:
 
     @property
     def outstanding(self) -> int:
-        """The jobs that are assigned, and have not arrived."""
+        """The number of assigned jobs whose updates have not arrived."""
         return sum(map(len, self._queues.values()))
 
     def assign(self, worker: int, steps: int | None = None, **unused: None) -> None:
@@ -89,7 +90,7 @@ class ReplicatedServer:
         """Ignore the timer of a grace window, which ends with its round."""
 
     def rng(self, purpose: str, index: int = 0) -> np.random.Generator:
-        """Return a random stream. Until the workers change, it is that of the simulator."""
+        """Return a random stream, which equals the simulator's until the workers change."""
         return rng(self._seed, purpose, self._restarts, index)
 
     # -- What a stepper uses ---------------------------------------------------------------------
@@ -100,7 +101,7 @@ class ReplicatedServer:
         return self._queues.get(self._me, [])
 
     def add_result(self, result: JobResult) -> None:
-        """Count an update that the model has just had, and assign the jobs that follow it."""
+        """Count an update that has just been applied, and let the plan assign the next jobs."""
         replica, report = result.replica, result.report
         run_step = report.run_step if result.info is None else result.info.run_step
         self.arrivals.append(
@@ -112,23 +113,26 @@ class ReplicatedServer:
         self.step += 1
         self.speeds[replica] = result.speed
         queue = self._queues.get(replica, [])
-        if job := next((one for one in queue if one.number == report.job), None):
+        if job := next((queued for queued in queue if queued.number == report.job), None):
             queue.remove(job)
-            times = {"start_s": 0.0, "end_s": report.seconds, "time_s": 0.0}
             update = SimpleNamespace(
-                worker=self._workers.index(replica), steps=report.steps, **times
+                worker=self._workers.index(replica),
+                steps=report.steps,
+                start_s=0.0,
+                end_s=report.seconds,
+                time_s=0.0,
             )
             self._plan.arrived(cast(Server, self), cast(Update, update))
 
     def end_round(self, detail: ServerDetail) -> None:
-        """Close a round's grace window, and follow a change of the workers."""
+        """Close the round's grace window, and restart the plan if the workers have changed."""
         self._rounds += bool(detail.results)
         if has_windows(self._plan):
             self._plan.timer(cast(Server, self), self._plan.opened)
         if detail.workers and detail.workers != self._workers:
             self._restarts += 1
             self._start_plan(detail.workers)
-        self.speeds = {node: self.speeds.get(node, (0.0, 0.0)) for node in self._workers}
+        self.speeds = {node: self.speeds.get(node, UNKNOWN_SPEED) for node in self._workers}
 
     def _start_plan(self, workers: list[int]) -> None:
         before, self._workers = self._queues, workers
@@ -150,7 +154,7 @@ class ReplicatedServer:
         return plan.local.find_window_s(cast(Server, self), first=False)
 
     def state(self) -> str:
-        """Return all that is equal on the replicas."""
+        """Return the counts, the queues and the plan as JSON. All replicas have the same."""
         counts = [self.step, self._rounds, self._jobs, self._restarts]
         queues, plan = list(self._queues.items()), dump_state(self._plan)
         return json.dumps(
@@ -158,7 +162,10 @@ class ReplicatedServer:
         )
 
     def restore(self, state: str) -> bool:
-        """Load a ``state``, and return whether it is of as many replicas, so that its jobs stay."""
+        """Load what ``state`` returned, and return whether its jobs could be kept.
+
+        They cannot if the number of replicas has changed. The plan then starts again.
+        """
         saved: dict[str, Any] = json.loads(state)
         self.step, self._rounds, self._jobs, self._restarts = saved["counts"]
         self.arrivals.clear()
@@ -166,7 +173,7 @@ class ReplicatedServer:
             self._queues = {}
             self._start_plan(list(range(self._replicas)))
             return False
-        self._queues = {node: [Job(*one) for one in jobs] for node, jobs in saved["queues"]}
+        self._queues = {node: [Job(*job) for job in jobs] for node, jobs in saved["queues"]}
         self._workers = list(self._queues)
         self._plan = load_state(deepcopy(self._unstarted_plan), saved["plan"])
         return True

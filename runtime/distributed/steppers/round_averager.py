@@ -1,10 +1,12 @@
-"""Averages gradients by rounds of the thread, between replicas that share no process group.
+"""Averages gradients through the round thread, between replicas that share no process group.
 
-The script waits for the mean at the end of its backward pass, so clipping and ``GradScaler`` see
-it, as under DistributedDataParallel.
+This serves "allreduce" and DiLoCo's warm-up under ``offbeat launch``. The script waits for the mean
+at the end of its backward pass, so clipping and ``GradScaler`` see the mean, as under
+DistributedDataParallel.
 """
 
 import math
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -26,23 +28,31 @@ from offbeat.runtime.distributed.rounds.notes import (
     MISSING,
     NO_INFO,
     OVERFLOW,
+    UNKNOWN_SPEED,
     BatchInfo,
     describe_layouts,
 )
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
-from offbeat.runtime.distributed.steppers.early_sender import EarlySender, Weight
+from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
 
 
-class RoundAverager(RoundMethod):
+class BatchState(Enum):
+    """Where the current batch stands with its mean gradient."""
+
+    COMPUTING = auto()  # the script is running, before or after it has received a mean
+    WAITING = auto()  # the script has handed over its gradient, and waits for the mean
+    VOID = auto()  # no mean will come, because the model was replaced or the replica has left
+
+
+class RoundAverager(RoundMethod[GradientDetail]):
     """Replaces one replica's gradients by their mean over all live replicas.
 
     Attributes:
-        rounds: Set by ``connect``.
-        is_void: Whether the batch has got no mean, because its model was replaced or it has left.
+        rounds: The rounds that carry the gradients. ``connect`` sets them.
     """
 
     rounds: Rounds
@@ -64,11 +74,16 @@ class RoundAverager(RoundMethod):
         self._copy = GradientCopy(parameters)
         self._divider = divider
         self._is_warmup = is_warmup
-        self._averagings = 0  # in the current batch
-        self._is_waiting = self.is_void = False
+        self._averagings = 0  # the means that the current batch has received
+        self._batch = BatchState.COMPUTING
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the current batch has received no mean and never will, so it must not step."""
+        return self._batch is BatchState.VOID
 
     def connect(self, rounds: Rounds, setup: Setup) -> LockStepUpdates:
-        """Send by these ``rounds`` from now on, and return its part on their thread."""
+        """Send through ``rounds`` from now on, and return the part that runs on their thread."""
         self.rounds = rounds
         self._early = EarlySender(
             self._copy, rounds, self._connection, self._divider, _expect_payload
@@ -79,23 +94,26 @@ class RoundAverager(RoundMethod):
         return LockStepUpdates(layout, rounds.index)
 
     def expect_batch(self, has_batch: bool) -> None:
-        """Note whether the script begins a batch now."""
-        self._averagings, self.is_void = 0, False
+        """Prepare for the script's next batch. ``has_batch`` is False if it gets none now."""
+        self._averagings = 0
+        if self.is_void:
+            self._batch = BatchState.COMPUTING
         self.rounds.expect_batch(has_batch)
         if has_batch and not self._is_warmup:
             self._early.expect_batch()
 
     def on_gradient(self, index: int) -> None:
-        """Note that a backward pass which ends with ``average`` has reached a parameter."""
+        """Record that parameter ``index`` has its gradient, in a pass that will be averaged."""
         self._early.add_gradient(index, self._weigh_gradient)
 
-    def _weigh_gradient(self) -> Weight:
+    def _weigh_gradient(self) -> GradientWeight:
         divider = self._divider
         weight = self.rounds.processes.weight * (self._optimizers.get_weight() or 1.0)
         if divider is None or not divider.is_dividing:
-            return weight, weight
+            return GradientWeight(share=weight, factor=weight)
         factor = weight * divider.scale
-        return factor * divider.taken / divider.nominal, factor  # the script divides by ``nominal``
+        # The script has divided each loss by the nominal number of micro-batches.
+        return GradientWeight(share=factor * divider.taken / divider.nominal, factor=factor)
 
     def close(self) -> None:
         """Free the gradient, and end the rounds."""
@@ -104,11 +122,13 @@ class RoundAverager(RoundMethod):
 
     @property
     def _has_scaler(self) -> bool:
-        objects = self._position.objects.values()
-        return any(isinstance(one, torch.amp.GradScaler) and one.is_enabled() for one in objects)
+        return any(
+            isinstance(registered, torch.amp.GradScaler) and registered.is_enabled()
+            for registered in self._position.objects.values()
+        )
 
     def begin_step(self, is_scaled: bool) -> None:
-        """Check that a ``GradScaler`` which calls the optimiser is registered."""
+        """Raise ConfigError if a ``GradScaler`` calls the optimiser but is not registered."""
         if is_scaled and not self._has_scaler:
             raise ConfigError(
                 "GradScaler: all machines must scale their losses alike, also one that returns. "
@@ -139,33 +159,43 @@ class RoundAverager(RoundMethod):
             layouts = dict.fromkeys(range(len(trainable)), OVERFLOW)
         values = None if has_overflow else rounds.processes.collect(local)
         info = BatchInfo(self._position.step, {}, layouts, counts_samples=False)
-        speed = (0.0, 0.0) if divider is None else divider.own_speed
-        payload = LockStepPayload(values, weight[1], weight[0], self._averagings, info, speed)
+        payload = LockStepPayload(
+            values=values,
+            factor=weight.factor,
+            weight=weight.share,
+            averaging=self._averagings,
+            info=info,
+            speed=UNKNOWN_SPEED if divider is None else divider.own_speed,
+        )
         no_gradients = replace(info, layouts=dict.fromkeys(range(len(trainable)), MISSING))
         empty = payload._replace(values=None, weight=0.0, info=no_gradients)
         source = UpdateSource(values, list(map(get_local, trainable)), replacement=empty)
-        self._is_waiting = True
+        self._batch = BatchState.WAITING
         rounds.hand_over(Handover(payload), source)
         del local, values, payload, source
-        rounds.wait_until(lambda: not self._is_waiting)
-        self.is_void |= self._is_waiting
-        self._is_waiting = False
+        rounds.wait_until(lambda: self._batch is not BatchState.WAITING)
+        self._stop_waiting()
+
+    def _stop_waiting(self) -> None:
+        """Make the batch void if it still waits for its mean."""
+        if self._batch is BatchState.WAITING:
+            self._batch = BatchState.VOID
 
     def apply_mean(self, mean: Tensor | None, detail: GradientDetail) -> None:
-        """Make the mean the gradient. After an overflow on any replica it is not finite."""
+        """Make the mean the gradient. After an overflow on any replica, the gradient is NaN."""
         parameters, layouts = self._parameters, detail.info.layouts
-        assert self._is_waiting, "no mean is complete without a live replica's gradient"
+        assert self._batch is BatchState.WAITING, "every mean has each live replica's gradient"
         if mean is None or OVERFLOW in layouts.values():
             mean = parameters.allocate().fill_(math.nan)
         for index, (p, piece) in enumerate(parameters.pair_with(mean.to(parameters.device))):
             if (layout := layouts.get(index, DENSE)) == MISSING:
-                p.grad = None  # also one that was left out
+                p.grad = None  # also if this replica had a gradient, which was left out
             else:
                 set_gradient(p, piece.to(p.dtype), max(layout, DENSE))
         if self._divider is not None:
             self._divider.set_speeds(detail.speeds)
         self._averagings += 1
-        self._is_waiting = False
+        self._batch = BatchState.COMPUTING
 
     @property
     def can_be_copied(self) -> bool:
@@ -176,9 +206,16 @@ class RoundAverager(RoundMethod):
         return False
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
-        self.is_void |= self._is_waiting
-        self._is_waiting = False
+        self._stop_waiting()
 
 
-def _expect_payload(vector: Tensor, weight: Weight) -> LockStepPayload:
-    return LockStepPayload(vector, weight[1], weight[0], 0, NO_INFO, (0.0, 0.0))
+def _expect_payload(vector: Tensor, weight: GradientWeight) -> LockStepPayload:
+    """Return the payload that ``average`` will probably hand over, for sending early."""
+    return LockStepPayload(
+        values=vector,
+        factor=weight.factor,
+        weight=weight.share,
+        averaging=0,
+        info=NO_INFO,
+        speed=UNKNOWN_SPEED,
+    )

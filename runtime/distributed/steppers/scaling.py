@@ -1,7 +1,8 @@
-"""``GradScaler``'s part of a step, for an optimiser that must be called even if it is skipped.
+"""Unscales gradients in place of ``GradScaler``.
 
-During ``scaler.step(optimizer)``, such an optimiser has the attribute ``found_inf``, and also
-``grad_scale`` unless ``scaler.unscale_`` was called.
+A rank has to communicate even in a step that ``GradScaler`` would skip, so ``DistributedOptimizer``
+asks to be called in every step. During ``scaler.step(optimizer)`` it then has the attribute
+``found_inf``, and also ``grad_scale`` unless ``scaler.unscale_`` was called.
 """
 
 import math
@@ -16,7 +17,7 @@ from offbeat.runtime.distributed.torch_internals import get_sparse_values
 
 @torch.no_grad()
 def unscale_gradients(optimizer: Optimizer, parameters: LoopParameters) -> bool:
-    """Unscale the gradients, or return False if the step must be skipped."""
+    """Unscale the gradients and return True, or return False if they have overflowed."""
     if bool(getattr(optimizer, "found_inf", False)):
         return False
     if (scale := getattr(optimizer, "grad_scale", None)) is not None:
@@ -31,7 +32,7 @@ def unscale_gradients(optimizer: Optimizer, parameters: LoopParameters) -> bool:
 def unscale_and_average(
     optimizer: Optimizer, parameters: LoopParameters, averager: GradientAverager
 ) -> bool:
-    """Leave the unscaled mean gradient, or return False on all ranks if one must skip the step."""
+    """Unscale and average the gradients. Return False on all ranks if any has an overflow."""
     is_valid = unscale_gradients(optimizer, parameters)
     if averager.is_averaged or not hasattr(optimizer, "found_inf"):
         averager.finish()
@@ -42,4 +43,4 @@ def unscale_and_average(
             gradient.mul_(math.nan)
     averager.finish()
     values = [get_sparse_values(g) if g.is_sparse else g for g in parameters.list_gradients()]
-    return not values or bool(torch.stack([one.isfinite().all() for one in values]).all())
+    return not values or bool(torch.stack([value.isfinite().all() for value in values]).all())

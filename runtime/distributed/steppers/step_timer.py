@@ -9,25 +9,28 @@ import torch
 from offbeat.core import clock
 from offbeat.runtime.distributed.comm.transport import Transport
 
-EXACT_STEPS = 2  # the first ones wait for the GPU, so that one which compiles is not counted twice
-MIN_STEP_S = 1e-6  # a wait of the host may have overlapped with the GPU's work
+EXACT_STEPS = 2  # the first steps wait for the GPU, so that a step that compiles counts only once
+MIN_STEP_S = 1e-6  # a difference may be negative, if a wait of the host overlapped the GPU's work
 
 
 class StepTimer:
-    """The time from one step's end to the next, without ``get_waited_s`` for other ranks."""
+    """Measures the time from one step's end to the next, without the waits for other ranks.
+
+    ``get_waited_s`` returns the total duration of those waits so far.
+    """
 
     def __init__(self, get_waited_s: Callable[[], float]) -> None:
         self._get_waited_s = get_waited_s
         self._busy_s = clock.read_s() - get_waited_s()
 
     def end_step(self) -> float:
-        """Return the seconds since the last call, or since its creation."""
+        """Return the seconds since the last call, or since the timer was created."""
         before_s, self._busy_s = self._busy_s, clock.read_s() - self._get_waited_s()
         return self._busy_s - before_s
 
 
 class CudaStepTimer:
-    """A ``StepTimer`` of CUDA events. The host waits only if it is over a whole step ahead."""
+    """Times steps with CUDA events. The host waits only if it is over a whole step ahead."""
 
     def __init__(self, get_waited_s: Callable[[], float], device: torch.device) -> None:
         self._get_waited_s = get_waited_s
@@ -40,7 +43,7 @@ class CudaStepTimer:
         self._marks.append((_record_event(self._device), self._get_waited_s()))
 
     def end_step(self) -> float:
-        """Return the seconds of the step before this one, which the GPU may still be working on."""
+        """Return the previous step's seconds, since the GPU may still be working on this step."""
         self._record_event()
         self._steps += 1
         last = -1 if self._steps <= EXACT_STEPS else -2
@@ -51,7 +54,7 @@ class CudaStepTimer:
 
 
 def make_step_timer(transport: Transport, follows_clock: bool) -> StepTimer | CudaStepTimer:
-    """Return a timer that has started. A GPU is asked only if the rank ``follows_clock``."""
+    """Return a running timer. It uses CUDA events only if the loop ``follows_clock``."""
     device = transport.model_device
     if follows_clock and device.type == "cuda" and not clock.is_emulated():
         return CudaStepTimer(lambda: transport.waited_s, device)
@@ -59,7 +62,7 @@ def make_step_timer(transport: Transport, follows_clock: bool) -> StepTimer | Cu
 
 
 class SpanTimer:
-    """The time per batch from ``start`` to ``stop``, without the waits of ``transport``."""
+    """Measures the time per batch from ``start`` to ``stop``, without waits for other ranks."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -70,7 +73,7 @@ class SpanTimer:
         return clock.read_s() - self._transport.waited_s
 
     def start(self, batches: int) -> None:
-        """Begin to time that many ``batches``."""
+        """Begin to time a span with this number of ``batches``."""
         self._began_s, self._batches = self._read_clock(), batches
 
     @contextmanager
@@ -81,7 +84,7 @@ class SpanTimer:
         self._began_s += self._read_clock() - paused_s
 
     def stop(self) -> float | None:
-        """Return the seconds per batch; None if it is not running."""
+        """Return the seconds per batch, or None if the timer is not running."""
         batches, self._batches = self._batches, 0
         return max(self._read_clock() - self._began_s, MIN_STEP_S) / batches if batches else None
 
@@ -91,7 +94,7 @@ class SpanTimer:
 
 
 class CudaSpanTimer:
-    """A ``SpanTimer`` of CUDA events, whose ``stop`` returns the result of the span before."""
+    """A ``SpanTimer`` that uses CUDA events. ``stop`` returns the previous span's result."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -100,12 +103,12 @@ class CudaSpanTimer:
         self._last: tuple[list[torch.cuda.Event], int] | None = None
 
     def start(self, batches: int) -> None:
-        """Begin to time that many ``batches``."""
+        """Begin to time a span with this number of ``batches``."""
         self._events, self._batches = [_record_event(self._device)], batches
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Leave out what the block gives the stream to do, such as waiting for other ranks."""
+        """Leave out the GPU work that the block queues, such as waiting for other ranks."""
         if not self._events:
             yield
             return
@@ -114,11 +117,12 @@ class CudaSpanTimer:
         self._events += began, _record_event(self._device)
 
     def stop(self) -> float | None:
-        """End the span, and return the seconds per batch of the one before, if there are both."""
+        """End the span, and return the previous span's seconds per batch, or None without it."""
         if not self._events:
             return None
         self._events.append(_record_event(self._device))
-        before, self._last, self._events = self._last, (self._events, self._batches), []
+        before, self._last = self._last, (self._events, self._batches)
+        self._events = []
         if before is None:
             return None
         events, batches = before

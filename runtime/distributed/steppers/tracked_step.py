@@ -21,9 +21,11 @@ State = TypeVar("State")
 
 
 class TrackedStep:
-    """The wrapped optimiser as a method's ``mean_optimizer``. It has its own state and schedule.
+    """Adapts the user's optimiser to the ``mean_optimizer`` interface of a gossip method.
 
-    The optimiser skips a parameter if it has no gradient on this rank and its tracked one is zero.
+    A method such as MoTEF tracks the nodes' mean gradient, and has the optimiser step on that
+    estimate. The optimiser keeps its own state and schedule. It skips a parameter that has no
+    gradient on this rank, if the parameter's tracked gradient is zero too.
 
     Attributes:
         frozen: The indices of the parameters that must keep their values.
