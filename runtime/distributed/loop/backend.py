@@ -1,7 +1,8 @@
-"""All that differs between the launchers. Nothing above these interfaces asks which one it has.
+"""The interfaces that hide whether a script runs under torchrun or under ``offbeat launch``.
 
-``torchrun/`` implements them with gloo and the store of ``torch.distributed``, and ``peers/`` with
-ZeroMQ between machines that come and go. ``rounds/`` has the interfaces of the exchange.
+``torchrun/`` implements them with gloo and the store of ``torch.distributed``. ``peers/``
+implements them with ZeroMQ, between machines that may join and leave. The interfaces for exchanging
+updates are in ``rounds/``.
 """
 
 from collections.abc import Callable, Generator, Iterable, Sequence, Set
@@ -28,10 +29,11 @@ class StepRequest(NamedTuple):
     """What a script asks for in a step of the run.
 
     Attributes:
-        loader: Its batches.
-        size: Those that it accumulates for one step of the optimiser.
-        is_divided: Whether ``balance`` may give it more or fewer.
-        is_equal: Whether every rank must get one share, so that it may make collective calls.
+        loader: The source of the batches.
+        size: The number of batches that the script accumulates for one optimiser step.
+        is_divided: Whether ``balance`` may give this rank more or fewer batches than ``size``.
+        is_equal: Whether every rank must get exactly one share, so that the script may make
+            collective calls.
     """
 
     loader: Iterable[Any]
@@ -41,13 +43,13 @@ class StepRequest(NamedTuple):
 
 
 class Deal(NamedTuple):
-    """A rank's part in a step of the run.
+    """The batches that one rank gets in a step of the run.
 
     Attributes:
-        feed: That of the loader.
-        shares: Yields the feed's slots for each step of the optimiser. At its end it has set
-            ``should_stop`` if this was the last step.
-        is_lock_step: Whether the step is complete also if the script leaves its loop.
+        feed: Fetches the loader's batch for a *slot*, which is a batch's number.
+        shares: Yields the slots for each optimiser step. If this is the run's last step, it sets
+            ``should_stop`` before it ends.
+        is_lock_step: Whether the step counts as complete even if the script breaks out of it.
     """
 
     feed: Feed
@@ -62,26 +64,29 @@ class StepDealer(Protocol):
         """Begin the next step of the run. Every rank must call it."""
 
     def move_feed(self, loader: Iterable[Any], samples: int, keeps_saved: bool) -> None:
-        """Continue a ``SharedBatchSampler`` after that many ``samples``, as a trainer counts them.
+        """Continue a ``SharedBatchSampler`` after the number of ``samples`` that a trainer counted.
 
-        If it ``keeps_saved``, the exact position of a checkpoint comes first.
+        With ``keeps_saved``, the exact position from a checkpoint takes precedence.
         """
 
     def check_step(self, warns: bool) -> None:
-        """Raise ConfigError if the optimiser must not step here. It ``warns`` of a slow loop."""
+        """Raise ConfigError if the optimiser must not step here.
+
+        With ``warns``, also log a warning if the loop is written in a way that makes it slow.
+        """
 
     def restore(self) -> None:
         """Continue from a position that has just been loaded, after a meeting."""
 
 
 class Team(Protocol):
-    """All that a script or a trainer asks of the other replicas, apart from their updates.
+    """A script's or trainer's access to the other replicas, for everything except updates.
 
     Attributes:
-        names: Those under which the run's records list their statuses.
-        default_log: Whether the launcher has asked for records, whatever the script does.
-        on_leave: Functions to call if this replica leaves without ``close``, with whether the run
-            has ended.
+        names: The names under which the run's records list the replicas' statuses.
+        default_log: Whether the launcher has asked for records, even if the script does not.
+        on_leave: Functions to call if this replica leaves without ``close``. Their argument is
+            whether the run has ended.
     """
 
     names: list[str]
@@ -89,12 +94,12 @@ class Team(Protocol):
     on_leave: list[Callable[[bool], None]]
 
     def get_place(self) -> tuple[int, int]:
-        """Return this process's rank among those of all machines, and their number."""
+        """Return this process's rank among the processes of all machines, and their number."""
 
     def join(self, may_jump: bool) -> bool:
-        """Join the others unless it has, and return whether that has changed anything.
+        """Join the other replicas if not done yet, and return whether that changed anything.
 
-        If it ``may_jump``, the script continues at the step that they have reached.
+        With ``may_jump``, the script continues at the step that the other replicas have reached.
         """
 
     def check_present(self) -> None:
@@ -109,40 +114,44 @@ class Team(Protocol):
 
     @property
     def is_behind(self) -> bool:
-        """Whether the script passes through steps that the others have already taken."""
+        """Whether the script is passing through steps that other replicas have already taken."""
 
     def publish(self, may_wait: bool) -> None:
-        """Show the others this rank's status. Routine news ``may_wait`` for a slow store."""
+        """Send this rank's status to the other ranks.
+
+        With ``may_wait``, the status is routine, and may be postponed if the store is slow.
+        """
 
     def read_statuses(self) -> list[RankStatus]:
         """Return the latest status for each of the ``names``."""
 
     def read_progress(self) -> Progress:
-        """Return what the run's records get. Any thread may call it."""
+        """Return the run's progress for its records. Any thread may call this."""
 
     def place_log(self, folder: Path | None, metrics: str) -> tuple[Path | None, str]:
-        """Return the records' folder and address, given those that the script has named."""
+        """Return the log folder and the metrics address to use, given the script's choices."""
 
     def vote(self, requests: Set[str]) -> list[set[str]]:
-        """Return the requests of each live rank at this place of the script. All must call it.
+        """Return each live rank's requests at this place of the script. All ranks must call this.
 
-        Only a rank with a request waits for the others. One without gets an empty list.
+        Only a rank with a request waits for the other ranks. A rank without one gets an empty list.
         """
 
     def average_buffers(self, buffers: Sequence[Tensor]) -> None:
-        """After a meeting, replace them by their means over replicas beyond the process group."""
+        """After a meeting, average ``buffers`` in place with replicas outside the process group."""
 
     def claim_write(
         self, folder: Path, show_mean: Scope = nullcontext
     ) -> AbstractContextManager[bool]:
-        """Return a block that says whether this machine writes what all would put into ``folder``.
+        """Return a context that yields whether this machine writes to ``folder``.
 
-        All must enter it. A machine that writes for others does so within ``show_mean``, and has
-        finished after the block.
+        It is for files that all machines would write alike, and all ranks must enter it. A machine
+        that writes for other machines does so within ``show_mean``, and has finished after the
+        block.
         """
 
     def describe_path(self, setup: Setup) -> tuple[str, int]:
-        """Return for the log what carries the updates, and between how many ranks."""
+        """Return the transport's name for the log, and the number of ranks that it connects."""
 
     def needs_shared_steps(self, owner: str, is_unequal: bool, lock_step: bool) -> bool:
         """Return whether the dealer must drive the loop of the trainer that is called ``owner``."""
@@ -151,19 +160,22 @@ class Team(Protocol):
         """Return those of a trainer's ``objects`` that another replica may have to copy."""
 
     def count_shares_per_step(self, shares: float, steps: int) -> float:
-        """Return the shares in a step, if the ranks have reported so many in so many ``steps``."""
+        """Return the shares per step of the run, if the ranks report ``shares`` in ``steps``."""
 
 
 class Backend(Protocol):
-    """One replica's back end. The static methods are for the time before there is a replica."""
+    """Creates one replica's stepper, dealer and team for a launcher.
+
+    The static methods are called before a replica exists.
+    """
 
     @staticmethod
     def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
-        """Return the setup as it runs a replica of so many ``processes``, or raise ConfigError."""
+        """Adapt ``setup`` to a replica with this many ``processes``, or raise ConfigError."""
 
     @staticmethod
     def count_replicas(in_group: int) -> int:
-        """Return those of the whole run, given those that the process group has."""
+        """Return the number of replicas in the run, if the process group has ``in_group``."""
 
     @staticmethod
     def count_replica_processes() -> int:
@@ -171,14 +183,17 @@ class Backend(Protocol):
 
     @staticmethod
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
-        """Call the function if a trainer must not take its process group for the whole run."""
+        """Call ``confine_to_machine`` if a trainer's process group is not the whole run."""
 
     @staticmethod
     def check_lock_step(owner: str, reason: str) -> None:
-        """Raise ConfigError if a trainer cannot fall back to its own loop, for that ``reason``."""
+        """Raise ConfigError if the trainer ``owner`` cannot fall back to its own loop.
+
+        ``reason`` explains why it would have to.
+        """
 
     def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
-        """Return the stepper of the method, on the user's optimiser. Every rank must call it."""
+        """Return the method's stepper for the user's optimiser. Every rank must call this."""
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor

@@ -1,4 +1,4 @@
-"""``optimizer.batches``: every rank passes through every step of the run, and takes its share."""
+"""The loop behind ``optimizer.batches()``, which yields a rank's batches of each step."""
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -29,15 +29,16 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.base import Stepper
 
-PUBLISH_S = 0.2  # between two statuses of a plain loop
+PUBLISH_S = 0.2  # the interval between two statuses of a loop that does not use ``batches()``
 
 
 class BatchLoop:
-    """One rank's way through the steps of the run.
+    """Takes one rank through the steps of the run, and checks and counts its optimiser steps.
 
     Attributes:
-        dealer: Decides which batches it takes.
-        team: The other replicas.
+        position: How far the script has come in the run.
+        dealer: Decides which batches this rank takes.
+        team: The access to the other replicas.
     """
 
     def __init__(
@@ -68,15 +69,16 @@ class BatchLoop:
         self._step_size = StepSize()
         meetings.before.append(self._publish_all)
         self.team.on_leave.append(self.close_log)
-        if position.log is not None:  # that of an earlier stage
+        if position.log is not None:  # an earlier DistributedOptimizer has opened it
             position.log.read = self.team.read_progress
 
     def join(self, may_jump: bool) -> None:
-        """Join the other replicas, unless it has. ``Team.join`` has more."""
+        """Join the other replicas if not done yet. See ``Team.join`` for ``may_jump``."""
         team = self.team
         lacks_step = self._lacks_step()  # before a peer's state replaces the script's
-        if team.default_log and not (self.position.has_log or team.has_joined):
-            self.open_log(None, (), "")
+        needs_log = team.default_log and not self.position.has_log
+        if needs_log and not team.has_joined:
+            self.open_log(folder=None, track=(), metrics="")
         if team.join(may_jump):
             self.publish()
         if lacks_step:
@@ -84,9 +86,13 @@ class BatchLoop:
 
     def _lacks_step(self) -> bool:
         """Return, on the first call only, whether a trained optimiser is at step 0 of the run."""
-        position, is_first = self.position, not self._has_checked_start
+        if self._has_checked_start:
+            return False
         self._has_checked_start = True
-        if not is_first or position.step or position.is_step_given or self._is_run_by_trainer:
+        position = self.position
+        if position.step or position.is_step_given:
+            return False
+        if self._is_run_by_trainer:  # a trainer restores the step itself
             return False
         return position.has_plain_state or any(map(is_trained, self._optimizers.in_use.values()))
 
@@ -99,16 +105,21 @@ class BatchLoop:
             )
 
     def resume_at(self, step: int, loader: Iterable[Any] | None, batches: int) -> None:
-        """Continue at a step that the script names. ``DistributedOptimizer.resume_at`` has more."""
+        """Continue at the step that the script specifies.
+
+        See ``DistributedOptimizer.resume_at``.
+        """
         self.check_not_started("resume_at()")
         ranks, position = self._connection.ranks, self.position
         given = ranks.gather_with_islands((step, batches, position.step))
-        if len(distinct := sorted({one[:2] for one in given})) > 1:
+        distinct = sorted({(their_step, their_batches) for their_step, their_batches, _ in given})
+        if len(distinct) > 1:
             raise ConfigError(
                 f"resume_at(): the ranks pass different steps or batches, {distinct}. Load "
                 "the same checkpoint on all ranks."
             )
-        if reached := next((one[2] for one in given if one[2] not in (0, step)), None):
+        loaded_steps = [loaded for _, _, loaded in given]
+        if reached := next((loaded for loaded in loaded_steps if loaded not in (0, step)), None):
             raise ConfigError(
                 f"resume_at({step}): the optimiser's own state is already at step {reached}. Pass "
                 "the number of steps that have been completed, or leave the call out."
@@ -117,13 +128,16 @@ class BatchLoop:
         self.publish()
 
     def find_run_step(self) -> int:
-        """Return the step from which the script's loop goes on."""
+        """Return the step at which the script's loop resumes, joining the run if necessary."""
         if not self.team.has_joined:
             self.join(may_jump=True)
         return self.position.step
 
     def hand_to_trainer(self, step: int, size: StepSize) -> None:
-        """Note that a framework runs the loop from its ``step``. It gives its own advice."""
+        """Record that a trainer, such as Lightning's, runs the loop from ``step``.
+
+        The warnings about hand-written loops are then left out, since the trainer gives its own.
+        """
         self._is_run_by_trainer = True
         self._step_size = size
         if self.position.has_plain_state and not self.position.step:
@@ -142,9 +156,9 @@ class BatchLoop:
     def iterate_step(
         self, loader: Iterable[Any], accumulate: int | None, is_equal: bool = False
     ) -> Iterator[Any]:
-        """Yield this rank's share of the next step. ``DistributedOptimizer.batches`` has more.
+        """Yield this rank's shares of the next step. See ``DistributedOptimizer.batches``.
 
-        If the step ``is_equal`` on all ranks, each gets one item, and may make collective calls.
+        With ``is_equal``, every rank gets exactly one item, and may make collective calls.
         """
         size = accumulate or 1
         is_divided = self._setup.is_balanced and size > 1 and not is_equal
@@ -177,7 +191,7 @@ class BatchLoop:
                 self.publish(may_wait=True)
 
     def fetch(self, feed: Feed, slot: int) -> list[Any]:
-        """Return a list of the batch in a slot; empty if the loader has no more."""
+        """Return a list with the batch in ``slot``, or an empty list if the loader has ended."""
         batch = feed.fetch(slot)
         self._stepper.count_samples(feed.last_samples)
         self._status.batches += len(batch)
@@ -208,7 +222,7 @@ class BatchLoop:
     def _fetching_share(
         self, feed: Feed, slots: Sequence[int], size: int, is_divided: bool
     ) -> Iterator[list[Any]]:
-        """Yield the batches of some slots. If the step ``is_divided``, time and watch the block."""
+        """Yield the batches in ``slots``. If ``balance`` divides the step, also time the block."""
         divider = self._stepper.divider
         if divider is None or not is_divided:
             yield self._fetch_group(feed, slots)
@@ -261,7 +275,8 @@ class BatchLoop:
         self._connection.board.raise_failure()
         self._monitor.check_only_model()
         divider = self._stepper.divider
-        if divider and divider.is_dividing and self._status.steps > self._steps_before_share:
+        has_stepped_on_share = self._status.steps > self._steps_before_share
+        if divider and divider.is_dividing and has_stepped_on_share:
             self._connection.board.fail_on_all_ranks(
                 "balance: step() was called twice for one list of micro-batches, but the ranks "
                 "have lists of unequal lengths. Call it once, after the loop over the list."
@@ -282,7 +297,7 @@ class BatchLoop:
         if self._lacks_step():  # a plain loop never joins
             self._warn_of_missing_step()
         size = self._step_size
-        size.batches = size.batches or self._status.batches  # those that ``epoch`` has fetched
+        size.batches = size.batches or self._status.batches  # the latter if ``epoch`` fetched them
         if dist.get_rank() == self._connection.all_ranks[0]:
             path, ranks = self.team.describe_path(self._setup)
             optimizers, step = self._optimizers.in_use.values(), self.position.step
@@ -293,7 +308,7 @@ class BatchLoop:
                 self.position.log.run_log.note_first_step(settings)
 
     def weigh_batch(self, count: int) -> float:
-        """Weight the next step. ``DistributedOptimizer.weigh_batch`` has more."""
+        """Weight the next step by ``count``. See ``DistributedOptimizer.weigh_batch``."""
         if self._optimizers.given_weight is not None:
             self._connection.warn_once(
                 "weigh_batch(): it was called twice before one step(), and only the last count is "
@@ -313,7 +328,8 @@ class BatchLoop:
         has_weight = self._optimizers.given_weight is not None
         self._is_weighted = has_weight and not self._setup.warmup_steps
         self._optimizers.given_weight = None
-        if not (self.position.counts_calls or self._monitor.loop):
+        is_plain_loop = not (self.position.counts_calls or self._monitor.loop)
+        if is_plain_loop:  # then each optimiser step is a step of the run
             self.position.step += 1
         if time.monotonic() - self._published_s > PUBLISH_S:
             self.publish(may_wait=True)
@@ -327,7 +343,7 @@ class BatchLoop:
             self.publish(may_wait=True)
 
     def publish(self, may_wait: bool = False) -> None:
-        """Show the other ranks how far this one is. Routine news ``may_wait`` for a slow store."""
+        """Send this rank's progress to the other ranks. See ``Team.publish`` for ``may_wait``."""
         self._recorder.read_due_values(self.position.step)
         self._status.run_step = self.position.step
         self._status.seconds_waited = self._connection.transport.waited_s
@@ -357,8 +373,9 @@ class BatchLoop:
 
             self.close_log(is_finished=False)
             if dist.get_rank() == self._connection.all_ranks[0]:
-                described = self._setup.settings, self.team.names
-                run_log = RunLog(folder, *described, metrics=metrics, track=track)
+                run_log = RunLog(
+                    folder, self._setup.settings, self.team.names, metrics=metrics, track=track
+                )
                 self.position.log = ProgressWriter(run_log, self.team.read_progress)
 
         self._connection.ranks.run_on_all(open_on_first_rank)

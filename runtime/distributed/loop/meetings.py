@@ -1,4 +1,7 @@
-"""The calls that all ranks make, such as ``averaged``. A rank that is early keeps exchanging."""
+"""Meetings: the calls that all ranks make together, such as ``optimizer.averaged()``.
+
+A rank that arrives early keeps taking part in exchanges, which the other ranks may still need.
+"""
 
 from collections.abc import Callable
 from enum import Enum, auto
@@ -16,7 +19,8 @@ from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.base import Stepper
 
-PASSED = 2**32  # added to the number of a call's ranks, once one is known to have passed it by
+# The store counts the ranks that have made a call. This is added once a rank has skipped the call.
+PASSED = 2**32
 UNEQUAL_CALLS = (
     "only some ranks have left the loop here, or have called averaged(), synchronize(), close() or "
     "gather_state_dict(). Make these calls on all ranks, at the same step. To leave the loop "
@@ -27,10 +31,10 @@ UNEQUAL_CALLS = (
 class Reason(Enum):
     """Why a rank waits for the others."""
 
-    CALL = auto()  # of averaged() or the like
+    CALL = auto()  # the script has called averaged(), synchronize() or the like
     LOOP_START = auto()
-    EPOCH_END = auto()  # it has used up its share of an asynchronous epoch
-    NO_CALL = auto()  # it has then caught up with ranks that made a call, and has not made it
+    EPOCH_END = auto()  # the rank has used up its share of an asynchronous epoch
+    NO_CALL = auto()  # it has then caught up with ranks that made a call, but has not made the call
 
 
 class Arrival(NamedTuple):
@@ -39,16 +43,16 @@ class Arrival(NamedTuple):
     reason: Reason
     steps: int  # since the last meeting
     idle_exchanges: int
-    note: Any  # what its caller would otherwise need a further collective for
+    note: Any  # the caller's data, which saves it a further collective
 
 
 class Meetings:
-    """Brings all ranks to the same round.
+    """Makes all ranks wait for each other, and brings them to the same round.
 
     Attributes:
         count: How often ``synchronize`` has returned.
         before: Functions to call before each meeting.
-        after: Functions to call after each, by their purpose. They may make collective calls.
+        after: Functions to call after each meeting, by purpose. They may make collective calls.
     """
 
     def __init__(
@@ -64,32 +68,36 @@ class Meetings:
         self._optimizers = optimizers
         self._stepper = stepper
         self._monitor = monitor
-        self._steps = 0  # at the last meeting
+        self._steps = 0  # the optimiser's step count at the last meeting
         self.count = 0
         self.before: list[Callable[[], None]] = []
         self.after: dict[str, Callable[[], None]] = {}
 
     def set_steps(self, steps: int) -> None:
-        """Set the steps that all ranks count on from."""
+        """Set the optimiser's step count to a value on which all ranks agree."""
         self._optimizers.steps = self._steps = steps
 
     def synchronize(
         self, make_note: Callable[[], Any] = tuple, reason: Reason = Reason.CALL
     ) -> list[Any]:
-        """Wait until all ranks have called this, and return their notes."""
+        """Wait until all ranks have called this, and return each rank's result of ``make_note``."""
         if not self.do_all_call(is_optional=False):
             self._connection.board.fail_on_all_ranks(UNEQUAL_CALLS)
         arrivals = self.meet(reason, make_note)
-        while any(one.reason is Reason.EPOCH_END for one in arrivals):
+        while any(arrival.reason is Reason.EPOCH_END for arrival in arrivals):
             arrivals = self.meet(reason, make_note)  # those ranks catch up, and make this call too
-        if any(one.reason is not reason for one in arrivals):
+        if any(arrival.reason is not reason for arrival in arrivals):
             raise ConfigError(UNEQUAL_CALLS)
         self.count += 1
         self._monitor.set_out_of_step(self._monitor.is_in_batch)
-        return [one.note for one in arrivals]
+        return [arrival.note for arrival in arrivals]
 
     def do_all_call(self, is_optional: bool) -> bool:
-        """Between two calls of ``batches``, return whether all ranks stop where this one has."""
+        """Return whether all ranks make this call between the same two steps of ``batches()``.
+
+        The result is False as soon as another rank is known to have gone past this place. Outside a
+        loop of ``batches()``, it is always True.
+        """
         monitor, board = self._monitor, self._connection.board
         if monitor.loop != "batches()":
             return True
@@ -113,14 +121,16 @@ class Meetings:
                 added = 0
                 if passed or callers == len(self._connection.all_ranks):
                     return not passed
-                absent = (one for one in board.read_watched() if getattr(one, field) != call)
-                if any(_has_passed(one, call) for one in absent):
+                absent = (
+                    status for status in board.read_watched() if getattr(status, field) != call
+                )
+                if any(_has_passed(status, call) for status in absent):
                     store.add(key, PASSED)
                     return False
         raise ComputeError(f"the other ranks did not arrive within {timeout_s:.0f} s. {ADVICE}")
 
     def meet(self, reason: Reason, make_note: Callable[[], Any] = tuple) -> list[Arrival]:
-        """Wait for all ranks, take part in their exchanges until then, and return their reasons."""
+        """Wait for all ranks, taking part in their exchanges, and return their arrivals."""
         connection, stepper = self._connection, self._stepper.current
         self._monitor.allow_collectives()
         # The node's new vectors must be writable after an evaluation in inference mode.
@@ -159,6 +169,8 @@ class Meetings:
 
 def _has_passed(status: RankStatus, call: Call) -> bool:
     """Return whether a rank that has not announced ``call`` is beyond its place in the script."""
-    is_further = status.run_step > call.run_step or status.collectives > call.collectives
-    is_further |= status.lacks_job and status.run_step == call.run_step
-    return is_further or status.has_ended or status.call == call
+    if status.run_step > call.run_step or status.collectives > call.collectives:
+        return True
+    if status.lacks_job and status.run_step == call.run_step:  # it waits inside the next step
+        return True
+    return status.has_ended or status.call == call

@@ -18,35 +18,35 @@ class Scheduler(Protocol):
 
 
 class Schedule:
-    """Steps an epoch's schedulers, and counts those ``steps``."""
+    """Steps an epoch's schedulers. ``steps`` is the number of steps that they have taken in it."""
 
     def __init__(self, scheduler: Scheduler | Sequence[Scheduler] | None) -> None:
         given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
-        self._schedulers = [one for one in given if one is not None]
-        for one in self._schedulers:
-            if isinstance(one, ReduceLROnPlateau) or not hasattr(one, "step"):
+        self._schedulers = [item for item in given if item is not None]
+        for item in self._schedulers:
+            if isinstance(item, ReduceLROnPlateau) or not hasattr(item, "step"):
                 raise ConfigError(
-                    f"epoch(): {type(one).__name__} is no scheduler that advances with every step. "
-                    "Leave it out, and step it yourself after the loop."
+                    f"epoch(): {type(item).__name__} is no scheduler that advances with every "
+                    "step. Leave it out, and step it yourself after the loop."
                 )
         self.steps = 0
         self._counts = self._read_counts()
 
     def _read_counts(self) -> list[int | None]:
-        return [getattr(one, "last_epoch", None) for one in self._schedulers]
+        return [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
 
     @property
     def is_used(self) -> bool:
-        """Whether it has any scheduler."""
+        """Whether the script has passed any scheduler."""
         return bool(self._schedulers)
 
     @property
     def is_untouched(self) -> bool:
-        """Whether the script has neither stepped nor loaded them."""
+        """Whether the script has neither stepped nor loaded the schedulers itself."""
         return self._read_counts() == self._counts
 
     def advance_to(self, steps: float) -> None:
-        """Step them until they have taken the whole ``steps``."""
+        """Step the schedulers until they have taken ``steps`` steps, rounded down."""
         if not self.is_untouched:
             raise ConfigError(
                 "epoch(): it steps the scheduler, and the loop does so too. Remove "
