@@ -102,7 +102,7 @@ class LockStepUpdates(Updates[GradientDetail]):
         for node, note in finished.notes.items():
             if note.report:
                 total.speeds[node] = note.speed
-                weight, averaging = note.report
+                weight, averaging = note.report[:2]
                 total.infos += note.infos
                 total.weight += weight
                 total.averaging = round(averaging)

@@ -131,7 +131,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
 
     def _expect_payload(self, vector: Tensor, weight: GradientWeight) -> GradientPayload:
         """Return the payload that ``_hand_over`` will probably make, for sending early."""
-        gradient = Gradient(vector, self.rounds.version, 0.0, round(weight.share))
+        gradient = Gradient(vector, self.rounds.version, 0.0, round(weight.relative))
         return GradientPayload(gradient, NO_INFO, UNKNOWN_SPEED, scale=weight.factor)
 
     def no_sync(self) -> AbstractContextManager[None]:
@@ -181,7 +181,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         local = local.cpu() if self._setup.offloads_gradients else local
         values = self._processes.collect(local)
         compute_s = clock.read_s() - rounds.free_s + spare_s
-        gradient = Gradient(values, version, compute_s, round(weight.share))
+        gradient = Gradient(values, version, compute_s, round(weight.relative))
         self._restore_exact()
         # A rank that has stalled catches up first, because afterwards the rounds expect it again.
         rounds.catch_up()
@@ -203,10 +203,10 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         """Return the gradient's weight, and the factor that makes it its micro-batches' mean."""
         batches, divider = self._processes.weight, self.divider
         if divider is None or not divider.is_dividing:
-            return GradientWeight(share=samples or batches, factor=1.0)
+            return GradientWeight(relative=samples or batches, factor=1.0)
         weight = (samples or batches * divider.taken) * divider.scale
         # The script has divided each loss by the nominal number of micro-batches.
-        return GradientWeight(share=round(weight), factor=divider.nominal / divider.taken)
+        return GradientWeight(relative=round(weight), factor=divider.nominal / divider.taken)
 
     def _warn_of_rounds(self) -> None:
         connection = self._connection

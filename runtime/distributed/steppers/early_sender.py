@@ -34,11 +34,11 @@ class GradientWeight(NamedTuple):
     """How one replica's gradient counts in the mean.
 
     Attributes:
-        share: The gradient's weight relative to the other replicas' gradients.
+        relative: The gradient's weight relative to the other replicas' gradients.
         factor: The number by which its values are multiplied.
     """
 
-    share: float
+    relative: float
     factor: float
 
 

@@ -110,10 +110,10 @@ class RoundAverager(RoundMethod[GradientDetail]):
         divider = self._divider
         weight = self.rounds.processes.weight * (self._optimizers.get_weight() or 1.0)
         if divider is None or not divider.is_dividing:
-            return GradientWeight(share=weight, factor=weight)
+            return GradientWeight(relative=weight, factor=weight)
         factor = weight * divider.scale
         # The script has divided each loss by the nominal number of micro-batches.
-        return GradientWeight(share=factor * divider.taken / divider.nominal, factor=factor)
+        return GradientWeight(relative=factor * divider.taken / divider.nominal, factor=factor)
 
     def close(self) -> None:
         """Free the gradient, and end the rounds."""
@@ -162,7 +162,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         payload = LockStepPayload(
             values=values,
             factor=weight.factor,
-            weight=weight.share,
+            weight=weight.relative,
             averaging=self._averagings,
             info=info,
             speed=UNKNOWN_SPEED if divider is None else divider.own_speed,
@@ -214,7 +214,7 @@ def _expect_payload(vector: Tensor, weight: GradientWeight) -> LockStepPayload:
     return LockStepPayload(
         values=vector,
         factor=weight.factor,
-        weight=weight.share,
+        weight=weight.relative,
         averaging=0,
         info=NO_INFO,
         speed=UNKNOWN_SPEED,
