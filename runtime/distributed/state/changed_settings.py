@@ -1,9 +1,13 @@
 """Writes the settings that a script has changed into the saved state that it is about to load.
 
 Each setting has three values: the *old* script's at its start, the *new* script's at its start, and
-the *run's* in the state. If old and new are equal, the run's stays. Otherwise the state gets what
-the new script would have at the run's step. torch's schedulers are recursive, so that takes a
-replay of their steps. A factor that a plateau or the loop has put on the rate is kept.
+the *run's* in the state. If old and new are equal, the run's value stays. Otherwise the state gets
+the value that the new script would have at the run's step. torch's schedulers are recursive, so
+that takes a replay of their steps.
+
+A factor that a plateau or the loop has put on the rate is kept. For example, if the old script
+began with ``lr=0.1``, the run is at 0.01 and the new script begins with 0.2, the run continues at
+0.02.
 """
 
 import inspect
@@ -43,7 +47,7 @@ USUAL_CONSTANTS = {"weight_decay", "eps", "nesterov", "amsgrad", *SCHEDULE_KEYS}
 
 
 class Replayed(NamedTuple):
-    """The groups and schedulers of a setup, after these ``counts`` of the schedulers' steps."""
+    """The groups and scheduler states of a setup, after each scheduler's ``counts`` steps."""
 
     groups: list[Group]
     schedulers: dict[str, Any]
@@ -51,18 +55,18 @@ class Replayed(NamedTuple):
 
 
 class ChangedSettings:
-    """Compares a script with a saved ``state``.
+    """Compares a script's settings with those in a saved ``state``, and updates the state.
 
     Args:
         state: What ``ScriptState.read`` has returned, with its setup and its loop's history.
-        setup: That of this script.
-        groups: Its parameter groups.
-        objects: Its registered objects.
-        scheduled: For each scheduler among those, the indices of its groups.
+        setup: This script's setup.
+        groups: This script's parameter groups.
+        objects: This script's registered objects, by name.
+        scheduled: For each scheduler among these objects, the indices of its groups.
 
     Attributes:
         changes: The settings that ``apply`` changes.
-        unclear: Values that differ too, but may be progress. The state's stay.
+        unclear: Values that differ too, but may be progress. The state keeps its own values.
     """
 
     def __init__(
@@ -82,31 +86,27 @@ class ChangedSettings:
         self._run_objects: dict[str, Any] = state["of step"]["objects"]
         self.unclear: list[Change] = []
         saved: ScriptSetup | None = state["setup"]
-        self._is_exact = bool(
-            saved
-            and saved["is_fresh"]
-            and setup["is_fresh"]
-            and saved["schedulers"].keys() == scheduled.keys()
-        )
+        self._is_exact = saved is not None and _are_comparable(saved, setup, scheduled)
         self._old = old = saved if saved and self._is_exact else self._infer_old_setup(saved)
         of_groups = find_group_changes(old["groups"], setup["groups"])
         of_schedulers = [
-            one
+            change
             for name in scheduled
-            for one in find_changes(
+            for change in find_changes(
                 name, describe_schedule(old, name), describe_schedule(setup, name)
             )
         ]
         # A reading of the clock differs in every start of the same script, and so does the first
         # rate that a schedule computes from it.
-        if any(is_clock_reading(one.new) for one in of_schedulers):
-            of_schedulers = [one for one in of_schedulers if not is_clock_reading(one.new)]
-            of_groups = [one for one in of_groups if not self.is_from_closure(one)]
-        self._has_new_schedule = bool(
-            of_schedulers
-            or any(one.path[0] in SCHEDULE_KEYS for one in of_groups)
-            or (saved is None and any(isinstance(one, LambdaLR) for one in objects.values()))
+        if any(is_clock_reading(change.new) for change in of_schedulers):
+            of_schedulers = [change for change in of_schedulers if not is_clock_reading(change.new)]
+            of_groups = [change for change in of_groups if not self.is_from_closure(change)]
+        has_new_rates = any(change.path[0] in SCHEDULE_KEYS for change in of_groups)
+        # A state of format 1 has no setup, so a changed function would not be noticed.
+        has_unknown_function = saved is None and any(
+            isinstance(registered, LambdaLR) for registered in objects.values()
         )
+        self._has_new_schedule = bool(of_schedulers) or has_new_rates or has_unknown_function
         self._of_objects = self._compare_other_objects()
         self.changes = [*of_groups, *of_schedulers, *self._of_objects]
 
@@ -117,9 +117,10 @@ class ChangedSettings:
         return is_from_closure(self._new, change.owner, change.path)
 
     def _infer_old_setup(self, saved: ScriptSetup | None) -> ScriptSetup:
-        """Return the new setup, with the run's values of what has been constant in the run.
+        """Guess the old setup: the new setup, with the run's values for the run's constants.
 
-        A script that has loaded a checkpoint is not at its start, and format 1 has no setup.
+        This is needed if a script has loaded a checkpoint, and so was not at its start, and for a
+        state of format 1, which has no setup.
         """
         new, moved = self._new, set(self._state["loop"]["moved"])
         old = new.copy()
@@ -136,7 +137,12 @@ class ChangedSettings:
         for name, own in new["schedulers"].items():
             run = self._run_objects[name]
             is_of_torch = type(self._objects[name]).__module__ == LRScheduler.__module__
-            first = saved["schedulers"].get(name) if saved else run if is_of_torch else None
+            if saved:
+                first = saved["schedulers"].get(name)
+            elif is_of_torch:
+                first = run
+            else:
+                first = None
             old["schedulers"][name] = _take_constants(own, run, first, progress)
         if saved:
             old["classes"] = new["classes"] | saved["classes"]
@@ -144,21 +150,32 @@ class ChangedSettings:
         return old
 
     def _compare_other_objects(self) -> list[Change]:
-        """An entry is a setting if the constructor takes it, and the run has not changed it."""
+        """Return the changed settings of the registered objects that are not schedulers.
+
+        An entry is a setting if the constructor takes it, and the run has not changed it.
+        """
         changes: list[Change] = []
-        for name, new in self._new["values"].items() if not self._new["step"] else ():
+        if self._new["step"]:  # the objects are no longer as they were constructed
+            return changes
+        for name, new in self._new["values"].items():
             old, run = self._old["values"].get(name, {}), self._run_objects[name]
             arguments = inspect.signature(type(self._objects[name]).__init__).parameters
-            for one in find_changes(name, old, new) if has_named_entries(old, new) else ():
-                is_constant = convert_to_plain(run.get(one.path[0])) == one.old
-                is_setting = one.path[0].lstrip("_") in arguments and not isinstance(one.new, str)
-                (changes if is_constant and is_setting else self.unclear).append(one)
+            if not has_named_entries(old, new):
+                continue
+            for change in find_changes(name, old, new):
+                key = change.path[0]
+                is_constant = convert_to_plain(run.get(key)) == change.old
+                is_setting = key.lstrip("_") in arguments and not isinstance(change.new, str)
+                if is_constant and is_setting:
+                    changes.append(change)
+                else:
+                    self.unclear.append(change)
         return changes
 
     # -- Changing the state ----------------------------------------------------------------------
 
     def apply(self) -> None:
-        """Change the state, and leave the script's objects as they are.
+        """Write the changes into the state, and leave the script's objects as they are.
 
         Raises:
             ConfigError: The run cannot continue with this script.
@@ -169,7 +186,8 @@ class ChangedSettings:
                 f"optimizer: it has {len(new['groups'])} parameter groups, but the run began with "
                 f"{len(old['groups'])}."
             )
-        before, after = (Replayed(one["groups"], one["schedulers"], {}) for one in (old, new))
+        before = Replayed(old["groups"], old["schedulers"], counts={})
+        after = Replayed(new["groups"], new["schedulers"], counts={})
         if self._has_new_schedule:
             after = self._replay(new)
             has_old_code = (old["classes"], old["functions"]) == (new["classes"], new["functions"])
@@ -179,13 +197,14 @@ class ChangedSettings:
         for index, (first, second) in enumerate(zip(before.groups, after.groups, strict=True)):
             run = self._run_groups[index]
             merged = _merge(first, second, run)
-            if all(one.get("lr") is not None for one in (first, second, run)):
+            if all(group.get("lr") is not None for group in (first, second, run)):
                 has_base = index not in replayed and "initial_lr" in first.keys() & second.keys()
                 key = "initial_lr" if has_base else "lr"
                 merged["lr"] = _scale_rate(first[key], second[key], run["lr"])
             run.update(merged)
-        for name in self._scheduled if self._has_new_schedule else ():
-            self._change_scheduler(name, before, after)
+        if self._has_new_schedule:
+            for name in self._scheduled:
+                self._change_scheduler(name, before, after)
         for change in self._of_objects:
             self._run_objects[change.owner][change.path[0]] = change.new
         if self.changes:
@@ -193,19 +212,23 @@ class ChangedSettings:
             self._change_optimizers()
 
     def _replay(self, setup: ScriptSetup) -> Replayed:
-        """Return where a script with this setup would be at the run's step."""
+        """Return the groups and schedulers that a script with ``setup`` has at the run's step."""
         schedulers = {name: self._objects[name] for name in self._scheduled}
         try:
             self._load_setup(setup)
             with replaying(schedulers.values()):
                 found = {
-                    n: count_steps_to(one, self._run_objects[n]) for n, one in schedulers.items()
+                    name: count_steps_to(scheduler, self._run_objects[name])
+                    for name, scheduler in schedulers.items()
                 }
                 counts = {name: count for name, count in found.items() if count is not None}
                 self._load_setup(setup)
                 replay_steps(schedulers, counts, self._state["loop"]["moves"])
             groups = copy_containers(list(map(select_settings, self._groups)))
-            states = {name: copy_containers(one.state_dict()) for name, one in schedulers.items()}
+            states = {
+                name: copy_containers(scheduler.state_dict())
+                for name, scheduler in schedulers.items()
+            }
         except Exception as error:  # in the script's own scheduler too
             raise ConfigError(
                 f"scheduler: the changed schedule cannot reach step "
@@ -223,7 +246,10 @@ class ChangedSettings:
             load_settings(group, settings)
 
     def _infer_old_replay(self, after: Replayed) -> Replayed:
-        """Without the old script's code, take what its schedulers have last set from the state."""
+        """Stand in for a replay of the old script, whose code is gone.
+
+        The rates that its schedulers have last set are read from the state.
+        """
         groups, states = copy_containers((self._old["groups"], self._old["schedulers"]))
         moves = self._state["loop"]["moves"]
         for name in sorted(self._scheduled, key=lambda name: moves.get(name, [0])[-1]):
@@ -250,13 +276,14 @@ class ChangedSettings:
             return
         groups = [self._run_groups[index] for index in self._scheduled[name]]
         starts = [self._new["groups"][index]["lr"] for index in self._scheduled[name]]
-        for group, start, least in zip(groups, starts, state.get("min_lrs", ()), strict=False):
-            group["lr"] = max(group["lr"], min(start, least)) if not after.counts else group["lr"]
+        if not after.counts:
+            for group, start, least in zip(groups, starts, state.get("min_lrs", ()), strict=False):
+                group["lr"] = max(group["lr"], min(start, least))
         if "_last_lr" in state:
             state["_last_lr"] = [group["lr"] for group in groups]
 
     def _change_added_groups(self) -> None:
-        """Those that the loop has added follow the first in the settings that they had alike."""
+        """Update the groups that the loop has added, where they shared a setting with group 0."""
         old, new = self._old["groups"][0], self._new["groups"][0]
         for index in range(len(self._new["groups"]), len(self._run_groups)):
             group = self._run_groups[index]
@@ -269,10 +296,14 @@ class ChangedSettings:
                     self.unclear.append(change._replace(old=convert_to_plain(group[key])))
 
     def _change_optimizers(self) -> None:
-        """Give their state dicts the new flags, and the buffers that those need."""
-        pairs = [(one, g) for one in self._state["optimizers"] for g in one.get("param_groups", ())]
+        """Give the saved optimisers the new flags, such as ``amsgrad``, and their buffers."""
+        pairs = [
+            (optimizer, group)
+            for optimizer in self._state["optimizers"]
+            for group in optimizer.get("param_groups", ())
+        ]
         for (optimizer, group), settings in zip(pairs, self._run_groups, strict=False):
-            group.update({key: one for key, one in settings.items() if isinstance(one, bool)})
+            group.update({key: value for key, value in settings.items() if isinstance(value, bool)})
             for index in group["params"]:
                 state = optimizer.get("state", {}).get(index, {})
                 if settings.get("amsgrad") and "exp_avg_sq" in state:
@@ -280,6 +311,12 @@ class ChangedSettings:
                 for key, buffer in ("momentum", "momentum_buffer"), ("centered", "grad_avg"):
                     if settings.get(key) and "square_avg" in state and buffer not in state:
                         state[buffer] = torch.zeros_like(state["square_avg"])
+
+
+def _are_comparable(saved: ScriptSetup, setup: ScriptSetup, schedulers: Collection[str]) -> bool:
+    """Return whether both setups are from the start of training, and have the same schedulers."""
+    are_fresh = saved["is_fresh"] and setup["is_fresh"]
+    return are_fresh and saved["schedulers"].keys() == set(schedulers)
 
 
 def _are_equal(first: Any, second: Any) -> bool:
@@ -301,9 +338,11 @@ def _take_constants(own: Any, run: Any, first: Any, progress: Collection[str]) -
         return own | {
             key: _take_constants(own[key], run[key], first[key], progress) for key in keys
         }
-    trees = own, run, first
-    if all(isinstance(one, list) and len(one) == len(own) for one in trees):
-        return [_take_constants(a, b, c, progress) for a, b, c in zip(*trees, strict=True)]
+    if all(isinstance(tree, list) and len(tree) == len(own) for tree in (own, run, first)):
+        return [
+            _take_constants(own_item, run_item, first_item, progress)
+            for own_item, run_item, first_item in zip(own, run, first, strict=True)
+        ]
     return run if _are_equal(run, first) else own
 
 
@@ -314,18 +353,17 @@ def _merge(old: Any, new: Any, run: Any) -> Any:
     if has_named_entries(old, new, run):
         common = old.keys() & run.keys()
         return run | {
-            key: _merge(old[key], one, run[key]) if key in common else one
-            for key, one in new.items()
+            key: _merge(old[key], value, run[key]) if key in common else value
+            for key, value in new.items()
         }
-    if all(type(one) in (list, tuple) for one in (old, new, run)) and len(old) == len(new) <= len(
-        run
-    ):
+    are_sequences = all(type(tree) in (list, tuple) for tree in (old, new, run))
+    if are_sequences and len(old) == len(new) <= len(run):
         return type(run)([*map(_merge, old, new, run), *run[len(new) :]])
     return new
 
 
 def _scale_rate(old: Any, new: Any, run: Any) -> Any:
-    """Return the ``new`` rate, times the factor between the ``old`` one and the ``run``'s."""
+    """Return the ``new`` rate, multiplied by the factor ``run / old``."""
     if float(old) == float(new):
         return run
     if not old or math.isclose(old, run, rel_tol=1e-6, abs_tol=1e-15):

@@ -1,6 +1,6 @@
-"""Collects the ranks' states on rank 0. A tensor that several of them have is sent and kept once.
+"""Collects the ranks' states on rank 0, sending a tensor only once if several ranks have it.
 
-The entries then share that tensor, and ``torch.save`` writes it once too.
+The ranks' entries then share that tensor, so ``torch.save`` also writes it only once.
 """
 
 import hashlib
@@ -18,12 +18,16 @@ from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.torch_internals import map_leaves
 
 MIN_SHARED_BYTES = 4096
-COPIED_ON_LOADING = ("node", "parameters")  # so equal tensors may be one also within an entry
+# Loading copies the tensors under these keys, so equal tensors may be shared within an entry too.
+COPIED_ON_LOADING = ("node", "parameters")
 
 
 @dataclass(frozen=True)
 class TensorLabel:
-    """Stands for a tensor. ``number`` separates equal ones that an optimiser would modify."""
+    """Identifies a tensor by its contents, and takes its place while an entry is sent.
+
+    ``number`` keeps equal tensors of one entry apart, if an optimiser would modify them in place.
+    """
 
     digest: bytes
     shape: tuple[int, ...]
@@ -32,7 +36,7 @@ class TensorLabel:
 
 
 def gather_entries(entry: Entry, group: dist.ProcessGroup) -> list[Entry]:
-    """Return the entries of all ranks on rank 0, and none elsewhere. ``group`` must use gloo."""
+    """Return all ranks' entries on rank 0, and an empty list elsewhere. ``group`` must use gloo."""
     outline, tensors = _replace_by_labels(entry)
     if dist.get_rank():
         dist.send_object_list([(outline, list(tensors))], 0, group)
@@ -42,7 +46,7 @@ def gather_entries(entry: Entry, group: dist.ProcessGroup) -> list[Entry]:
     else:
         others = range(1, dist.get_world_size())
         entries = [entry, *(_receive_entry(rank, tensors, group) for rank in others)]
-    dist.barrier(group)  # or the first ranks' next exchange would wait for the last ones
+    dist.barrier(group)  # or the first ranks' next exchange would wait for the last ranks
     return entries
 
 
@@ -63,6 +67,7 @@ def _receive_object(rank: int, group: dist.ProcessGroup) -> Any:
 
 
 def _replace_by_labels(entry: Entry) -> tuple[Entry, dict[TensorLabel, Tensor]]:
+    """Return ``entry`` with labels in place of its large tensors, and the tensors by label."""
     tensors: dict[TensorLabel, Tensor] = {}
     counts: Counter[Hashable] = Counter()
 
@@ -71,10 +76,11 @@ def _replace_by_labels(entry: Entry) -> tuple[Entry, dict[TensorLabel, Tensor]]:
         if not (is_plain and tensor.is_contiguous() and tensor.nbytes >= MIN_SHARED_BYTES):
             return tensor.detach().to("cpu", copy=True)
         digest = hashlib.sha256(_view_bytes(tensor).numpy().data).digest()
-        counts[digest] += not is_copied
-        label = TensorLabel(
-            digest, tuple(tensor.shape), tensor.dtype, 0 if is_copied else counts[digest]
-        )
+        number = 0
+        if not is_copied:
+            counts[digest] += 1
+            number = counts[digest]
+        label = TensorLabel(digest, tuple(tensor.shape), tensor.dtype, number)
         tensors.setdefault(label, tensor)
         return label
 

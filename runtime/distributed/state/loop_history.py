@@ -1,4 +1,8 @@
-"""What a script's loop does to its parameter groups and schedulers, in and between the steps."""
+"""Records how a script's loop changes its parameter groups and schedulers.
+
+A loaded state must not undo such a change, and must not get it twice. For example, a script may run
+``group["lr"] *= 0.1`` at step 100, which a state from step 500 already has.
+"""
 
 import math
 from collections import Counter
@@ -16,7 +20,7 @@ NUMBERS = int, float
 
 
 def _mark_value(value: object) -> object:
-    """Return what shows a change of a setting, without waiting for a GPU."""
+    """Return a value that changes when the setting does, without waiting for a GPU."""
     if value is None or isinstance(value, int | float | str):
         return value
     if isinstance(value, Tensor):
@@ -26,11 +30,12 @@ def _mark_value(value: object) -> object:
 
 
 class LoopHistory:
-    """Compares the groups and the ``schedulers`` at the beginning and the end of each step.
+    """Compares the parameter groups and the schedulers at the start and the end of each step.
 
     Attributes:
-        moved: The keys of the groups that have ever changed.
-        stepped_in_batch: The schedulers that have moved within every step that had a batch.
+        moved: The keys of the groups, such as "lr", whose values have ever changed.
+        stepped_in_batch: The names of the schedulers that have stepped within every step that had a
+            batch. It is None before the first such step.
     """
 
     def __init__(
@@ -40,10 +45,10 @@ class LoopHistory:
         self._schedulers = schedulers
         self.moved = moved
         self.stepped_in_batch: set[str] | None = None
-        # For each scheduler, the steps before which it has moved: first, last but one, and last.
+        # For each scheduler, the steps before which it has stepped: [first, last but one, last].
         self._moves: dict[str, list[int]] = {}
-        # For a number that the script sets between steps: the first that it has set, and those
-        # before and after its last edit. It is empty if anything else has changed it too.
+        # For each number that the script sets between steps: [the first value that it set, the
+        # value before its last edit, the value after]. Empty if something else has changed it too.
         self._edits: dict[Setting, list[float]] = {}
         # Since the last ``restart``, while a state is pending:
         self._passes = 0
@@ -52,7 +57,7 @@ class LoopHistory:
         self.restart()
 
     def restart(self) -> None:
-        """Compare with the current values from now on, which have just been loaded."""
+        """Take the current values, which have just been loaded, as the base of comparisons."""
         self._values, self._positions = self._mark_groups(), self._mark_schedulers()
         self._passes = 0
         self._pending_edits.clear()
@@ -67,26 +72,36 @@ class LoopHistory:
         }
 
     def _mark_schedulers(self) -> dict[str, object]:
-        return {name: mark_position(one) for name, one in self._schedulers.items()}
+        return {name: mark_position(scheduler) for name, scheduler in self._schedulers.items()}
 
     def list_stepped(self) -> set[str]:
-        """Return the schedulers that have moved since the last comparison."""
+        """Return the names of the schedulers that have stepped since the last comparison."""
         return {
             name for name, now in self._mark_schedulers().items() if now != self._positions[name]
         }
 
     def compare(self, step: int, is_between_steps: bool, is_pending: bool) -> None:
-        """Note what has changed before a ``step``. If a state ``is_pending``, that is undone."""
+        """Record what has changed since the last comparison.
+
+        Args:
+            step: The step of the run that these changes precede.
+            is_between_steps: Whether the script made them outside its loop over the batches.
+            is_pending: Whether a copied state has yet to be loaded, which will undo them. They are
+                then recorded only for ``find_own_values``.
+        """
         before, stepped = self._values, self.list_stepped()
         self._values, self._positions = self._mark_groups(), self._mark_schedulers()
-        changed = [one for one, now in self._values.items() if before.get(one, now) != now]
+        changed = [
+            setting for setting, now in self._values.items() if before.get(setting, now) != now
+        ]
         is_by_hand = is_between_steps and not stepped
         if is_pending:
             self._passes += is_between_steps
-            groups = self._list_groups()
-            for index, key in changed if is_by_hand else ():
-                self._pending_edits[index, key] += 1
-                self._pending_values[index, key] = groups[index][key]
+            if is_by_hand:
+                groups = self._list_groups()
+                for index, key in changed:
+                    self._pending_edits[index, key] += 1
+                    self._pending_values[index, key] = groups[index][key]
             return
         for name in stepped:
             first, _, last = self._moves.get(name, (step, 0, 0))
@@ -98,24 +113,32 @@ class LoopHistory:
                 self.moved.add("initial_lr")
             old, new = before[setting], self._values[setting]
             earlier = self._edits.get(setting, [new])
-            is_edit = (
-                is_by_hand and earlier and isinstance(old, NUMBERS) and isinstance(new, NUMBERS)
-            )
-            self._edits[setting] = [earlier[0], old, new] if is_edit else []
+            are_numbers = isinstance(old, NUMBERS) and isinstance(new, NUMBERS)
+            if is_by_hand and earlier and are_numbers:
+                self._edits[setting] = [earlier[0], old, new]
+            else:
+                self._edits[setting] = []
 
     def note_batch(self) -> None:
-        """Note that a step has ended in which the script has finished a batch."""
+        """Record which schedulers have stepped, at the end of a step with a finished batch."""
         stepped, earlier = self.list_stepped(), self.stepped_in_batch
         self.stepped_in_batch = stepped if earlier is None else stepped & earlier
 
     def is_schedule_due(self, step: int) -> bool:
-        """Return whether a scheduler has yet to move before this ``step``, at its last interval."""
+        """Return whether a scheduler is due before ``step``, but has not stepped yet.
+
+        A scheduler that stepped before steps 100 and 200 is due before step 300.
+        """
         waiting = self._moves.keys() - self.list_stepped()
         moves = (self._moves[name] for name in waiting)
         return any(step - last == last - previous for _, previous, last in moves)
 
     def find_own_values(self, saved: list[Group], has_jumped: bool) -> dict[Setting, Any]:
-        """Return what the script has set while a state was pending, and the state must not undo."""
+        """Return the settings that the script has set while a state was pending, and should keep.
+
+        ``saved`` are the state's parameter groups. ``has_jumped`` is whether the script jumped to
+        the state's step, in place of passing through the earlier steps.
+        """
         own = {}
         for (index, key), value in self._pending_values.items():
             if index >= len(saved) or key not in saved[index]:
@@ -131,7 +154,7 @@ class LoopHistory:
         return own
 
     def _is_new_edit(self, setting: Setting, loaded: Any, value: Any) -> bool:
-        """Return False for an edit that the state has already, such as ``lr *= 0.1``."""
+        """Return False for an edit that the loaded state already has, such as ``lr *= 0.1``."""
         if setting not in self._edits:
             return True
         if not self._edits[setting]:
@@ -143,9 +166,13 @@ class LoopHistory:
         return not (has_same_factor or has_same_summand or value == first)
 
     def read(self) -> dict[str, Any]:
-        """Return what a saved state keeps of it."""
+        """Return the part of the history that a saved state keeps."""
         values = self._mark_groups()
-        latest = {one[1] for one, now in values.items() if self._values.get(one, now) != now}
+        latest = {
+            key
+            for (index, key), now in values.items()
+            if self._values.get((index, key), now) != now
+        }
         return {"moved": sorted(self.moved | latest), "moves": self._moves, "edits": self._edits}
 
     def load(self, state: dict[str, Any]) -> None:

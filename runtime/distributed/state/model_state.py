@@ -1,4 +1,4 @@
-"""The model's part of what a machine copies: all that its ``state_dict`` has, and its caches."""
+"""The model's part of the state that a machine copies: its ``state_dict`` and all buffers."""
 
 import logging
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from offbeat.runtime.distributed.torch_internals import get_version, map_leaves
 
 log = logging.getLogger("offbeat")
 
-MAX_BACKUP_ENTRIES = 2**16  # of a buffer; BatchNorm's statistics have far fewer
+MAX_BACKUP_ENTRIES = 2**16  # larger buffers get no backup; BatchNorm's statistics are far smaller
 
 
 def _find_memory(tensor: Tensor) -> tuple[int, torch.Size]:
@@ -28,20 +28,22 @@ def _find_memory(tensor: Tensor) -> tuple[int, torch.Size]:
 
 
 class ModelState:
-    """Reads and loads it. If the model is sharded, all its processes must make each call.
+    """Reads and loads a model's parameters, buffers and other ``state_dict`` entries.
+
+    If the model is sharded, all its processes must make each call.
 
     Attributes:
-        frozen_digests: Those of the frozen parameters, when they were last read or loaded.
+        frozen_digests: The hash of each frozen parameter, from when it was last read or loaded.
     """
 
     def __init__(self, parameters: LoopParameters) -> None:
         self._parameters = parameters
         self.frozen_digests: dict[str, bytes] = {}
         self._frozen_marks: dict[str, tuple[int, int]] = {}
-        self._left_out: set[str] = set()  # the entries that it has warned of
+        self._left_out: set[str] = set()  # the entries that cannot be copied, and were warned of
 
     def update_frozen_digests(self) -> dict[str, bytes]:
-        """Hash the frozen parameters whose versions or checksums have changed, and return all."""
+        """Return the frozen parameters' digests, hashing again only those that have changed."""
         self._parameters.reshard()
         frozen = self._parameters.frozen
         StateLayout(frozen, "the model's frozen parameters")  # raises if one cannot be hashed
@@ -51,28 +53,35 @@ class ModelState:
             for name, total in zip(frozen, sums, strict=True)
         }
         has_changed = torch.tensor(
-            [marks[n] != self._frozen_marks.get(n) for n in frozen], dtype=torch.int32, device="cpu"
+            [marks[name] != self._frozen_marks.get(name) for name in frozen],
+            dtype=torch.int32,
+            device="cpu",
         )
         if any(map(is_sharded, frozen.values())):
             dist.all_reduce(has_changed, dist.ReduceOp.MAX, open_host_group())
         changed = [name for name, flag in zip(frozen, has_changed.tolist(), strict=True) if flag]
-        self.frozen_digests = self.frozen_digests | {n: hash_tensor(frozen[n]) for n in changed}
+        self.frozen_digests = self.frozen_digests | {
+            name: hash_tensor(frozen[name]) for name in changed
+        }
         self._frozen_marks = marks
         return self.frozen_digests
 
     def _read_state_dict(self) -> tuple[dict[str, Any], dict[str, str]]:
-        """Return the module's, and its keys by their names without those of wrappers."""
+        """Return the module's state dict, and its keys by their names without wrapper prefixes."""
         entries = self._parameters.module.state_dict()
         return entries, unwrap_names(self._parameters.module, entries)
 
     def read(self, known: Mapping[str, bytes]) -> dict[str, Any]:
-        """Return it, without the frozen parameters whose ``frozen_digests`` are ``known``."""
+        """Return the model's state, without the frozen parameters that the receiver has.
+
+        ``known`` are the receiver's ``frozen_digests``.
+        """
         parameters, digests = self._parameters, self.frozen_digests
         parameters.reshard()
         buffers = dict(parameters.name_buffers())
         entries, keys = self._read_state_dict()
         tensors = [*parameters.trainable.values(), *parameters.frozen.values(), *buffers.values()]
-        covered = {_find_memory(one) for one in tensors if not one.is_sparse}
+        covered = {_find_memory(tensor) for tensor in tensors if not tensor.is_sparse}
         extras = {}
         for name, key in keys.items():
             value = entries[key]
@@ -82,7 +91,9 @@ class ModelState:
                 extras[name] = value
         return {
             "trainable": parameters.trainable,
-            "frozen": {n: p for n, p in parameters.frozen.items() if known.get(n) != digests[n]},
+            "frozen": {
+                name: p for name, p in parameters.frozen.items() if known.get(name) != digests[name]
+            },
             "digests": digests,
             "buffers": buffers,
             "persistent": [name for name in buffers if name in keys],
@@ -127,7 +138,7 @@ class ModelState:
         parameters.load_buffers(state["buffers"], state["persistent"])
 
     def _load_extras(self, extras: dict[str, Any]) -> bool:
-        """Load the entries that modules make themselves, and return whether any was new."""
+        """Load the entries that are neither parameters nor buffers. Return whether any differed."""
         if not extras:
             return False
         entries, keys = self._read_state_dict()
@@ -152,14 +163,14 @@ class ModelState:
 
 
 class BufferBackup:
-    """Recent values of the small buffers, for those that a batch with NaN has spoilt."""
+    """Keeps recent values of the small buffers, to repair them after a batch with NaN."""
 
     def __init__(self, parameters: LoopParameters) -> None:
         self._parameters = parameters
         self._values: dict[str, Tensor] = {}
 
     def _replace_bad_entries(self) -> dict[str, tuple[Tensor, Tensor]]:
-        """Return each buffer, with a copy whose entries that are not finite have earlier values."""
+        """Return each small buffer with a copy in which earlier values replace NaN and inf."""
         pairs = {}
         for name, buffer in self._parameters.name_buffers():
             is_small = buffer.numel() <= MAX_BACKUP_ENTRIES and not buffer.is_sparse
@@ -170,10 +181,12 @@ class BufferBackup:
         return pairs
 
     def update(self) -> None:
-        """Note the entries that are finite now."""
-        self._values = {name: sound for name, (_, sound) in self._replace_bad_entries().items()}
+        """Back up the entries that are finite now."""
+        self._values = {
+            name: repaired for name, (_, repaired) in self._replace_bad_entries().items()
+        }
 
     def restore(self) -> None:
         """Give the entries that are not finite their last finite values."""
-        for buffer, sound in self._replace_bad_entries().values():
-            buffer.data.copy_(sound)
+        for buffer, repaired in self._replace_bad_entries().values():
+            buffer.data.copy_(repaired)

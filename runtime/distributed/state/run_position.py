@@ -1,4 +1,8 @@
-"""How far a run and its loaders are. It is saved, and a new stage continues it."""
+"""How far a run and its data loaders have come.
+
+The position is saved in checkpoints. It also passes to the next *stage*: a further
+``DistributedOptimizer`` that the script creates for the same model.
+"""
 
 import json
 import logging
@@ -12,44 +16,50 @@ from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 
 log = logging.getLogger("offbeat")
 
-MAX_LOADERS = 8  # that keep their positions
+MAX_LOADERS = 8  # the number of loaders that keep their positions
 
 
 @dataclass
 class EpochHistory:
-    """What one asynchronous ``epoch`` leaves to the next. The names are keys of a state dict."""
+    """What an asynchronous ``optimizer.epoch()`` passes on to the next epoch.
+
+    The field names are keys in saved states.
+    """
 
     steps_per_batch: float = 0.0  # below 1 if gradients are accumulated
-    spare_batches: float = 0.0  # per rank, which did not fill the last steps of their epochs
+    spare_batches: float = 0.0  # batches per rank that did not fill the last step of their epoch
     carries_spare: bool = False  # whether the loop has shown that it accumulates across epochs
-    extra_batches: int = 0  # beyond the last epoch's end, which the next one leaves out
-    # Of an epoch that has not ended:
-    nodes: int = 0
-    total: int = 0
-    taken: int = 0
-    scheduled: int = 0
-    ahead: int = 0  # those scheduled steps that the batches of all ranks have not reached
+    extra_batches: int = 0  # batches beyond the last epoch's end, which the next epoch leaves out
+    # The rest describes an epoch that has not ended.
+    nodes: int = 0  # the number of replicas
+    total: int = 0  # the epoch's batches, for all ranks together
+    taken: int = 0  # how many of them have been used
+    scheduled: int = 0  # the steps that its schedulers have taken
+    ahead: int = 0  # how many of these steps the batches of all ranks have not reached yet
 
 
 class RunPosition:
-    """The step of the run, and the feeds of its loaders.
+    """The step that a script has reached in its run, and the positions of its loaders.
 
     Attributes:
-        step: The steps of the run that this rank has passed through.
+        step: The number of steps of the run that this rank has passed through.
         is_in_step: Whether the loop over a step's batches is running.
         counts_calls: Whether calls of ``batches`` advance ``step``, and not the optimiser's steps.
+        wants_stop: Whether this rank has requested a stop.
+        should_stop: Whether the run has reached the step at which all ranks stop.
         is_resumed: Whether a state was loaded, and no epoch has started since.
         has_plain_state: Whether the state of a plain optimiser was loaded, which has no step.
-        is_step_given: Whether the script has said at which step it resumes.
-        function_loader: It serves all functions, since a script may make a lambda in each step.
-        feeds: In the order of their first use.
-        objects: Those of the script that a machine copies from a peer, by name.
+        is_step_given: Whether the script has specified the step at which it resumes.
+        function_loader: The single loader for all functions that the script passes in place of a
+            loader, since it may make a new lambda in each step.
+        feeds: A ``Feed`` for each loader, in the order of their first use.
+        objects: The script's registered objects, which a machine copies from a peer, by name.
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
         stage: Under ``offbeat launch``, the number of the stage that saved the loaded state.
         has_started: Under ``offbeat launch``, whether a stage has started in this process.
         used_optimizers: Under ``offbeat launch``, the optimisers of all stages so far.
         moved_settings: The keys of those optimisers' groups that the loop has changed.
-        is_stop_final: Whether the requested stop finishes the run, and is no pause.
+        is_stop_final: Whether the requested stop finishes the run, rather than pausing it.
     """
 
     def __init__(self) -> None:
@@ -63,7 +73,7 @@ class RunPosition:
         self.is_step_given = False
         self.function_loader = BatchFunction()
         self.epochs = EpochHistory()
-        self.epoch_batches = 0  # that this rank has taken in all asynchronous epochs
+        self.epoch_batches = 0  # the batches that this rank has taken in all asynchronous epochs
         self.feeds: list[Feed] = []
         self.has_log = False
         self.log: ProgressWriter | None = None  # on the first rank
@@ -77,7 +87,7 @@ class RunPosition:
         self._saved: dict[str, Any] = {}  # the positions of loaders without a feed, by name
 
     def find_feed(self, loader: Iterable[Any]) -> Feed | None:
-        """Return the feed of a loader, if it has one."""
+        """Return the feed of ``loader``, or None if it has no feed yet."""
         return next((feed for feed in self.feeds if feed.loader is loader), None)
 
     def list_sampler_feeds(self) -> list[SamplerFeed]:
@@ -85,13 +95,13 @@ class RunPosition:
         return [feed for feed in self.feeds if isinstance(feed, SamplerFeed)]
 
     def add_feed(self, feed: Feed, limit: int) -> None:
-        """Add a feed at its saved position, and drop the oldest beyond ``limit``."""
-        dropped = [one for one in self.list_sampler_feeds() if one.sampler is feed.sampler]
+        """Add ``feed`` at its saved position, and drop the oldest feeds beyond ``limit``."""
+        dropped = [other for other in self.list_sampler_feeds() if other.sampler is feed.sampler]
         for old in dropped or self.feeds[: max(0, len(self.feeds) + 1 - limit)]:
             self.feeds.remove(old)
             if isinstance(old, SamplerFeed):
                 self._saved[old.name] = old.state()
-        while any(one.name == feed.name for one in self.feeds):
+        while any(other.name == feed.name for other in self.feeds):
             feed.name += "'"
         if feed.name + "'" in self._saved:
             log.warning(
@@ -130,21 +140,21 @@ class RunPosition:
             self._saved[feed.name] = feed.state()
 
     def set_used_samples(self, name: str, samples: int) -> None:
-        """Let the feed that will get this ``name`` begin after that many ``samples``."""
+        """Make the future feed with this ``name`` start after the first ``samples`` samples."""
         self._saved[name] = {"used": [(0, samples)]}
 
     def state(self, epochs: EpochHistory | None = None) -> str:
-        """Return it as JSON, which no library for checkpoints takes apart.
+        """Return the position as a JSON string, which no checkpoint library takes apart.
 
         Args:
             epochs: An earlier history of the epochs, in place of the current one.
         """
         feeds = self._saved | {feed.name: feed.state() for feed in self.feeds}
-        step = self.step + self.is_in_step  # its batch has been taken
+        step = self.step + self.is_in_step  # a step counts once its batch has been taken
         state = {"step": step, "epochs": asdict(epochs or self.epochs), "feeds": feeds}
-        return json.dumps(
-            state | ({"history": self.history, "stage": self.stage} if self.history else {})
-        )
+        if self.history:
+            state |= {"history": self.history, "stage": self.stage}
+        return json.dumps(state)
 
     def restore(self, text: str) -> None:
         """Load what ``state`` returned."""

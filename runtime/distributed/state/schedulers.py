@@ -17,54 +17,55 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from offbeat.runtime.distributed.state.trees import Group, iterate_leaves
 
-MAX_FUNCTION_DEPTH = 4  # of the calls and attributes behind a schedule's function
+MAX_FUNCTION_DEPTH = 4  # how many calls and attributes are followed from a schedule's function
 MAX_LISTED_NUMBERS = 64
 CODE = "code"
 
 
-def unwrap_scheduler(one: Any) -> Any:
-    """Return the scheduler in a wrapper of Accelerate, and anything else as it is."""
-    return one.scheduler if type(one).__name__ == "AcceleratedScheduler" else one
+def unwrap_scheduler(candidate: Any) -> Any:
+    """Return the scheduler inside Accelerate's wrapper, and any other object as it is."""
+    return candidate.scheduler if type(candidate).__name__ == "AcceleratedScheduler" else candidate
 
 
-def find_scheduled_groups(one: Any, optimizers: Iterable[Optimizer]) -> list[Group]:
-    """Return the parameter groups that an object schedules; none if it is no scheduler."""
-    if isinstance(one, Optimizer) or not hasattr(one, "step"):
+def find_scheduled_groups(candidate: Any, optimizers: Iterable[Optimizer]) -> list[Group]:
+    """Return the parameter groups that an object schedules; empty if it is not a scheduler."""
+    if isinstance(candidate, Optimizer) or not hasattr(candidate, "step"):
         return []
-    held = _list_held_optimizers(one)
+    held = _list_held_optimizers(candidate)
     # A wrapper such as Lookahead holds the optimiser too, but has weights in its state.
-    leaves = iterate_leaves(one.state_dict()) if held and not isinstance(one, LRScheduler) else ()
-    if any(isinstance(leaf, Tensor) and leaf.ndim for _, leaf in leaves):
-        return []
+    if held and not isinstance(candidate, LRScheduler):
+        leaves = iterate_leaves(candidate.state_dict())
+        if any(isinstance(leaf, Tensor) and leaf.ndim for _, leaf in leaves):
+            return []
     for optimizer in optimizers:
         if any(value.param_groups is optimizer.param_groups for value in held):
             return optimizer.param_groups
     return []
 
 
-def _list_held_optimizers(one: object) -> list[Optimizer]:
-    return [value for value in _read_attributes(one).values() if isinstance(value, Optimizer)]
+def _list_held_optimizers(owner: object) -> list[Optimizer]:
+    return [value for value in _read_attributes(owner).values() if isinstance(value, Optimizer)]
 
 
-def _read_attributes(one: object) -> dict[str, Any]:
-    return dict(getattr(one, "__dict__", {}))
+def _read_attributes(owner: object) -> dict[str, Any]:
+    return dict(getattr(owner, "__dict__", {}))
 
 
 def list_parts(scheduler: Any) -> list[Any]:
-    """Return a scheduler, and those that it chains or runs in sequence."""
+    """Return ``scheduler``, and all schedulers that it chains or runs in sequence."""
     inner = getattr(scheduler, "_schedulers", ())
-    return [scheduler, *(part for one in inner for part in list_parts(one))]
+    return [scheduler, *(part for child in inner for part in list_parts(child))]
 
 
 def mark_position(scheduler: Any) -> list[object]:
     """Return a value that each step of a scheduler changes."""
     if isinstance(scheduler, LRScheduler):
-        return [getattr(one, "last_epoch", None) for one in list_parts(scheduler)]
-    return [one for one in _read_attributes(scheduler).values() if type(one) in (int, float)]
+        return [getattr(part, "last_epoch", None) for part in list_parts(scheduler)]
+    return [value for value in _read_attributes(scheduler).values() if type(value) in (int, float)]
 
 
 def can_step_alone(scheduler: Any) -> bool:
-    """Return whether its ``step`` needs no argument, such as a metric."""
+    """Return whether the scheduler's ``step`` needs no argument, such as a metric."""
     try:
         inspect.signature(scheduler.step).bind()
     except (TypeError, ValueError):
@@ -77,10 +78,14 @@ def can_step_alone(scheduler: Any) -> bool:
 
 @contextmanager
 def replaying(schedulers: Iterable[object]) -> Iterator[None]:
-    """In the block, a scheduler that also steps its optimiser, as Noam's does, only sets rates."""
+    """Disable the optimisers' steps in the block, so that stepping a scheduler only sets rates.
+
+    Some schedulers, such as the usual Noam wrapper, also step their optimiser.
+    """
     with warnings.catch_warnings(), ExitStack() as patches:
-        warnings.simplefilter("ignore", UserWarning)  # of steps before the optimiser's first
-        for optimizer in {held for one in schedulers for held in _list_held_optimizers(one)}:
+        warnings.simplefilter("ignore", UserWarning)  # torch warns of steps before the optimiser's
+        optimizers = {held for scheduler in schedulers for held in _list_held_optimizers(scheduler)}
+        for optimizer in optimizers:
             patches.enter_context(patch.object(optimizer, "step", lambda *_, **__: None))
         yield
 
@@ -94,14 +99,17 @@ def _read_last_epoch(state: Any) -> int | None:
 
 
 def count_steps_to(scheduler: Any, saved: Any) -> int | None:
-    """Return its steps up to a ``saved`` state; None if that is unknown. It may take a step."""
+    """Return how many steps take ``scheduler`` to a ``saved`` state, or None if unknown.
+
+    To find the counter of a custom scheduler, this may step the scheduler once.
+    """
     if not can_step_alone(scheduler):
         return None
     own, target = _read_last_epoch(scheduler.state_dict()), _read_last_epoch(saved)
     if own is not None and target is not None:
         return int(target - own)
     before, targets = dict(iterate_leaves(scheduler.state_dict())), dict(iterate_leaves(saved))
-    scheduler.step()  # which shows its counter
+    scheduler.step()  # the entry that grows by 1 is its counter
     for path, value in iterate_leaves(scheduler.state_dict()):
         if type(value) is int and before.get(path) == value - 1 and path in targets:
             return int(targets[path] - before[path])
@@ -111,7 +119,11 @@ def count_steps_to(scheduler: Any, saved: Any) -> int | None:
 def replay_steps(
     schedulers: Mapping[str, Any], counts: Mapping[str, int], moves: Mapping[str, Sequence[int]]
 ) -> None:
-    """Take so many steps of each, spread between the first and the last of its ``moves``."""
+    """Step each scheduler ``counts[name]`` times, interleaved as in the original run.
+
+    A scheduler's steps are spread evenly between the first and the last step of the run in its
+    ``moves``.
+    """
 
     def list_turns(order: int, name: str) -> Iterator[tuple[float, int, str]]:
         first, *_, last = moves.get(name, (0, 1))
@@ -127,10 +139,11 @@ def replay_steps(
 
 
 def describe_functions(scheduler: Any) -> dict[str, Any]:
-    """Return the numbers that its functions refer to, and a digest of their ``CODE``.
+    """Return the numbers that a scheduler's functions refer to, and a digest of their code.
 
-    A state dict has nothing of a ``LambdaLR``'s closure. The functions are not called, since they
-    may count their calls, or be undefined beyond the run's end.
+    The digest is under the key ``CODE``. This is needed because a state dict has nothing of a
+    ``LambdaLR``'s closure. The functions are not called, since they may count their calls, or be
+    undefined beyond the run's end.
     """
     found: dict[str, Any] = {}
     digest = hashlib.blake2b(digest_size=4)
@@ -143,8 +156,10 @@ def describe_functions(scheduler: Any) -> dict[str, Any]:
             return
         if isinstance(value, FunctionType | MethodType) and hasattr(value, "__code__"):
             code = value.__code__
-            constants = [one for one in code.co_consts if isinstance(one, str) or _is_numeric(one)]
-            used = [*code.co_names, *(one for one in constants if isinstance(one, str))]
+            constants = [
+                item for item in code.co_consts if isinstance(item, str) or _is_numeric(item)
+            ]
+            used = [*code.co_names, *(item for item in constants if isinstance(item, str))]
             digest.update(code.co_code + repr((code.co_names, constants)).encode())
         for name, member in _list_members(label, value, used) if depth else ():
             visit(name, member, used, depth - 1)
@@ -165,9 +180,9 @@ def _is_numeric(value: object) -> bool:
 
 
 def _list_members(label: str, value: Any, used: Sequence[str]) -> list[tuple[str, Any]]:
-    """Return what a function can read of a value, if its code has the ``used`` names."""
+    """Return the named members of ``value`` that code with the ``used`` names can read."""
     if isinstance(value, partial):
-        given = [(f"argument {index}", one) for index, one in enumerate(value.args)]
+        given = [(f"argument {index}", argument) for index, argument in enumerate(value.args)]
         return [(label, value.func), *given, *value.keywords.items()]
     if isinstance(value, MethodType):
         return [("self", value.__self__), *_list_members(label, value.__func__, used)]
@@ -183,4 +198,4 @@ def _list_members(label: str, value: Any, used: Sequence[str]) -> list[tuple[str
     # A property is not called either, but its value often has its name behind an underscore.
     members = value if isinstance(value, dict) else _read_attributes(value)
     named = ((name, members.get(name, members.get(f"_{name}"))) for name in used)
-    return [(f"{label}.{name}", one) for name, one in named if one is not None]
+    return [(f"{label}.{name}", member) for name, member in named if member is not None]

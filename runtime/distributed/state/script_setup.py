@@ -32,14 +32,17 @@ MAX_SHOWN_CHANGES = 8
 
 
 class ScriptSetup(TypedDict):
-    """It is part of a saved state. All dictionaries are by the name of a registered object."""
+    """A script's settings at its start, which are part of a saved state.
+
+    The keys of all dictionaries are the names of registered objects.
+    """
 
     is_fresh: bool  # whether no checkpoint or earlier stage had touched the optimisers
     step: int
-    groups: list[Group]  # of all optimisers
-    schedulers: dict[str, Any]  # their state dicts
-    classes: dict[str, str]  # of the schedulers
-    functions: dict[str, dict[str, Any]]  # ``describe_functions`` of the schedulers
+    groups: list[Group]  # the parameter groups of all optimisers
+    schedulers: dict[str, Any]  # the schedulers' state dicts
+    classes: dict[str, str]  # the schedulers' class names
+    functions: dict[str, dict[str, Any]]  # ``describe_functions`` of each scheduler
     values: dict[str, dict[str, Any]]  # the plain entries in the state dicts of other objects
 
 
@@ -51,7 +54,7 @@ class SharedSettings(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A setting of an ``owner`` that differs between two setups."""
+    """A setting that differs between two setups. ``owner`` is an object's name or "group 0"."""
 
     owner: str
     path: KeyPath
@@ -60,7 +63,7 @@ class Change(NamedTuple):
 
     @property
     def label(self) -> str:
-        """Its name, such as "betas[1] of group 0"."""
+        """The setting's name in messages, such as "betas[1] of group 0"."""
         return name_setting(self.owner, self.path)
 
 
@@ -75,17 +78,24 @@ def name_setting(owner: str, path: KeyPath) -> str:
 
 
 def show_value(value: object) -> str:
-    """Return a setting's value in messages."""
+    """Return a setting's value as short text for messages."""
     text = f"{value:.10g}" if isinstance(value, float) else str(value)
     return text if len(text) <= MAX_SHOWN_CHARACTERS else text[:MAX_SHOWN_CHARACTERS] + "..."
 
 
 def describe_changes(changes: Sequence[Change]) -> str:
-    """Return them as one line, in which many groups do not hide another setting."""
-    distinct = {one.path: one for one in reversed(changes)}
+    """Describe ``changes`` in one line.
+
+    If there are many, each setting is shown only once, so that a change in many parameter groups
+    does not hide another change.
+    """
+    distinct = {change.path: change for change in reversed(changes)}
     shown = changes if len(changes) <= MAX_SHOWN_CHANGES else [*distinct.values()][::-1]
     shown = shown[: 2 * MAX_SHOWN_CHANGES]
-    parts = [f"{one.label} from {show_value(one.old)} to {show_value(one.new)}" for one in shown]
+    parts = [
+        f"{change.label} from {show_value(change.old)} to {show_value(change.new)}"
+        for change in shown
+    ]
     hidden = len(changes) - len(shown)
     return ", ".join(parts) + (f", and {hidden} more" if hidden else "")
 
@@ -97,22 +107,25 @@ def read_setup(
     step: int,
     is_fresh: bool,
 ) -> ScriptSetup:
-    """Return the setup of a script whose objects have these ``states``."""
-    others = {name: one for name, one in states.items() if name not in schedulers}
+    """Return the setup of a script whose registered objects have these ``states``."""
+    others = {name: state for name, state in states.items() if name not in schedulers}
     return {
         "is_fresh": is_fresh,
         "step": step,
         "groups": [copy_containers(select_settings(group)) for group in groups],
         "schedulers": {name: copy_containers(states[name]) for name in schedulers},
         "classes": {
-            name: "+".join(type(part).__name__ for part in list_parts(one))
-            for name, one in schedulers.items()
+            name: "+".join(type(part).__name__ for part in list_parts(scheduler))
+            for name, scheduler in schedulers.items()
         },
         "functions": {
-            name: copy_containers(describe_functions(one)) for name, one in schedulers.items()
+            name: copy_containers(describe_functions(scheduler))
+            for name, scheduler in schedulers.items()
         },
         "values": {
-            name: {key: one for key, one in state.items() if type(one) in (bool, int, float, str)}
+            name: {
+                key: value for key, value in state.items() if type(value) in (bool, int, float, str)
+            }
             for name, state in others.items()
             if isinstance(state, dict)
         },
@@ -120,12 +133,20 @@ def read_setup(
 
 
 def has_named_entries(*trees: object) -> bool:
-    """Return whether all are dictionaries by name, unlike the milestones of ``MultiStepLR``."""
-    return all(isinstance(one, dict) and all(isinstance(key, str) for key in one) for one in trees)
+    """Return whether all ``trees`` are dictionaries with string keys.
+
+    The milestones of ``MultiStepLR``, for example, are not.
+    """
+    return all(
+        isinstance(tree, dict) and all(isinstance(key, str) for key in tree) for tree in trees
+    )
 
 
 def find_changes(owner: str, old: Any, new: Any) -> list[Change]:
-    """Return the differing settings. One that only one version of torch has is none."""
+    """Return the settings that differ between ``old`` and ``new``.
+
+    A key that only one side has is ignored, since versions of torch have different keys.
+    """
 
     def compare(path: KeyPath, first: Any, second: Any) -> Iterator[Change]:
         if has_named_entries(first, second):
@@ -142,13 +163,13 @@ def find_changes(owner: str, old: Any, new: Any) -> list[Change]:
 
 
 def find_group_changes(old: Sequence[Group], new: Sequence[Group]) -> list[Change]:
-    """Return the differing settings of the parameter groups that both have."""
+    """Return the differing settings of the parameter groups that are in both lists."""
     pairs = enumerate(zip(old, new, strict=False))
-    return [one for index, pair in pairs for one in find_changes(f"group {index}", *pair)]
+    return [change for index, pair in pairs for change in find_changes(f"group {index}", *pair)]
 
 
 def describe_schedule(setup: ScriptSetup, name: str) -> dict[str, Any]:
-    """Return all that a setup knows of one scheduler."""
+    """Return the class, the state and the functions of the scheduler ``name`` in ``setup``."""
     state = setup["schedulers"][name]
     entries = state if has_named_entries(state) else {"state": state}
     return {"class": setup["classes"][name], **entries, "function": setup["functions"][name]}
@@ -189,7 +210,7 @@ def _has_callable_or_clock(state: Any) -> bool:
 
 
 def list_shared_settings(setup: ScriptSetup) -> SharedSettings:
-    """Return the settings that machines compare. After a checkpoint they are not known."""
+    """Return the settings that machines compare; none if the script has loaded a checkpoint."""
     shared = SharedSettings({}, {})
     if not setup["is_fresh"]:
         return shared
@@ -212,7 +233,7 @@ def list_shared_settings(setup: ScriptSetup) -> SharedSettings:
 
 
 def _list_milestones(tree: Any) -> Any:
-    """Return it with the keys of dictionaries by number as values."""
+    """Return ``tree`` with each dictionary by number, such as milestones, as a list of its keys."""
     if has_named_entries(tree):
         return {key: _list_milestones(value) for key, value in tree.items()}
     return list(map(_list_milestones, tree)) if isinstance(tree, dict | list) else tree

@@ -1,4 +1,7 @@
-"""What a machine copies from a peer or from its disk: model, optimisers and registered objects."""
+"""A script's whole state, which a machine copies from a peer or loads from its disk.
+
+The state has the model, the optimisers and the objects passed to ``optimizer.register_state()``.
+"""
 
 import logging
 from collections.abc import Iterator, Mapping
@@ -52,28 +55,37 @@ log = logging.getLogger("offbeat")
 
 
 class StepEnd(NamedTuple):
-    """The script when the batches of a ``step`` had ended. ``ObjectSnapshots`` has its objects."""
+    """A snapshot of the script at the moment when the batches of ``step`` had ended.
+
+    The registered objects of that moment are in ``ObjectSnapshots``.
+    """
 
     step: int
     groups: list[Group]
     epochs: EpochHistory
-    before_batch: dict[str, Any]  # the states of the schedulers that the batch itself steps
-    owed: list[str]  # those of them that an error has kept from following the optimiser's step
+    before_batch: dict[str, Any]  # the earlier states of the schedulers that step within a batch
+    owed: list[str]  # such schedulers that an error has kept from following the optimiser's step
 
 
 class ScriptState:
-    """Reads and loads that state. If it has shards, all their processes must make each call.
+    """Reads and loads the model, the optimisers and the registered objects of a script.
 
-    Some of it changes with each step of the optimiser, as an average of the weights does. Some
-    changes with each pass of the script's loop, as a scheduler does. So a state is of one step of
-    the run, and stays *pending* until the script has reached the same place in that step. A script
-    that cannot jump there passes through the steps in between without batches.
+    Some of the state changes with each optimiser step, as an average of the weights does. Some
+    changes with each pass of the script's loop, as a scheduler does. So a state belongs to one step
+    of the run, and stays *pending* until the script has reached the same place in that step.
+
+    Suppose that a machine loses its connection at step 100, and copies a state of step 500. Its
+    outer loop still runs steps 100 to 499, but ``optimizer.batches()`` yields nothing in them. At
+    step 500, ``finish_load`` loads the rest of the state. A restarted script can *jump* instead, by
+    beginning its loop at ``optimizer.run_step``.
+
+    If the state has shards, all their processes must make each call.
 
     Attributes:
-        model: The model's part.
-        pending: What ``read`` has returned elsewhere, while it is pending.
-        setup: What the script had set up, from ``start`` on.
-        history: What its loop has changed since.
+        model: Reads and loads the model's part.
+        pending: The state that ``load`` has received, while it is pending.
+        setup: The script's settings at the time of ``start``.
+        history: What the script's loop has changed since then.
     """
 
     setup: ScriptSetup
@@ -89,7 +101,7 @@ class ScriptState:
         self.model = ModelState(parameters)
         self._randomness = optimizers.randomness = StepRandomness(parameters.device)
         self.pending: dict[str, Any] | None = None
-        self._has_jumped = False  # to the pending state's step
+        self._has_jumped = False  # whether the script has jumped to the pending state's step
         self._schedulers: dict[str, Any] = {}
         self._step_end: StepEnd | None = None
         self._is_between_steps = False
@@ -98,7 +110,7 @@ class ScriptState:
         return list(self._optimizers.in_use.values())
 
     def _list_groups(self) -> list[dict[str, Any]]:
-        return [group for one in self._list_optimizers() for group in one.param_groups]
+        return [group for optimizer in self._list_optimizers() for group in optimizer.param_groups]
 
     def _name_parameters(self) -> dict[str, Tensor]:
         return {**self._parameters.trainable, **self._parameters.frozen}
@@ -106,18 +118,21 @@ class ScriptState:
     # -- The script's settings ---------------------------------------------------------------------
 
     def start(self) -> None:
-        """Note what the script has set up, before any state is loaded."""
+        """Record what the script has set up, before any state is loaded."""
         position, optimizers = self._position, self._list_optimizers()
-        for name, one in position.objects.items():
-            if find_scheduled_groups(unwrap_scheduler(one), optimizers):
-                self._schedulers[name] = unwrap_scheduler(one)
-        own = {name: one for name, one in position.objects.items() if not is_trainer_progress(one)}
-        states = {name: one.state_dict() for name, one in own.items()}
+        for name, registered in position.objects.items():
+            scheduler = unwrap_scheduler(registered)
+            if find_scheduled_groups(scheduler, optimizers):
+                self._schedulers[name] = scheduler
+        states = {
+            name: registered.state_dict()
+            for name, registered in position.objects.items()
+            if not is_trainer_progress(registered)
+        }
         is_new = position.used_optimizers.isdisjoint(optimizers)
-        has_checkpoint = not position.has_started and bool(
-            position.step or position.has_plain_state
-        )
-        is_fresh = is_new and not (has_checkpoint or any(map(is_trained, optimizers)))
+        has_progress = bool(position.step or position.has_plain_state)
+        has_checkpoint = has_progress and not position.has_started
+        is_fresh = is_new and not has_checkpoint and not any(map(is_trained, optimizers))
         position.used_optimizers.update(optimizers)
         position.has_started = True
         if is_new:
@@ -128,12 +143,12 @@ class ScriptState:
         self._snapshots = ObjectSnapshots(dict(position.objects), states, self._schedulers)
 
     def compare_with(self, state: dict[str, Any]) -> ChangedSettings:
-        """Return how this script's settings differ from those of a state."""
+        """Return how this script's settings differ from those in a saved ``state``."""
         groups, optimizers = self._list_groups(), self._list_optimizers()
         indices = {id(group): index for index, group in enumerate(groups)}
         scheduled = {
-            name: [indices[id(group)] for group in find_scheduled_groups(one, optimizers)]
-            for name, one in self._schedulers.items()
+            name: [indices[id(group)] for group in find_scheduled_groups(scheduler, optimizers)]
+            for name, scheduler in self._schedulers.items()
         }
         objects = self._position.objects | self._schedulers
         return ChangedSettings(state, self.setup, groups, objects, scheduled)
@@ -141,27 +156,38 @@ class ScriptState:
     # -- Following the loop ------------------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Note that the script has done all that follows the last step."""
+        """Record that a step of the run begins, so the code after the last step has finished."""
         self.end_pass()
-        self._snapshots.ahead, self._is_between_steps = set(), False
-        self.history.compare(self._position.step, True, self.pending is not None)
+        self._snapshots.ahead = set()
+        self._is_between_steps = False
+        self.history.compare(
+            self._position.step, is_between_steps=True, is_pending=self.pending is not None
+        )
 
     def end_pass(self) -> None:
-        """Undo what repeated code has done twice, before the next step or the end of the run."""
+        """Undo the updates that the script has made twice by repeating the code after a step.
+
+        This is called before the next step, and at the end of the run.
+        """
         if self._is_between_steps:
             self._snapshots.undo_repeated_updates()
 
     def end_step(self, has_stepped: bool, is_interrupted: bool) -> None:
-        """Note that a step's batches have ended, and whether the model ``has_stepped`` in them."""
+        """Record that a step's batches have ended, and take the snapshot of that moment.
+
+        ``has_stepped`` is whether the optimiser has stepped on any of these batches.
+        """
         position, history, snapshots = self._position, self.history, self._snapshots
         if has_stepped and not is_interrupted:
             history.note_batch()
         in_batch = history.stepped_in_batch or set()
         owed = in_batch - history.list_stepped() if has_stepped else set()
-        history.compare(position.step + 1, False, self.pending is not None)
+        history.compare(
+            position.step + 1, is_between_steps=False, is_pending=self.pending is not None
+        )
         self._is_between_steps = self.pending is None
         if self._is_between_steps:
-            before = {name: one for name, one in snapshots.states.items() if name in in_batch}
+            before = {name: state for name, state in snapshots.states.items() if name in in_batch}
             groups = [copy_cheaply(select_settings(group)) for group in self._list_groups()]
             epochs = replace(position.epochs)
             self._step_end = StepEnd(position.step, groups, epochs, before, sorted(owed))
@@ -169,52 +195,71 @@ class ScriptState:
 
     @contextmanager
     def applying_round(self) -> Iterator[None]:
-        """What the optimiser's hooks do in the block belongs to the model, and is not repeated."""
+        """Return a context for applying a round, in which the optimiser's hooks may run.
+
+        What the hooks do to registered objects belongs to the model, and is not repeated.
+        """
         watched = self._snapshots.list_watched() if self._is_between_steps else ()
         yield
         self._snapshots.take(watched)
 
     @property
     def can_repeat_step(self) -> bool:
-        """Whether a state can be that of the end of the last step's batches."""
+        """Whether ``read`` can return the state from the end of the last step's batches."""
         end = self._step_end
         return self._is_between_steps and end is not None and end.step == self._position.step - 1
 
     def is_pass_incomplete(self, has_ended: bool) -> bool:
-        """Between two steps, return whether the script may not have done all that follows one."""
+        """Between two steps, return whether the code that follows a step may be unfinished.
+
+        If so, a restarted script has to repeat that code, such as ``scheduler.step()``.
+        ``has_ended`` is whether the script has left its loop.
+        """
         if has_ended:  # it may have left its loop before the scheduler's step
             return self.history.is_schedule_due(self._position.step)
-        # An object that cannot be taken back may count epochs. If all have moved, it need not be.
         snapshots = self._snapshots
-        waiting = snapshots.list_unchanged() - self.history.list_stepped()
-        is_set_by_hand = "lr" in self.history.moved and not self._schedulers
-        return bool(waiting or is_set_by_hand or snapshots.ahead or not snapshots.list_ahead())
+        if snapshots.list_unchanged() - self.history.list_stepped():
+            return True  # an object may still be waiting for its update
+        if "lr" in self.history.moved and not self._schedulers:
+            return True  # the script sets the rate by hand, and may not have done so yet
+        if snapshots.ahead:
+            return True  # the script is repeating this code already
+        # All objects have been updated. An object that cannot be taken back may count epochs, so
+        # the code is repeated only if there is no such object.
+        return not snapshots.list_ahead()
 
     # -- Reading ---------------------------------------------------------------------------------
 
     def read(self, repeats_step: bool, known: Mapping[str, bytes]) -> dict[str, Any]:
-        """Return it without ``known`` frozen parameters: as of now, or of the last step's end."""
+        """Return the script's state.
+
+        Args:
+            repeats_step: Whether to return the state from the end of the last step's batches, so
+                that the receiver repeats the code after them. Otherwise it is the current state.
+            known: The digests of the frozen parameters that the receiver has, which are left out.
+        """
         optimizers = self._list_optimizers()
         names = {id(p): name for name, p in self._name_parameters().items()}
         of_step = self.pending and self.pending["of step"]
         return {
             "model": self.model.read(known),
-            "optimizers": [one.state_dict() for one in optimizers],
+            "optimizers": [optimizer.state_dict() for optimizer in optimizers],
             "group names": [
-                [[names.get(id(p)) for p in group["params"]] for group in one.param_groups]
-                for one in optimizers
+                [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups]
+                for optimizer in optimizers
             ],
             "randomness": self._randomness.read(optimizers),
             "of step": of_step or self._read_step(self._step_end if repeats_step else None),
         }
 
     def _read_step(self, end: StepEnd | None) -> dict[str, Any]:
+        """Return the part of the state that belongs to a step: as of ``end``, or as of now."""
         position, snapshots = self._position, self._snapshots
         groups = list(map(select_settings, self._list_groups()))
         copies = snapshots.states if end else {}
         objects = {
-            name: copies[name] if name in copies else one.state_dict()
-            for name, one in position.objects.items()
+            name: copies[name] if name in copies else registered.state_dict()
+            for name, registered in position.objects.items()
         }
         state = {
             "step": position.step,
@@ -222,7 +267,7 @@ class ScriptState:
             "position": position.state(end.epochs if end else None),
             "groups": groups,
             "objects": objects,
-            "on device": {name: list_device_paths(one) for name, one in objects.items()},
+            "on device": {name: list_device_paths(saved) for name, saved in objects.items()},
             "is from disk": False,
             "is repeated": False,
             "ahead": sorted(snapshots.ahead) if position.is_in_step else [],
@@ -242,13 +287,16 @@ class ScriptState:
         }
 
     def check_encodable(self) -> None:
-        """Raise ConfigError if an optimiser or an object cannot be copied, and warn of the rest."""
+        """Raise ConfigError if an optimiser or a registered object cannot be copied.
+
+        Entries of the model that cannot be copied only cause a warning.
+        """
         for optimizer in self._list_optimizers():
             StateLayout(
                 optimizer.state_dict(), f"optimizer: {type(optimizer).__name__}.state_dict()"
             )
-        for name, one in self._position.objects.items():
-            StateLayout(one.state_dict(), f"register_state(): {name}.state_dict()")
+        for name, registered in self._position.objects.items():
+            StateLayout(registered.state_dict(), f"register_state(): {name}.state_dict()")
         self.model.read(self.model.frozen_digests)
 
     # -- Loading ---------------------------------------------------------------------------------
@@ -263,14 +311,15 @@ class ScriptState:
                 f"optimizer: the model has {len(optimizers)} here, but the run has "
                 f"{len(state['optimizers'])}. Wrap all of them before reading run_step."
             )
-        for one, saved, names in zip(
+        for optimizer, saved, names in zip(
             optimizers, state["optimizers"], state["group names"], strict=True
         ):
-            self._add_missing_groups(one, saved, names)
-            _load_optimizer(one, saved, set(state["keys"]))
+            self._add_missing_groups(optimizer, saved, names)
+            _load_optimizer(optimizer, saved, set(state["keys"]))
         self._randomness.load(state["randomness"], optimizers)
         self._has_jumped &= state is self.pending
-        self.pending, self._is_between_steps = state, False
+        self.pending = state
+        self._is_between_steps = False
         self.history.load(state["loop"])
 
     def _add_missing_groups(
@@ -294,7 +343,7 @@ class ScriptState:
 
     @property
     def step(self) -> int:
-        """The step of the run that the model is of."""
+        """The step of the run to which the model's weights belong."""
         return self._position.step if self.pending is None else self.pending["of step"]["step"]
 
     @property
@@ -304,21 +353,26 @@ class ScriptState:
 
     @property
     def repeats_step(self) -> bool:
-        """Whether the pending state is of a step whose batches had ended."""
+        """Whether the pending state is from the end of a step's batches.
+
+        The script then repeats the code that follows these batches.
+        """
         return self.pending is not None and self.pending["of step"]["is repeated"]
 
     def jump_to_step(self, may_go_back: bool) -> bool:
-        """Between two steps, continue at that of the pending state. Return whether it has."""
+        """Between two steps, try to continue at the pending state's step. Return whether it did."""
         position, step = self._position, self.step
-        if self.pending is None or self._has_jumped or (step < position.step and not may_go_back):
+        if self.pending is None or self._has_jumped:
+            return False
+        if step < position.step and not may_go_back:
             return False
         of_step = self.pending["of step"]
         if step != position.step:
             if not self.may_jump(step):
                 return False
-            history = position.history, position.stage
+            history, stage = position.history, position.stage
             position.restore(of_step["position"])
-            position.step, (position.history, position.stage) = step, history
+            position.step, position.history, position.stage = step, history, stage
         self._has_jumped = True
         self._load_objects(of_step["objects"] | of_step["before batch"])
         if not of_step["is in step"]:
@@ -363,7 +417,10 @@ class ScriptState:
         self.pending = None
 
     def _keep_own_settings(self, groups: list[Group]) -> None:
-        """Write what a changed loop has set on its way to the run's step into saved ``groups``."""
+        """Write into the saved ``groups`` what the loop has set while the state was pending.
+
+        So a script whose loop sets other values than the saved run's keeps its own values.
+        """
         before = copy_containers(groups)
         for (index, key), value in self.history.find_own_values(groups, self._has_jumped).items():
             # A group that the run has added came with its latest rate. A loop that has passed
@@ -371,45 +428,52 @@ class ScriptState:
             if self._has_jumped or index < len(self.setup["groups"]):
                 groups[index][key] = copy_containers(value)
         if changes := find_group_changes(before, groups):
-            self.history.moved.update(one.path[0] for one in changes)
+            self.history.moved.update(change.path[0] for change in changes)
             log.warning("at step %d, the loop changes %s.", self.step, describe_changes(changes))
 
     def _load_objects(self, states: Mapping[str, Any]) -> None:
         assert self.pending is not None
         of_step, keys = self.pending["of step"], set(self.pending["keys"])
-        for name, one in self._position.objects.items():
+        for name, registered in self._position.objects.items():
+            # A module copies the values into its own tensors, and other objects may keep them.
+            load = getattr(type(registered), "load_state_dict", None)
+            keeps_tensors = load is not torch.nn.Module.load_state_dict
             state = place_tree_like(
                 states[name],
-                one.state_dict(),
+                registered.state_dict(),
                 self._parameters.device,
                 set(of_step["on device"].get(name, ())),
-                copies=getattr(type(one), "load_state_dict", None)
-                is not torch.nn.Module.load_state_dict,
+                copies=keeps_tensors,
             )
-            one.load_state_dict(state)
+            registered.load_state_dict(state)
         for group, saved in zip(self._list_groups(), of_step["groups"], strict=False):
-            load_settings(group, {key: one for key, one in saved.items() if key not in keys})
+            load_settings(group, {key: value for key, value in saved.items() if key not in keys})
         self.history.restart()
 
     def reset_bad_moments(self) -> None:
-        """Start the optimisers' states afresh for the parameters where they are not finite."""
+        """Delete the optimiser state of each parameter for which that state is not finite."""
         for optimizer in self._list_optimizers():
             for p, state in list(optimizer.state.items()):
-                tensors = [get_local(one) for one in state.values() if isinstance(one, Tensor)]
-                if not all(one.sum().isfinite() for one in tensors):
+                tensors = [
+                    get_local(value) for value in state.values() if isinstance(value, Tensor)
+                ]
+                if not all(tensor.sum().isfinite() for tensor in tensors):
                     del optimizer.state[p]
 
 
-def _is_scheduler(one: object) -> bool:
-    return isinstance(one, LRScheduler) or hasattr(one, "optimizer")
+def _is_scheduler(candidate: object) -> bool:
+    return isinstance(candidate, LRScheduler) or hasattr(candidate, "optimizer")
 
 
 def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any], state_keys: set[str]) -> None:
-    """Load its state, but leave the settings with which the script's scheduler goes on."""
+    """Load an optimiser's state, but keep the settings that the script's scheduler controls.
+
+    Of the groups' entries, only the ``state_keys`` and those that a group lacks are loaded.
+    """
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     saved = copy_containers(saved)
     if "state" in saved:
-        getattr(optimizer, "state", {}).clear()  # so that there is room for the new one
+        getattr(optimizer, "state", {}).clear()  # so that there is room for the new state
     for index, state in saved.get("state", {}).items():
         if isinstance(index, int):
             saved["state"][index] = _place_like(state, parameters[index])
@@ -421,7 +485,7 @@ def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any], state_keys: set
 
 
 def _place_like(state: Any, parameter: Tensor) -> Any:
-    """Return a parameter's state with its sharding, and in memory of its own."""
+    """Return a parameter's optimiser ``state``, sharded like it and in separate memory."""
 
     def place(tensor: Tensor) -> Tensor:
         is_view = not tensor.is_sparse and tensor.nbytes >= LARGE_BYTES

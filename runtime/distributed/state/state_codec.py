@@ -1,4 +1,4 @@
-"""State dicts as bytes for a peer or a file. Reading them runs no code.
+"""Encodes state dicts as bytes, for a peer or a file. Unlike unpickling, decoding runs no code.
 
 The bytes are the length of a header, that header in msgpack, and then the raw tensors. They are
 written and read tensor by tensor, so no step holds the GIL for long, and no size is limited.
@@ -24,11 +24,11 @@ from offbeat.runtime.distributed.state.shards import is_sharded
 
 MAPPINGS = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}
 COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
-DTYPES = {str(one): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
+DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 LENGTH_BYTES = 8
 ALIGNMENT = 64
-LARGE_BYTES = 2**20  # from which a decoded tensor is a view of the bytes, and not a copy
-HASHED_ENTRIES = 2**22  # at a time
+LARGE_BYTES = 2**20  # from this size on, a decoded tensor is a view of the bytes, and not a copy
+HASHED_ENTRIES = 2**22  # the entries of a tensor that are hashed at a time
 
 Place = tuple[str, list[int], int]  # a tensor's dtype, its shape, and its offset behind the header
 
@@ -42,7 +42,7 @@ def _gather(tensor: Any) -> Tensor:
 
 
 def hash_tensor(tensor: Tensor) -> bytes:
-    """Return a digest of a tensor. If that is sharded, all its processes must call this."""
+    """Return a tensor's digest. If the tensor is sharded, all its processes must call this."""
     digest = hashlib.blake2b(f"{tensor.dtype} {list(tensor.shape)}".encode(), digest_size=16)
     for piece in _gather(tensor).reshape(-1).split(HASHED_ENTRIES):
         # A copy, since a tensor that NumPy has seen can never be resized again.
@@ -52,12 +52,12 @@ def hash_tensor(tensor: Tensor) -> bytes:
 
 
 class StateLayout:
-    """Where the parts of a ``state`` go. It refers to the tensors, and copies none.
+    """Plans where each part of ``state`` goes in the encoded bytes, without copying a tensor.
 
-    If some are sharded, all their processes must call ``write`` and ``compute_digest``.
+    If some tensors are sharded, all their processes must call ``write`` and ``compute_digest``.
 
     Attributes:
-        nbytes: The length of the whole.
+        nbytes: The length of the encoded state.
 
     Raises:
         ConfigError: A part cannot be encoded. The message names it, beginning with ``name``.
@@ -74,7 +74,7 @@ class StateLayout:
 
     @property
     def has_shards(self) -> bool:
-        """Whether one process alone cannot write it."""
+        """Whether the state has sharded tensors, so that one process alone cannot write it."""
         return any(map(is_sharded, self._tensors))
 
     def allocate(self) -> NDArray[np.uint8]:
@@ -116,8 +116,8 @@ class StateLayout:
             return value
         if isinstance(value, Tensor) and value.is_sparse:
             value = value.coalesce()
-            parts = self._add_tensor(value.indices()), self._add_tensor(value.values())
-            return ["sparse", *parts, list(value.shape)]
+            indices, values = self._add_tensor(value.indices()), self._add_tensor(value.values())
+            return ["sparse", indices, values, list(value.shape)]
         if _is_plain_tensor(value):
             return self._add_tensor(value)
         if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
@@ -185,19 +185,19 @@ def _view_tensor(data: NDArray[np.uint8], place: Place) -> Tensor:
 
 
 def encode_state(state: object, name: str = "the state") -> NDArray[np.uint8]:
-    """Return a state without shards as bytes, or raise a ConfigError that has its ``name``."""
+    """Return a state without shards as bytes, or raise a ConfigError that mentions ``name``."""
     layout = StateLayout(state, name)
     layout.write(data := layout.allocate())
     return data
 
 
 def map_file(path: str | Path) -> NDArray[np.uint8]:
-    """Return a file's bytes. Processes share their memory, but none sees another's changes."""
+    """Map a file copy-on-write: processes share its memory, but not their changes to it."""
     return np.memmap(path, np.uint8, "c")
 
 
 def decode_state(data: Any) -> Any:
-    """Invert ``encode_state``, with all tensors on the host. Raise PeerError for anything else."""
+    """Invert ``encode_state``, with all tensors on the host. Raise PeerError for invalid data."""
     try:
         array = np.require(np.frombuffer(data, np.uint8), None, "W")
         end = LENGTH_BYTES + int.from_bytes(array[:LENGTH_BYTES].tobytes(), "little")
@@ -205,7 +205,7 @@ def decode_state(data: Any) -> Any:
             array[LENGTH_BYTES:end].data, type=tuple[Any, list[Place]]
         )
         views = [_view_tensor(array[_align(end) :], place) for place in places]
-        tensors = [one if one.nbytes >= LARGE_BYTES else one.clone() for one in views]
+        tensors = [view if view.nbytes >= LARGE_BYTES else view.clone() for view in views]
         return _restore_types(tree, tensors)
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError, RuntimeError) as error:
         raise PeerError(f"a state cannot be read: {error!r}") from None
@@ -219,8 +219,8 @@ def _restore_types(value: Any, tensors: list[Tensor]) -> Any:
         case "tensor", [index]:
             return tensors[index]
         case "sparse", [indices, values, shape]:
-            parts = _restore_types(indices, tensors), _restore_types(values, tensors)
-            return torch.sparse_coo_tensor(*parts, shape, check_invariants=True).coalesce()
+            indices, values = _restore_types(indices, tensors), _restore_types(values, tensors)
+            return torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()
         case "array", [tensor]:
             return Tensor.numpy(_restore_types(tensor, tensors))
         case "generator", [device, state]:

@@ -1,16 +1,21 @@
-"""What ``DistributedOptimizer`` adds to a state dict. It loads with ``weights_only``.
+"""The entries that ``DistributedOptimizer`` adds to a state dict. They load with ``weights_only``.
 
 Each rank's entry is in the first parameter group, which torch's loaders pass on:
 
     state_dict["param_groups"][0]["offbeat"] = {"rank 3": (entry,)}
 
-``torch.distributed.checkpoint`` takes equal keys for equal values, and does not look into a tuple.
-So it stores every rank's entry whole. If all ranks have the same one, its key is "all ranks".
-``state_dict["offbeat"]`` has a summary. In format 1, it was the entry. Format 3 adds the run's
-position, and stores DiLoCo's round without a gossip node around it. Format 4 adds the positions of
-all ranks in their own loaders, where ``balance`` has made them unequal. It also has a round's
-rounding errors by bucket, and the scales of small entries. Format 5 adds a gossip node that has
-mixed its next messages already, gossip under ``offbeat launch``, and the server methods.
+``torch.distributed.checkpoint`` assumes that equal keys have equal values on all ranks, and does
+not look into a tuple. So it stores every rank's entry whole. If all ranks have the same entry, its
+key is "all ranks". ``state_dict["offbeat"]`` has a summary.
+
+The formats differ as follows:
+
+- In format 1, ``state_dict["offbeat"]`` was the entry itself.
+- Format 3 adds the run's position, and stores DiLoCo's round without a gossip node around it.
+- Format 4 adds the positions of all ranks in their own loaders, where ``balance`` has made them
+  unequal. It also has a round's rounding errors by bucket, and the scales of small entries.
+- Format 5 adds a gossip node that has mixed its next messages already, gossip under
+  ``offbeat launch``, and the server methods.
 """
 
 import json
@@ -40,7 +45,7 @@ class StoredTree(TypedDict):
 
 
 class DetectorState(TypedDict):
-    """The samples by which replaced parameters are noticed."""
+    """The state of an ``EditDetector``: samples that show which parameters a script replaces."""
 
     tensors: list[Tensor]
     is_first: bool
@@ -48,7 +53,7 @@ class DetectorState(TypedDict):
 
 
 class AnchorState(TypedDict):
-    """The indices of the flagged, unequal and frozen parameters, and the detector."""
+    """The state of ``Anchors``. ``sets`` lists the flagged, unequal and frozen parameters."""
 
     sets: list[list[int]]
     sent: NotRequired[list[int]]  # the flags of the last update; from format 3 on
@@ -63,13 +68,13 @@ class Entry(TypedDict, total=False):
     steps: int
     bytes: int
     loop: str
-    is_alone: bool  # whether it was saved without a meeting, so at a round of its own
+    is_alone: bool  # whether it was saved without a meeting, so other ranks may be at other rounds
     index: int
     optimizer: Mapping[int, object] | None
     node: StoredTree
     anchors: AnchorState | None
-    server: dict[str, Any]  # of AsGrad or delayed Nesterov
-    errors: Any  # of a quantised all-reduce
+    server: dict[str, Any]  # the server of AsGrad or delayed Nesterov
+    errors: Any  # the rounding errors of a quantised all-reduce
     unwritten: list[int]
     parameters: Tensor
     buffers: dict[str, Tensor]
@@ -96,7 +101,7 @@ def split_entries(state_dict: Any) -> tuple[dict[str, Any], dict[str, Entry]]:
     """Invert ``add_entries``, for any format. A plain optimiser's state has no entries.
 
     Raises:
-        ConfigError: It is no optimiser's state, or a later release wrote it.
+        ConfigError: ``state_dict`` is not an optimiser's state, or a later release wrote it.
     """
     if not isinstance(state_dict, Mapping) or not state_dict.keys() & {"param_groups", KEY}:
         raise ConfigError(
@@ -108,14 +113,15 @@ def split_entries(state_dict: Any) -> tuple[dict[str, Any], dict[str, Entry]]:
         plain["param_groups"] = groups
     summary = dict(plain.pop(KEY, {"format": FORMAT}))
     places = [*groups, summary]
-    stored = {name: one for place in places for name, one in place.pop(KEY, {}).items()}
-    entries = {name: one[0] for name, one in stored.items()}
-    if any("node" in one[0] and not isinstance(one, tuple) for one in stored.values()):
+    # Each entry is wrapped in a tuple of length 1, which does not survive flattening.
+    stored = {name: wrapped for place in places for name, wrapped in place.pop(KEY, {}).items()}
+    entries = {name: wrapped[0] for name, wrapped in stored.items()}
+    if any("node" in wrapped[0] and not isinstance(wrapped, tuple) for wrapped in stored.values()):
         raise ConfigError(
             "load_state_dict: the state has been flattened and rebuilt, which loses parts of it. "
             "With torch.distributed.checkpoint, leave full_state_dict and broadcast_from_rank0 off."
         )
-    if (newest := max(one["format"] for one in (summary, *entries.values()))) > FORMAT:
+    if (newest := max(part["format"] for part in (summary, *entries.values()))) > FORMAT:
         raise ConfigError(
             f"load_state_dict: the state has format {newest}, but this release reads "
             f"formats up to {FORMAT}. Upgrade offbeat."
@@ -141,13 +147,13 @@ def _find_pacer(entry: Entry) -> Tree:
 
 
 def count_sent_updates(entry: Entry) -> int:
-    """Return the rounds of a DiLoCo to which the entry's rank has contributed; else 0."""
+    """Return how many DiLoCo rounds the entry's rank has contributed to; 0 for other methods."""
     pacer = _find_pacer(entry)
     return 0 if pacer is None else int(pacer["rounds"]) + (pacer["sent_steps"] is not None)
 
 
 def migrate_round(tree: Tree, version: int) -> Tree:
-    """Return the state of a DiLoCo's round, given what the format ``version`` stored as "node"."""
+    """Return the state of a DiLoCo round, given an entry's "node" tree in format ``version``."""
     if version >= 3:
         return tree
     vectors = tree["node"]["peer"]["fields"]

@@ -1,7 +1,8 @@
-"""The registered objects as they were when the batches of the last step ended.
+"""Snapshots of the registered objects, from when the batches of the last step ended.
 
-A script may fail anywhere between two steps: before, between or after its schedulers' steps. Its
-successor therefore goes back to the end of those batches, and repeats the code that follows them.
+A script may fail anywhere between two steps: before, between or after its schedulers' steps. The
+restarted script therefore goes back to the end of those batches, and repeats the code that follows
+them.
 """
 
 import logging
@@ -20,17 +21,17 @@ from offbeat.runtime.distributed.torch_internals import get_version, map_leaves
 log = logging.getLogger("offbeat")
 
 MAX_COPIED_ITEMS = 64  # a longer container, such as a log, shares its items with its copy
-MARK_DEPTH = 3
-MARKED_ITEMS = 4  # of a container's tensors
+MARK_DEPTH = 3  # how deep inside an object ``_iterate_marks`` looks for changes
+MARKED_ITEMS = 4  # how many items of a container it looks at
 
 
-def is_trainer_progress(one: object) -> bool:
-    """Return whether it is a trainer's own record, which has no settings and is cheap to copy."""
-    return getattr(one, "is_trainer_progress", False)
+def is_trainer_progress(registered: object) -> bool:
+    """Return whether an object is a trainer's progress, which has no settings and is small."""
+    return getattr(registered, "is_trainer_progress", False)
 
 
 def copy_cheaply(tree: Any) -> Any:
-    """Return a copy that shares vectors and the items of long containers."""
+    """Return a copy of ``tree`` that shares non-scalar tensors and long containers' items."""
     if isinstance(tree, Tensor):
         return tree if tree.ndim else tree.detach().clone()
     if not isinstance(tree, dict | list | set | deque) and type(tree) is not tuple:
@@ -38,14 +39,15 @@ def copy_cheaply(tree: Any) -> Any:
     if len(tree) > MAX_COPIED_ITEMS or isinstance(tree, set | deque):
         return tree if isinstance(tree, tuple) else tree.copy()
     if isinstance(tree, dict):
-        dict.update(copy := tree.copy(), {key: copy_cheaply(one) for key, one in tree.items()})
+        copy = tree.copy()
+        dict.update(copy, {key: copy_cheaply(value) for key, value in tree.items()})
         return copy
     return type(tree)(map(copy_cheaply, tree))
 
 
 def _has_vectors(state: Any) -> bool:
     leaves = islice(iterate_leaves(state), MAX_COPIED_ITEMS)
-    return any(getattr(one, "ndim", 0) or isinstance(one, torch.Generator) for _, one in leaves)
+    return any(getattr(leaf, "ndim", 0) or isinstance(leaf, torch.Generator) for _, leaf in leaves)
 
 
 def _iterate_marks(value: object, depth: int = MARK_DEPTH) -> Iterator[object]:
@@ -60,57 +62,65 @@ def _iterate_marks(value: object, depth: int = MARK_DEPTH) -> Iterator[object]:
         members += islice(value.values() if isinstance(value, dict) else value, MARKED_ITEMS)
     elif isinstance(value, nn.Module):
         members += [*islice(value.parameters(), MARKED_ITEMS), *value.buffers(recurse=False)]
-        members += [one for one in vars(value).values() if type(one) in (int, float)]
+        members += [member for member in vars(value).values() if type(member) in (int, float)]
     elif depth == MARK_DEPTH:
         members += getattr(value, "__dict__", {}).values()
-    for one in members if depth else ():
-        yield from _iterate_marks(one, depth - 1)
+    if depth:
+        for member in members:
+            yield from _iterate_marks(member, depth - 1)
+
+
+def _is_costly_to_copy(registered: object, state: Any) -> bool:
+    """Return whether copying an object with this ``state`` in every step would slow training."""
+    if isinstance(registered, torch.amp.GradScaler):  # its state dict waits for the GPU
+        return True
+    if hasattr(registered, "__iter__"):  # a loader's state dict waits for its workers
+        return True
+    return _has_vectors(state)
 
 
 class ObjectSnapshots:
-    """Copies the small ones among the ``objects`` in every step, and watches the large ones.
+    """Copies the small registered objects in every step, and watches the large objects for changes.
 
-    A large one, such as an average of the weights, cannot be taken back. If it is *ahead*, its
-    update in the repeated code is undone instead.
+    A large object, such as an average of the weights, has no copy to go back to. If the script has
+    already updated it after the step, it is *ahead*. When a restarted script repeats that code, the
+    second update is undone instead.
 
     Args:
-        objects: The registered ones.
+        objects: The registered objects, by name.
         states: Their state dicts at the start.
-        schedulers: The names of those that are always copied.
+        schedulers: The names of the schedulers, which are always copied.
 
     Attributes:
-        states: The copies.
-        ahead: The objects that have had their update after the current step already.
+        states: The copied state dicts, by name.
+        ahead: The names of the objects that already have their update after the current step.
     """
 
     def __init__(
         self, objects: Mapping[str, Any], states: Mapping[str, Any], schedulers: Collection[str]
     ) -> None:
         self._objects = objects
-        self._always = {*schedulers, *(n for n, one in objects.items() if is_trainer_progress(one))}
+        progress = [name for name, registered in objects.items() if is_trainer_progress(registered)]
+        self._always = {*schedulers, *progress}  # copied whatever their size
         self._large = {
             name
-            for name, one in objects.items()
-            # The state dict of a scaler waits for its GPU, and that of a loader for its workers.
-            if name not in self._always
-            and (
-                isinstance(one, torch.amp.GradScaler)
-                or hasattr(one, "__iter__")
-                or _has_vectors(states[name])
-            )
+            for name, registered in objects.items()
+            if name not in self._always and _is_costly_to_copy(registered, states[name])
         }
         self._marks: dict[str, list[object]] = {}
         self.states: dict[str, Any] = {}
         self.ahead: set[str] = set()
 
     def take(self, names: Collection[str]) -> None:
-        """Note the current states of some objects."""
+        """Take a new snapshot of the objects with these ``names``."""
         for name in names:
-            one = self._objects[name]
-            self._marks[name] = list(_iterate_marks(one))
+            registered = self._objects[name]
+            self._marks[name] = list(_iterate_marks(registered))
             self.states.pop(name, None)
             if name in self.ahead:
-                self.states[name] = map_leaves(Tensor, _copy_tensor, copy_cheaply(one.state_dict()))
+                self.states[name] = map_leaves(
+                    Tensor, _copy_tensor, copy_cheaply(registered.state_dict())
+                )
             elif name not in self._large:
                 self._copy_if_small(name)
 
@@ -126,23 +136,26 @@ class ObjectSnapshots:
             self._large.add(name)
 
     def list_unchanged(self) -> set[str]:
-        """Return the objects that seem to be as they were."""
+        """Return the names of the objects that seem unchanged since their snapshots."""
         marks = self._marks.items()
         return {name for name, mark in marks if mark == list(_iterate_marks(self._objects[name]))}
 
     def list_ahead(self) -> set[str]:
-        """Return the objects that cannot be taken back to the end of the step."""
+        """Return the names of the objects that cannot be taken back to the end of the step."""
         return self.ahead | (self._objects.keys() - self.states.keys() - self.list_unchanged())
 
     def list_watched(self) -> set[str]:
-        """Return the objects that a hook of the optimiser may update, and the script has not."""
+        """Return the names of the objects that an optimiser's hook may update.
+
+        These are the objects that the script itself has not updated since the step.
+        """
         return self.list_unchanged() - self._always - self.ahead
 
     def undo_repeated_updates(self) -> None:
-        """Load the objects that were ahead, once the script has repeated its code."""
+        """Restore the objects that were ahead, once the script has updated them a second time."""
         for name in sorted(self.ahead & self.states.keys()):
-            one = self._objects[name]
-            one.load_state_dict(place_tree_like(self.states[name], one.state_dict()))
+            registered = self._objects[name]
+            registered.load_state_dict(place_tree_like(self.states[name], registered.state_dict()))
 
 
 def _copy_tensor(tensor: Tensor) -> Tensor:

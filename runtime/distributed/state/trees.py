@@ -20,7 +20,7 @@ def select_settings(group: Group) -> Group:
 
 
 def load_settings(group: Group, settings: Mapping[str, Any]) -> None:
-    """Update a parameter group. A tensor, which a compiled step may refer to, is written to."""
+    """Update a parameter group. Tensors change in place, since a compiled step may use them."""
     for key, value in copy_containers(dict(settings)).items():
         own = group.get(key)
         if isinstance(own, Tensor) and isinstance(value, float):
@@ -43,7 +43,7 @@ def copy_containers(tree: Any) -> Any:
 
 
 def iterate_leaves(tree: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
-    """Yield what is in nested dictionaries, lists and tuples."""
+    """Yield the path and the value of each leaf in nested dictionaries, lists and tuples."""
     if not isinstance(tree, dict | list | tuple):
         yield path, tree
         return
@@ -52,7 +52,7 @@ def iterate_leaves(tree: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any
 
 
 def convert_to_plain(tree: Any) -> Any:
-    """Return it with numbers and lists in place of tensors and tuples, so that ``==`` works."""
+    """Return ``tree`` with numbers and lists for its tensors and tuples, so that ``==`` works."""
     if isinstance(tree, Tensor | np.ndarray | np.generic):
         return convert_to_plain(tree.tolist())
     if isinstance(tree, dict):
@@ -63,9 +63,9 @@ def convert_to_plain(tree: Any) -> Any:
 
 
 def list_device_paths(tree: Any) -> list[KeyPath]:
-    """Return where it has tensors that are not on the host."""
+    """Return the paths of the tensors in ``tree`` that are not on the host."""
     leaves = iterate_leaves(tree)
-    return [path for path, one in leaves if isinstance(one, Tensor) and one.device.type != "cpu"]
+    return [path for path, leaf in leaves if isinstance(leaf, Tensor) and leaf.device.type != "cpu"]
 
 
 def place_tree_like(
@@ -75,14 +75,16 @@ def place_tree_like(
     device_paths: Collection[KeyPath] = (),
     copies: bool = True,
 ) -> Any:
-    """Return a state with the devices and the sharding of the same entries of an ``example``.
+    """Return ``tree`` with the devices and the sharding of the same entries of ``example``.
 
     Args:
-        tree: A state on the host.
-        example: It may lack entries, as that of an average does before its first update.
-        device: Where such entries go if they are among the ``device_paths``.
-        device_paths: What ``list_device_paths`` had returned for the state.
-        copies: Whether the receiver may keep the tensors. If not, they are only sharded.
+        tree: A state whose tensors are on the host.
+        example: The receiver's current state. It may lack entries, as the state of a moving average
+            does before its first update.
+        device: The device for such entries, if they are among the ``device_paths``.
+        device_paths: What ``list_device_paths`` returned when the state was saved.
+        copies: Whether the receiver may keep the tensors, and so needs copies. If not, the tensors
+            are only sharded.
     """
 
     def place(value: Any, like: Any, path: KeyPath) -> Any:
@@ -90,10 +92,11 @@ def place_tree_like(
             likes = dict(enumerate(like)) if isinstance(like, list | tuple) else like
             likes = likes if isinstance(likes, dict) else {}
             items = value.items() if isinstance(value, dict) else enumerate(value)
-            placed = {key: place(one, likes.get(key), (*path, key)) for key, one in items}
+            placed = {key: place(item, likes.get(key), (*path, key)) for key, item in items}
             if not isinstance(value, dict):
                 return type(value)(placed.values())
-            dict.update(result := value.copy(), placed)
+            result = value.copy()
+            dict.update(result, placed)
             return result
         if not isinstance(value, Tensor) or is_sharded(value):
             return copy_containers(value)
