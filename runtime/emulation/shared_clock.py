@@ -21,9 +21,10 @@ DRIVER = 0  # the slot of the driver's limit
 
 
 class SharedClock:
-    """That of so many ``machines``. An emulated second takes at least ``pace`` real ones.
+    """The emulated time that all ``machines`` of a fleet share.
 
-    Use the arrays only inside ``changing``.
+    An emulated second takes at least ``pace`` real seconds. Use the arrays only inside
+    ``changing``.
 
     Attributes:
         limits_s: By slot; inf for none.

@@ -92,7 +92,7 @@ class EmulatedCondition(threading.Condition):
 
 
 class EmulatedEvent(threading.Event):
-    """An event of that kind.
+    """A ``threading.Event`` whose timeout is in emulated seconds.
 
     Attributes:
         alarm_s: A time at which any wait ends.

@@ -26,7 +26,10 @@ SHARED_VECTORS = "anchor", "u"
 
 
 class PeerDiLoCoStepper(AsyncDiLoCoStepper):
-    """Its rounds carry no edits, so weights that the script has replaced count as a fault."""
+    """Takes the steps of "async-diloco" under ``offbeat launch``.
+
+    Its rounds carry no edits, so weights that the script has replaced count as a fault.
+    """
 
     rounds: PeerRounds
 
@@ -66,6 +69,7 @@ class PeerDiLoCoStepper(AsyncDiLoCoStepper):
             super()._hand_over(update, index, steps, weight)
 
     def apply_mean(self, mean: Tensor | None, detail: OuterDetail | GradientDetail) -> None:
+        """Take an outer step, or during the warm-up make the mean the gradient."""
         if isinstance(detail, OuterDetail):
             super().apply_mean(mean, detail)
         else:

@@ -70,8 +70,8 @@ def check_smaller_graphs(setup: Setup, min_replicas: int) -> None:
             ) from None
 
 
-class PeerGossipStepper(GossipStepper, RoundMethod):
-    """What both kinds of gossip steppers do in addition under ``offbeat launch``."""
+class PeerGossipStepper(GossipStepper, RoundMethod[CallResult]):
+    """Base class of the gossip steppers under ``offbeat launch``, where the graph may change."""
 
     def __init__(
         self,
@@ -275,8 +275,8 @@ class PeerGossipStepper(GossipStepper, RoundMethod):
 
 
 class PeerGradientGossipStepper(PeerGossipStepper, GradientGossipStepper):
-    """For a method that gets each gradient."""
+    """Gossip under ``offbeat launch``, for a method that gets each gradient."""
 
 
 class PeerLocalStepGossipStepper(PeerGossipStepper, LocalStepGossipStepper):
-    """For a method that gets the sum of the optimiser's local steps."""
+    """Gossip under ``offbeat launch``, for a method that gets the sum of the local steps."""

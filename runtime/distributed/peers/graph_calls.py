@@ -33,6 +33,23 @@ class Answer(NamedTuple):
     mean: Tensor | None
 
 
+class JoinOffer(NamedTuple):
+    """What a machine sends in a JOIN: its model's checksum, and whether it was in no graph."""
+
+    checksum: int
+    is_new: bool
+
+    def encode(self) -> int:
+        """Return both fields as a call's single number, whose sign is ``is_new``."""
+        magnitude = 1 + self.checksum  # zero would have no sign
+        return -magnitude if self.is_new else magnitude
+
+    @staticmethod
+    def read_is_new(number: float) -> bool:
+        """Return the field ``is_new`` of an encoded offer."""
+        return number < 0
+
+
 class GraphCalls:
     """Makes one call at a time. All processes of the machine must make each.
 
@@ -88,7 +105,7 @@ class GraphCalls:
             self._open = None
             self.members = self.members or list(result.calls)  # at the end of a JOIN
             if self._divider is not None:
-                self._divider.set_speeds({node: one.speed for node, one in result.calls.items()})
+                self._divider.set_speeds({node: call.speed for node, call in result.calls.items()})
 
     def reset(self) -> None:
         """Leave the graph, because the machine's model was replaced."""
@@ -97,12 +114,13 @@ class GraphCalls:
     def join(self, model: Tensor) -> Tensor:
         """Wait for all live machines, and return the mean ``model`` of those that have stayed."""
         is_new = not self.members
-        # The sign shows the others whether it is new. Equal models, as at the start, are not sent.
-        number = (1 + self._compute_checksum(model)) * (-1 if is_new else 1)
+        offer = JoinOffer(self._compute_checksum(model), is_new)
         self.members = []
-        result, _ = self.start(CallKind.JOIN, number)()
-        counts = not is_new or all(call.number < 0 for call in result.calls.values())
-        return model if result.has_equal_numbers else self._fetch_mean(model, counts)
+        result, _ = self.start(CallKind.JOIN, offer.encode())()
+        if result.has_equal_numbers:  # equal models, as at the start, are not sent
+            return model
+        are_all_new = all(JoinOffer.read_is_new(call.number) for call in result.calls.values())
+        return self._fetch_mean(model, counts=not is_new or are_all_new)
 
     def average(self, vector: Tensor) -> Tensor:
         """Return the mean of a ``vector`` of the model's shape, over the graph's live nodes."""

@@ -284,7 +284,8 @@ class MachineState:
         self.batches += 1
         self.files.note_batches(())
         self.note_attempt(has_batch=True)
-        if self.batches.bit_count() > 1 or len(self._launch.names) == 1:
+        is_due = self.batches.bit_count() <= 1  # after batches 1, 2, 4, 8, ...
+        if not is_due or len(self._launch.names) == 1:
             return
         try:
             self.script.check_encodable()

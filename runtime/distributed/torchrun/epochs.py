@@ -140,7 +140,7 @@ def _round_ratio(steps_per_batch: float, reports: Sequence[EpochReport]) -> floa
     """Return a whole number or its inverse, for a ratio that a prefetcher's timing has blurred."""
     if steps_per_batch < 1:
         return 1 / round(1 / steps_per_batch)
-    batches, steps = (sum(one.counters[index] for one in reports) for index in (0, 1))
+    batches, steps = (sum(report.counters[index] for report in reports) for index in (0, 1))
     return float(min(round(steps_per_batch), math.ceil(steps / max(batches, 1))))
 
 
@@ -339,21 +339,21 @@ class AsyncEpoch(Epoch):
             self._is_prefetched,
         )
         self._reports = reports = ranks.gather(own)
-        history.taken = self._skipped + sum(one.counters[0] for one in reports)
-        if batches := sum(one.span[0] for one in reports):
-            history.steps_per_batch = sum(one.span[1] for one in reports) / batches
+        history.taken = self._skipped + sum(report.counters[0] for report in reports)
+        if batches := sum(report.span[0] for report in reports):
+            history.steps_per_batch = sum(report.span[1] for report in reports) / batches
         elif not history.steps_per_batch:  # a rank's very first step shows it too
             history.steps_per_batch = max(
-                one.first[1] / max(one.first[0] + one.counters[2] - one.counters[0], 1)
-                for one in reports
+                report.first[1] / max(report.first[0] + report.counters[2] - report.counters[0], 1)
+                for report in reports
             )
-        if history.steps_per_batch and any(one.is_prefetched for one in reports):
+        if history.steps_per_batch and any(report.is_prefetched for report in reports):
             history.steps_per_batch = _round_ratio(history.steps_per_batch, reports)
-        firsts = [one.first[0] for one in reports if one.first[0]]
+        firsts = [report.first[0] for report in reports if report.first[0]]
         history.carries_spare |= any((at + 0.5) * history.steps_per_batch < 1 for at in firsts)
         if self._is_shared and self._schedule.is_untouched:
             self._advance_schedule(history.taken)
-        if all(one.has_left for one in reports):
+        if all(report.has_left for report in reports):
             del replica.meetings.after["epoch"]
 
     def _wait_for_others(self) -> Iterator[Any]:
@@ -364,20 +364,24 @@ class AsyncEpoch(Epoch):
             # meeting, or after the return to counted rounds.
             with self._replica.step_lock:
                 pairs = zip(meetings.meet(Reason.EPOCH_END), self._reports, strict=True)
-                callers = [report for one, report in pairs if one.reason is not Reason.EPOCH_END]
+                callers = [
+                    report for arrival, report in pairs if arrival.reason is not Reason.EPOCH_END
+                ]
                 if not callers:
-                    self._position.should_stop = any(one.wants_stop for one in self._reports)
+                    self._position.should_stop = any(report.wants_stop for report in self._reports)
                     if not self._position.should_stop:
                         self._advance_schedule(self._total)
                     self._finish()
                     return
-            goal = [max(values) for values in zip(*(one.counters for one in callers), strict=True)]
+            goal = [
+                max(values) for values in zip(*(report.counters for report in callers), strict=True)
+            ]
             count, limit = meetings.count, self._batches + max(goal)
             while meetings.count == count and self._is_behind(goal) and self._batches < limit:
                 ticket = dealer.take_ticket(math.inf, ignores_stop=True)
                 if ticket is None or not (yield from self._give_batch(ticket)):
                     break
-            if meetings.count == count and all(one.has_left for one in callers):
+            if meetings.count == count and all(report.has_left for report in callers):
                 self._warn_of_break()
                 return
             if meetings.count == count:

@@ -1,4 +1,4 @@
-"""What the steppers on rounds can do in addition where all ranks stay for the whole run.
+"""The steppers that use the round thread under torchrun, where all ranks stay for the whole run.
 
 They request rounds through the store, use the wait of a meeting, and save their rounding errors.
 """
@@ -18,7 +18,7 @@ from offbeat.runtime.distributed.torchrun.rounds import StoreRounds
 
 
 class StoreLateGradientStepper(LateGradientStepper):
-    """Comes first among the bases of a stepper whose rounds carry gradients."""
+    """Adds torchrun's requests and meetings to a ``LateGradientStepper``. List it as first base."""
 
     rounds: StoreRounds
 
@@ -42,7 +42,7 @@ class StoreLateGradientStepper(LateGradientStepper):
 
 
 class StoreGradientStepper(StoreLateGradientStepper, AsyncAllReduceStepper):
-    """The stepper of "async-allreduce"."""
+    """Takes the steps of "async-allreduce" under torchrun, and saves its rounding errors."""
 
     def state(self) -> Entry:
         errors = self.rounds.copy_errors()
@@ -54,7 +54,7 @@ class StoreGradientStepper(StoreLateGradientStepper, AsyncAllReduceStepper):
 
 
 class StoreAsGradStepper(StoreLateGradientStepper, AsGradStepper):
-    """The stepper of AsGrad."""
+    """Takes the steps of AsGrad's methods under torchrun."""
 
     def wait_for_job(self, seconds: float) -> None:
         self.rounds.wait_briefly(seconds)
@@ -62,7 +62,7 @@ class StoreAsGradStepper(StoreLateGradientStepper, AsGradStepper):
 
 
 class StoreNesterovStepper(DelayedNesterovStepper):
-    """The stepper of delayed Nesterov."""
+    """Takes the steps of delayed Nesterov under torchrun, and saves its rounding errors."""
 
     rounds: StoreRounds
 
@@ -92,7 +92,7 @@ class StoreNesterovStepper(DelayedNesterovStepper):
 
 
 class StoreDiLoCoStepper(AsyncDiLoCoStepper):
-    """The stepper of "async-diloco". Weights that a script has replaced reach the other ranks."""
+    """Takes the steps of "async-diloco" under torchrun. Replaced weights reach the other ranks."""
 
     rounds: StoreRounds
 
