@@ -161,8 +161,9 @@ def describe_functions(scheduler: Any) -> dict[str, Any]:
             ]
             used = [*code.co_names, *(item for item in constants if isinstance(item, str))]
             digest.update(code.co_code + repr((code.co_names, constants)).encode())
-        for name, member in _list_members(label, value, used) if depth else ():
-            visit(name, member, used, depth - 1)
+        if depth:
+            for name, member in _list_members(label, value, used):
+                visit(name, member, used, depth - 1)
 
     for part in list_parts(scheduler):
         values = [*getattr(part, "lr_lambdas", ()), *_read_attributes(part).values()]

@@ -176,7 +176,7 @@ def describe_schedule(setup: ScriptSetup, name: str) -> dict[str, Any]:
 
 
 def is_clock_reading(value: object) -> bool:
-    """Return whether a number comes from ``time.time()`` or ``time.monotonic()`` in this script.
+    """Return whether a number is a reading of the wall clock or of the monotonic clock.
 
     Such a number has more decimals than anyone types. It may also be a deadline in the future.
     """

@@ -135,7 +135,7 @@ def add_position(entry: Entry) -> Entry:
     """Return an entry with the run's position, which formats 1 and 2 lack."""
     if "loop" in entry:
         return entry
-    step = entry["steps"]  # of the fastest rank
+    step = entry["steps"]  # the fastest rank's step count
     if (pacer := _find_pacer(entry)) is not None and pacer["durations_s"]:
         step = round(pacer["run_position"]) + pacer["steps"] + (pacer["sent_steps"] or 0)
     return entry | {"loop": json.dumps({"step": step, "epochs": {}, "feeds": {}})}

@@ -64,7 +64,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         )
         rounds.use_updates(self._updates)
         self._early = EarlySender(self._copy, rounds, connection, divider, self._expect_payload)
-        self._samples = 0  # of the current batch
+        self._samples = 0  # the number of samples in the current batch
         self._previous: Tensor | None = None  # with overlap, the model before the last step
 
     # -- Between batches -------------------------------------------------------------------------

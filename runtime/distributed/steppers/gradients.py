@@ -35,11 +35,11 @@ BUCKET_BYTES = 2**24  # saved states have the rounding errors of each bucket
 # The last bucket has two rows of flags, with a column for each parameter. Their sums are:
 MISSING = 0  # the number of ranks without a gradient
 SPARSE_DIMS = 1  # the number of sparse dimensions, times the number of ranks with a gradient
-# It ends with three totals:
+# The bucket ends with three totals, at these indices:
+TOTALS = 3
 WEIGHT = -3  # the mean weight of the ranks
 LATE = -2  # the number of late ranks
 USERS = -1  # the number of ranks that will use the means
-TOTALS = 3
 FAILED_ALONE = (
     "a backward pass failed on this rank, but not on all, so the others have taken a step without "
     "it. After such a failure, call optimizer.step() all the same."

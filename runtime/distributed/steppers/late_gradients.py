@@ -61,13 +61,13 @@ class LateGradientStepper(Stepper, RoundMethod[DetailT]):
         self.rounds = open_rounds(self)
         self._processes = self.rounds.processes
         self._copy = GradientCopy(setup.parameters)
-        self._sample = self._sample_model()  # of the model after the last step
+        self._sample = self._sample_model()  # some of the model's entries after the last step
         self._is_meeting = False
         self._loop_thread: int | None = None  # draws the batches, if the loop follows the clock
         self._exact: Tensor | None = None  # the true model, while a batch uses other weights
         # The parameters with a new gradient, and its version if that is known to be the last:
         self._reached: dict[int, int | None] = {}
-        self._layouts: dict[int, int] = {}  # of the gradients that are read but not handed over
+        self._layouts: dict[int, int] = {}  # describes gradients that are not handed over yet
         self._has_sent = False  # whether the current step has handed over a gradient
 
     # -- Between batches -------------------------------------------------------------------------

@@ -39,7 +39,7 @@ class TrackedStep:
         self._unused = parameters.parameters()  # by this rank's last backward pass
         self.frozen: Collection[int] = ()
         self.is_enabled = True
-        self._result: weakref.ref[Array] | None = None  # of the last step
+        self._result: weakref.ref[Array] | None = None  # the point that the last step returned
 
     def init_state(self, x: Array) -> dict[str, Array]:
         """Return no state, since the optimiser keeps its own."""
