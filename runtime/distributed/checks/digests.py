@@ -63,7 +63,7 @@ class DigestCheck:
         if gaps.sum() > self._tolerance:
             name = list(self._parameters.trainable)[gaps.argmax()]
             raise ConfigError(
-                f'{self._method}: the ranks no longer hold one model: "{name}" differs. '
+                f'{self._method}: the weights differ between ranks, most of all in "{name}". '
                 f"{self._advice}"
             )
         self._connection.warn_on_first_rank(

@@ -358,7 +358,7 @@ def test_ddps_sync_flag_holds_and_an_evaluation_leaves_the_gradients(pool):
 def drift_apart(rank):
     model = make_model()
     inner = torch.optim.SGD(model.parameters(), lr=0.1 if rank else 0.09)
-    with pytest.raises(offbeat.ConfigError, match="no longer hold one model"):
+    with pytest.raises(offbeat.ConfigError, match="weights differ between ranks"):
         train(model, [wrap(model, "allreduce", inner)], 50)
 
 
