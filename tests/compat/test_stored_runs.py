@@ -36,6 +36,7 @@ TIED = [run for run in RUNS if run[1] in EXPECTED.get(f"{run[0]}/tie-free", ())]
 TIE_FREE_NAMES = {name for _, name in TIED}
 TIE_FREE = [run for run in RUNS if run[1] in TIE_FREE_NAMES and run not in TIED]
 MIDWAY = [run for run in RUNS if run[1].startswith("midway-") and run not in TIED]
+PRESETS = [run for run in MIDWAY if "-auto-adamw" in run[1]]
 FAMILIES = ("server", "local", "compressed", "gossip", "async-gossip")
 # The true gradient of a bias before BatchNorm is zero, so Adam moves it by rounding errors alone.
 # The run "midway-dsgd-adamw" is the same without that bias.
@@ -112,6 +113,16 @@ def test_a_run_stopped_midway_reaches_the_same_model_despite_corrections(stored,
     continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
     assert_same_model(continued.x, expected["continued"]["x"])
     assert len(continued.trace) == expected["continued"]["arrivals"]
+
+
+@pytest.mark.parametrize(("release", "name"), PRESETS)
+def test_a_run_of_a_preset_continues_by_its_releases_rule(stored, release, name):
+    """A new rule for the step length is for new runs, and is no correction of stored ones."""
+    expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
+    assert_same_model(offbeat.replay(folder).x, expected["stored"]["x"])
+    continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
+    assert continued.x.dtype == np.float64
+    assert_same_model(continued.x, expected["continued"]["x"])
 
 
 @pytest.mark.each(3)

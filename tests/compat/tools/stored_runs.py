@@ -385,6 +385,9 @@ def list_midway_runs():
         "delayed-nesterov-adamw": {"algorithm": "delayed-nesterov"} | local,
         "motef-tracked-adamw": motef | adamw | tie_free,
         "shuffled-adamw": {"algorithm": "shuffled"} | adamw,
+        "shuffled-auto-adamw": {"algorithm": "shuffled-auto"} | adamw | tie_free,
+        "delayed-nesterov-auto-adamw": {"algorithm": "delayed-nesterov-auto"} | adamw | tie_free,
+        "motef-auto-adamw": {"algorithm": "motef-auto", "topology": "ring"} | adamw | tie_free,
         "async-diloco": {"algorithm": f"async-diloco({unequal})"} | slow,
         "async-diloco-compressed": {"algorithm": f"async-diloco({unequal}, {compressed})"}
         | slow

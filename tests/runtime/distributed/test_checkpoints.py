@@ -168,6 +168,7 @@ STORED_CASES += [
     (version, name) for version in (2, 3) for name in FIXED_NAMES if "unequal" not in name
 ]
 STORED_CASES += [(4, name) for version, name in STORED_CASES if version == 3]
+STORED_CASES += [(5, name) for version, name in STORED_CASES if version == 4]
 
 
 def read_stored(version, name):
