@@ -24,13 +24,13 @@ import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from itertools import pairwise, takewhile
 from pathlib import Path
 from types import FrameType, FunctionType, MethodType
-from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple, NoReturn
 
 from offbeat.core.errors import ConfigError
 
@@ -59,6 +59,7 @@ MOUNTS = "/proc/self/mountinfo"
 UNLIMITED_BYTES = 2**60  # version 1 of cgroups shows no limit as a larger number
 CPU_INFO = "/proc/cpuinfo"
 VECTOR_INSTRUCTIONS = ("avx512f", "avx2", "avx", "sve", "asimd")  # flags there, the widest first
+ARGUMENTS_FIELD = 45  # arg_start in /proc/self/stat, counted from the field after the name
 PR_SET_PDEATHSIG = 1  # option of prctl(2)
 TRIM_THRESHOLD = -1  # parameters of mallopt(3)
 MMAP_THRESHOLD = -3
@@ -293,9 +294,90 @@ def detach_from_parent_files(keep: int) -> None:
     os.close(null)
 
 
+def fork_process(prepare_child: Callable[[], None]) -> int:
+    """Fork, and return the child's pid, or 0 in the child. Only where ``can_fork``.
+
+    The child calls ``prepare_child`` before a signal can reach a handler that it has inherited.
+    """
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        pid = os.fork()
+        if not pid:
+            prepare_child()
+        return pid
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+def poll_child(pid: int) -> int | None:
+    """Reap a child and return its code as ``Popen.returncode`` has it; None while it runs."""
+    ended, status = os.waitpid(pid, os.WNOHANG)
+    return os.waitstatus_to_exitcode(status) if ended else None
+
+
+def exit_interpreter(code: int) -> NoReturn:
+    """Shut Python down as at the end of a program, but without returning to the callers.
+
+    It waits for threads, runs the exit handlers, and destroys the modules' objects, which flushes
+    open files. The ``finally`` blocks that a forked child has inherited from its parent do not run.
+    """
+    ctypes.pythonapi.Py_Exit(code)
+    raise AssertionError("Py_Exit has returned")
+
+
+def skip_inherited_destructors() -> None:
+    """In a forked child, do not destroy at exit the C++ objects of the parent's libraries.
+
+    For torch, that takes half a second and copies 100 MB. The exit handlers of libraries that the
+    child loads itself still run, and C's files are still flushed.
+    """
+    on_exit, at_exit = _find_c_function("on_exit"), _find_c_function("__cxa_atexit")
+    if on_exit and at_exit:  # the handlers run in reverse order
+        on_exit(_find_c_function("_exit"), None)
+        at_exit(_find_c_function("fflush"), None, None)
+
+
+def list_descriptors() -> set[int]:
+    """Return the descriptors that this process has open. Not on Windows."""
+    listed = map(int, os.listdir("/dev/fd"))  # includes that of the listing, which is closed by now
+    return {number for number in listed if os.path.lexists(f"/dev/fd/{number}")}
+
+
+def replace_descriptors(sources: Mapping[int, int], keep: Set[int]) -> None:
+    """Make each key of ``sources`` a copy of its value, and close all others except ``keep``."""
+    first_free = max(sources, default=0) + 1
+    copies = {
+        number: fcntl.fcntl(source, fcntl.F_DUPFD, first_free) for number, source in sources.items()
+    }
+    for number, copy in copies.items():
+        os.dup2(copy, number)
+    for number in list_descriptors() - sources.keys() - keep:
+        os.close(number)
+
+
+def set_process_title(words: Sequence[str]) -> None:
+    """Change the command line that ``ps`` shows, as far as the old one has room. Only on Linux."""
+    with open("/proc/self/stat", "rb") as file:
+        fields = file.read().rpartition(b")")[2].split()
+    start, end = map(int, fields[ARGUMENTS_FIELD : ARGUMENTS_FIELD + 2])
+    if start < end:  # some sandboxes show zeros
+        title = b"\0".join(map(os.fsencode, words))[: end - start - 1]
+        ctypes.memmove(start, title.ljust(end - start, b"\0"), end - start)
+
+
+def make_unix_socket() -> socket.socket:
+    """Return a stream socket whose address is a path. Not on Windows."""
+    return socket.socket(socket.AF_UNIX)
+
+
 def leave_process_group() -> None:
     """Stop receiving the terminal's Ctrl-C together with the parent. Not on Windows."""
     os.setpgid(0, 0)
+
+
+def start_session() -> None:
+    """Lead a new session and process group, which have no terminal. Not on Windows."""
+    os.setsid()
 
 
 def kill_process_group(leader: int) -> None:

@@ -24,6 +24,7 @@ LAYERS = (
     "topologies/",
     "algorithms/",
     "workers/",
+    "runtime/forking/",
     "runtime/experiment/",
     "runtime/compute/",
     "runtime/formats/",

@@ -21,6 +21,7 @@ from offbeat.runtime.distributed.peers.launch_settings import (
 from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.join.placement import Placement
 from offbeat.runtime.launch.machine_settings import make_launch_settings
+from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor
 from offbeat.runtime.network.routes.direct import is_direct
 
@@ -101,6 +102,13 @@ def launch(
             f"Restarts in a row after which the run has not advanced ({MAX_RESTARTS}).", 0
         ),
     ] = None,
+    start_method: Annotated[
+        StartMethod | None,
+        _for_host_file(
+            "Fork the script from a process that has imported torch, or spawn a new interpreter "
+            "(default: fork for a fleet on one Linux host, otherwise spawn)."
+        ),
+    ] = None,
     bind: Annotated[
         str | None, _for_host_file("Where to listen, if not at the port in the host file.")
     ] = None,
@@ -155,6 +163,7 @@ def launch(
             max_restarts=max_restarts,
             options=given,
             pace=pace,
+            given_start_method=start_method,
         )
         raise typer.Exit(run_fleet(plan))
     if pace is not None:
@@ -177,9 +186,11 @@ def launch(
         _show_gpus(node.device if device == "cpu" else device, processes)
         words = [str(script), *map(_expand_home, arguments or ())]
         restarts = MAX_RESTARTS if max_restarts is None else max_restarts
-        raise typer.Exit(Supervisor(words, settings, restarts).run())
-    if given or max_restarts is not None:
-        option = next(iter(given), "max_restarts").replace("_", "-")
+        start_method = choose_start_method(start_method, is_local_fleet=False)
+        raise typer.Exit(Supervisor(words, settings, restarts, start_method).run())
+    supervision = {"max_restarts": max_restarts, "start_method": start_method}
+    if unused := [*given, *(key for key, value in supervision.items() if value is not None)]:
+        option = unused[0].replace("_", "-")
         raise ConfigError(
             f'--{option} is for a script with DistributedOptimizer, but "{address}" is not a host '
             "file. Write: offbeat launch hosts.toml --name NAME --script train.py"

@@ -4,6 +4,7 @@ python -m offbeat.runtime.launch.rank SUPERVISOR_PID LISTENING_SOCKET SCRIPT ARG
 """
 
 import os
+import pkgutil
 import signal
 import sys
 import threading
@@ -13,6 +14,8 @@ from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES
 from offbeat.runtime.distributed.peers.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.forking.preloading import get_preloaded, preload_modules
+from offbeat.runtime.launch.early_variables import EarlyVariables
 from offbeat.runtime.launch.script import run_script
 
 _stores: list[object] = []  # exit handlers still use it
@@ -29,6 +32,18 @@ def _end_forks_with_this_process() -> None:
     system.call_after_fork(watch_parent)
 
 
+def _forget_shadowed_modules(script: Path) -> None:
+    """Let the script import a module beside it that has the name of a preloaded one."""
+    for found in pkgutil.iter_modules([str(script.parent)]):
+        loaded_file = getattr(sys.modules.get(found.name), "__file__", None)
+        if loaded_file is None or found.name in ("__main__", script.stem):
+            continue
+        folder = Path(loaded_file).resolve().parents[1 if found.ispkg else 0]
+        if folder != script.parent:
+            for name in [name for name in sys.modules if name.partition(".")[0] == found.name]:
+                del sys.modules[name]
+
+
 def main() -> None:
     """Run the script in ``sys.argv`` as ``__main__``."""
     supervisor, listener = map(int, sys.argv[1:3])
@@ -36,13 +51,19 @@ def main() -> None:
     system.exit_with_parent(supervisor)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor turns Ctrl-C into SIGTERM
     _end_forks_with_this_process()
-    if os.environ["RANK"] == "0":
+    rank = int(os.environ["RANK"])
+    if get_preloaded() is not None:
+        _forget_shadowed_modules(Path(sys.argv[0]).resolve())
+    if rank == 0:
+        preload_modules(["torch.distributed"])
         from torch.distributed import TCPStore
 
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
     launch = read_launch_settings()
     assert launch is not None
+    if (preloaded := get_preloaded()) is not None:
+        EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
     try:
         run_script()
     except SystemExit as error:

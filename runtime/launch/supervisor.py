@@ -8,7 +8,6 @@ import logging
 import os
 import signal
 import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -22,7 +21,17 @@ from msgspec.structs import replace
 from offbeat.core.errors import FINAL_CODES, StorageError
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.forking.preloading import preload_modules
+from offbeat.runtime.forking.programs import (
+    STANDARD_STREAMS,
+    Process,
+    Program,
+    fork_program,
+    spawn_program,
+)
+from offbeat.runtime.launch import early_variables
 from offbeat.runtime.launch.run_folder import claim_run_folder
+from offbeat.runtime.launch.start_method import PRELOADED, StartMethod
 
 log = logging.getLogger("offbeat")
 
@@ -42,18 +51,31 @@ def describe_exit(code: int) -> str:
 class Supervisor:
     """Runs the processes of a machine. Their script is the first of the ``arguments``."""
 
-    def __init__(self, arguments: Sequence[str], launch: LaunchSettings, max_restarts: int) -> None:
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        launch: LaunchSettings,
+        max_restarts: int,
+        start_method: StartMethod = StartMethod.SPAWN,
+    ) -> None:
         self._arguments = arguments
         self._launch = launch
         self._count = launch.processes[launch.index]
         self._max_restarts = max_restarts
-        self._children: list[subprocess.Popen[bytes]] = []
+        self._start_method = start_method
+        self._children: list[Process] = []
         self._is_stopping = False
 
     def run(self) -> int:
         """Return the exit code, once the script has finished, was stopped, or cannot succeed."""
         for number in signal.SIGTERM, signal.SIGINT:
             signal.signal(number, self._on_signal)
+        if self._count > 1:
+            os.environ.setdefault("OMP_NUM_THREADS", "1")  # as under torchrun
+        if self._start_method is StartMethod.FORK:
+            if not sys.flags.safe_path:  # under ``python -m offbeat``, it is the user's folder
+                del sys.path[0]
+            preload_modules(PRELOADED)
         if self._launch.scratch:
             return self._run_until_done(Path(self._launch.scratch))
         if self._launch.folder:
@@ -105,6 +127,13 @@ class Supervisor:
                 child.terminate()
 
     def _run_once(self, restarts: int) -> int:
+        """Run the script to its end. A start that only finds its early variables does not count."""
+        while True:
+            code = self._run_children(restarts)
+            if not early_variables.take_restart_request(Path(self._launch.scratch)):
+                return code
+
+    def _run_children(self, restarts: int) -> int:
         self._children = []
         try:
             self._start_children(restarts)
@@ -130,7 +159,6 @@ class Supervisor:
         )
         with socket.create_server((LOOPBACK, 0)) as listener:
             variables = {
-                **({"OMP_NUM_THREADS": "1"} if self._count > 1 else {}),  # as under torchrun
                 **os.environ,
                 **self._launch.to_environment(),
                 "GLOO_SOCKET_IFNAME": interface,
@@ -143,9 +171,11 @@ class Supervisor:
                 "TORCHELASTIC_USE_AGENT_STORE": "True",  # so that the script opens no port
                 "TORCHELASTIC_RESTART_COUNT": str(restarts),
             }
-            runner = [sys.executable, "-u", "-P", "-m", RUNNER]
-            command = [*runner, str(os.getpid()), str(listener.fileno()), *self._arguments]
+            start = fork_program if self._start_method is StartMethod.FORK else spawn_program
+            store = listener.fileno()
+            arguments = [str(os.getpid()), str(store), *self._arguments]
             for rank in range(self._count):
                 own = variables | {"RANK": str(rank), "LOCAL_RANK": str(rank)}
-                files = [] if rank else [listener.fileno()]
-                self._children.append(subprocess.Popen(command, env=own, pass_fds=files))
+                own = early_variables.add_to_environment(own, Path(self._launch.scratch), rank)
+                descriptors = STANDARD_STREAMS if rank else {**STANDARD_STREAMS, store: store}
+                self._children.append(start(Program(RUNNER, arguments, own), descriptors))

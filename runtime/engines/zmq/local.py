@@ -11,7 +11,6 @@ on macOS, each child is a new interpreter that prepares its work itself. WARNING
 descriptor on which the children send their warnings.
 """
 
-import gc
 import json
 import logging
 import os
@@ -29,6 +28,7 @@ from offbeat.core.torch_settings import apply_torch_settings, call_with_torch_se
 from offbeat.runtime.compute.supervisor import ProcessSupervisor
 from offbeat.runtime.engines.zmq.launcher import END_S, KILL, START, set_warning_pipe
 from offbeat.runtime.engines.zmq.replacement import allow_replacement
+from offbeat.runtime.forking.preloading import preload_modules
 
 POLL_S = 0.1
 
@@ -100,15 +100,6 @@ def _prepare_and_run(role: str, objects: bytes, arguments: list[str], name: str)
     run(name)
 
 
-def _preload(modules: str) -> None:
-    """Import ``modules``, and keep the garbage collector from scanning them, now or at exit."""
-    gc.disable()
-    for name in filter(None, modules.split(",")):
-        __import__(name)
-    gc.freeze()
-    gc.enable()
-
-
 def main() -> None:
     """Start the children, and carry out the caller's commands until it says stop or is gone."""
     descriptors, modules, torch_settings, role, *arguments = sys.argv[1:]
@@ -117,7 +108,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     caller, warnings = (Connection(int(number)) for number in descriptors.split(","))
     objects = caller.recv_bytes()  # unpickled after the fork, which CUDA requires
-    _preload(modules)
+    preload_modules(filter(None, modules.split(",")))
     settings = json.loads(torch_settings)
     apply_torch_settings(settings)
     names, run = _prepare(role, objects, arguments)

@@ -1,8 +1,7 @@
 """The driver's hand on one machine. It lives in the driver's process, or in a Ray actor."""
 
+import logging
 import os
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -17,9 +16,14 @@ from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, read_li
 from offbeat.runtime.distributed.peers.launch_settings import ENDPOINTS
 from offbeat.runtime.distributed.reporting.journal import JOURNAL, START
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
+from offbeat.runtime.forking.programs import Process, Program, spawn_program
+from offbeat.runtime.forking.server import request_fork
 from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.machine_settings import make_launch_settings
+from offbeat.runtime.launch.start_method import StartMethod
 from offbeat.runtime.run.checkpoint import write_atomically
+
+log = logging.getLogger("offbeat")
 
 MAX_JOURNAL_BYTES = 2**24  # after which the script begins a new file
 MAX_OUTPUT_BYTES = 2**20  # in one read, which is all that a pipe can hold
@@ -46,6 +50,8 @@ class Assignment(NamedTuple):
     options: Mapping[str, Any]
     variables: Mapping[str, str]
     has_lost_model: bool  # whether it replaces a machine that had trained
+    start_method: StartMethod
+    fork_server: str  # the address of the server that forks the supervisor; "" if there is none
 
 
 class News(NamedTuple):
@@ -99,7 +105,8 @@ class MachineAgent:
         self._port = self._resources.enter_context(system.reserve_port(address))
         self._journal = JournalReader(self._scratch / JOURNAL)
         self._resources.callback(self._journal.close)
-        self._supervisor: subprocess.Popen[bytes] | None = None
+        self._supervisor: Process | None = None
+        self._outputs: list[int] = []  # the pipes of its standard output and error
 
     def describe_site(self) -> Site:
         """Return where the machine is."""
@@ -121,17 +128,23 @@ class MachineAgent:
         if assignment.has_lost_model:  # its initial weights must not pass for the run's
             write_line(self._scratch / ATTEMPT, Attempt(batches=1))
         restarts = "" if assignment.max_restarts is None else str(assignment.max_restarts)
-        self._supervisor = subprocess.Popen(
-            [sys.executable, "-P", "-m", supervised.__name__, restarts, *assignment.command],
-            bufsize=0,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            cwd=assignment.directory,
-            env={**os.environ, **assignment.variables, **launch.to_environment()},
-            start_new_session=True,
+        program = Program(
+            module=supervised.__name__,
+            arguments=[assignment.start_method, restarts, *assignment.command],
+            environment={**os.environ, **assignment.variables, **launch.to_environment()},
+            directory=assignment.directory,
+            has_own_session=True,
         )
-        self._resources.enter_context(self._supervisor)
+        (stdin, lifeline), (output, stdout), (errors, stderr) = os.pipe(), os.pipe(), os.pipe()
+        self._outputs = [output, errors]
+        for descriptor in (lifeline, output, errors):
+            self._resources.callback(os.close, descriptor)
+        try:
+            descriptors = {0: stdin, 1: stdout, 2: stderr}
+            self._supervisor = _start_supervisor(program, descriptors, assignment.fork_server)
+        finally:
+            for descriptor in (stdin, stdout, stderr):
+                os.close(descriptor)
 
     def set_sites(self, sites: Mapping[str, Site]) -> None:
         """Tell the script where the machines are now."""
@@ -147,8 +160,8 @@ class MachineAgent:
         supervisor, clock_s = self._supervisor, time.monotonic()
         assert supervisor is not None
         code = supervisor.poll()  # first, so that the news with a code is complete
-        output = _read_pipe(supervisor.stdout), _read_pipe(supervisor.stderr)
-        return News(*output, self._journal.read_lines(), code, clock_s)
+        stdout, stderr = map(_read_pipe, self._outputs)
+        return News(stdout, stderr, self._journal.read_lines(), code, clock_s)
 
     def kill_script(self) -> None:
         """Kill the script, unless it has finished training. Its supervisor restarts it at once."""
@@ -158,7 +171,11 @@ class MachineAgent:
     def _kill_descendants(self) -> None:
         if self._supervisor is None or self._supervisor.poll() is not None:
             return
-        if processes := psutil.Process(self._supervisor.pid).children(recursive=True):
+        try:
+            processes = psutil.Process(self._supervisor.pid).children(recursive=True)
+        except psutil.NoSuchProcess:  # it has just ended, and a fork server has reaped it
+            return
+        if processes:
             (self._scratch / supervised.KILLED).touch()
         for process in processes:
             with suppress(psutil.NoSuchProcess):  # it has ended with its parent
@@ -175,7 +192,17 @@ class MachineAgent:
             if self._supervisor is not None:
                 self._kill_descendants()  # some may have left the group
                 system.kill_process_group(self._supervisor.pid)
+                self._supervisor.wait()
                 self._supervisor = None
+
+
+def _start_supervisor(program: Program, descriptors: Mapping[int, int], server: str) -> Process:
+    if server:
+        try:
+            return request_fork(server, program, descriptors)
+        except OSError as error:
+            log.warning("a machine cannot be forked (%s), so it imports torch itself", error)
+    return spawn_program(program, descriptors)
 
 
 def _list_hosts(sites: Mapping[str, Site]) -> Hosts:
@@ -183,6 +210,5 @@ def _list_hosts(sites: Mapping[str, Site]) -> Hosts:
     return Hosts(tuple(hosts))
 
 
-def _read_pipe(pipe: IO[bytes] | None) -> bytes:
-    assert pipe is not None
-    return pipe.read(MAX_OUTPUT_BYTES) if system.wait_until_readable([pipe.fileno()], 0) else b""
+def _read_pipe(pipe: int) -> bytes:
+    return os.read(pipe, MAX_OUTPUT_BYTES) if system.wait_until_readable([pipe], 0) else b""

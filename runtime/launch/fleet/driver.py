@@ -14,6 +14,8 @@ from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.emulation.fleets import needs_emulation
+from offbeat.runtime.forking.server import ForkServer
+from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News, Site
 from offbeat.runtime.launch.fleet.display import Display, describe_step, describe_summary
 from offbeat.runtime.launch.fleet.emulator import Emulator
@@ -22,6 +24,7 @@ from offbeat.runtime.launch.fleet.machines import Lost, Machines, ProcessMachine
 from offbeat.runtime.launch.fleet.memory import check_fleet_fits, check_memory_left
 from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
 from offbeat.runtime.launch.fleet.records import FINISHED, FleetRecords
+from offbeat.runtime.launch.start_method import PRELOADED
 from offbeat.runtime.launch.supervisor import INTERRUPTED, describe_exit
 from offbeat.runtime.run.signals import defer_interrupts
 
@@ -61,12 +64,25 @@ def run_fleet(plan: FleetPlan) -> int:
     if plan.is_local:
         check_fleet_fits(plan, len(plan.names), system.find_free_memory())
     system.raise_open_file_limit()
-    with closing(FleetFolder(plan)) as folder, ExitStack() as stack:
+    with ExitStack() as stack:
+        address = ""
+        if plan.has_fork_server:  # first, because its imports take longest
+            variables = make_thread_variables(plan, system.count_usable_cores() / len(plan.names))
+            server = ForkServer([*PRELOADED, supervised.__name__], os.environ | variables)
+            address = stack.enter_context(closing(server)).address
+        folder = stack.enter_context(closing(FleetFolder(plan)))
         emulator = None
         if needs_emulation(plan.fleet):
             timeout_s = plan.options.get("hang_timeout_s", HANG_TIMEOUT_S)
             emulator = stack.enter_context(closing(Emulator(plan.fleet, plan.pace, timeout_s)))
-        return FleetDriver(plan, folder, emulator).run()
+        return FleetDriver(plan, folder, emulator, address).run()
+
+
+def make_thread_variables(plan: FleetPlan, cores: float) -> dict[str, str]:
+    """Return the variables that limit the threads of a machine whose share is so many cores."""
+    if plan.engine is not None and plan.engine.num_cpus:
+        cores = plan.engine.num_cpus
+    return {THREADS: os.environ.get(THREADS) or str(max(int(cores / plan.processes), 1))}
 
 
 def open_machines(plan: FleetPlan) -> Machines:
@@ -79,13 +95,21 @@ def open_machines(plan: FleetPlan) -> Machines:
 
 
 class FleetDriver:
-    """Runs a ``plan`` once, and records it in a ``folder``."""
+    """Runs a ``plan`` once, and records it in a ``folder``.
+
+    Without the address of a ``fork_server``, each machine imports torch itself.
+    """
 
     machines: Machines
 
     def __init__(
-        self, plan: FleetPlan, folder: FleetFolder, emulator: Emulator | None = None
+        self,
+        plan: FleetPlan,
+        folder: FleetFolder,
+        emulator: Emulator | None = None,
+        fork_server: str = "",
     ) -> None:
+        self._fork_server = fork_server
         self._emulator = emulator
         self._plan = plan
         self.records = FleetRecords(folder, plan.names)
@@ -168,9 +192,6 @@ class FleetDriver:
     def _make_assignment(self, index: int, sites: dict[str, Site]) -> Assignment:
         plan = self._plan
         cores = self._sites[index].cores / len(self._list_sites_beside(index))
-        if plan.engine is not None and plan.engine.num_cpus:
-            cores = plan.engine.num_cpus
-        threads = os.environ.get(THREADS) or str(max(int(cores / plan.processes), 1))
         options = {**plan.options, **({"metrics": ""} if index else {})}  # one port
         if self._emulator is not None:
             options["emulation"] = str(self._emulator.folder)
@@ -182,8 +203,10 @@ class FleetDriver:
             processes=plan.processes,
             max_restarts=plan.max_restarts,
             options=options,
-            variables={THREADS: threads},
+            variables=make_thread_variables(plan, cores),
             has_lost_model=self.records.step > 0,
+            start_method=plan.start_method,
+            fork_server=self._fork_server,
         )
 
     def _watch_start(self) -> None:

@@ -3,17 +3,22 @@
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.launch.fleet.plan import FleetPlan
+from offbeat.runtime.launch.start_method import StartMethod
 
 # Lower bounds of the memory that processes do not share, so that nothing that fits is refused.
 SCRIPT_BYTES = 150 * 10**6  # with torch imported
 SUPERVISOR_BYTES = 20 * 10**6
+FORK_BYTES = 5 * 10**6  # of a script or a supervisor that shares its libraries with a fork server
 ACTOR_BYTES = 50 * 10**6
 RESERVE_BYTES = 200 * 10**6
 
 
 def check_fleet_fits(plan: FleetPlan, machines: int, free_bytes: int, model_bytes: int = 0) -> None:
     """Raise ConfigError unless so many machines fit on a host. Each trains in ``model_bytes``."""
-    each = plan.processes * SCRIPT_BYTES + SUPERVISOR_BYTES + model_bytes
+    if plan.start_method is StartMethod.FORK:
+        each = (plan.processes + 1) * FORK_BYTES + model_bytes
+    else:
+        each = plan.processes * SCRIPT_BYTES + SUPERVISOR_BYTES + model_bytes
     if plan.engine is not None and not model_bytes:  # later, the actors have their memory
         each += ACTOR_BYTES
     if machines * each > free_bytes:

@@ -13,6 +13,7 @@ from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation
 from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS
 from offbeat.runtime.experiment.engines import ENGINES, Ray
 from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.workers.fleet.fleet import Fleet
 
 FILES = "files"  # in the run folder: what scripts on other hosts have written
@@ -33,12 +34,13 @@ class FleetPlan:
         fleet_text: That fleet as the user wrote it.
         engine: The options of Ray; None for plain processes.
         script: The training script.
-        arguments: The script's.
+        arguments: The script's arguments.
         out: The run folder.
-        processes: Those of each machine.
+        processes: The number of processes of each machine.
         max_restarts: None if an error of the script ends the run.
         options: Fields of every machine's ``LaunchSettings``.
         pace: The least real seconds per emulated second, if the user has set it.
+        given_start_method: How the scripts' processes start, if the user has set it.
     """
 
     fleet: Fleet
@@ -51,6 +53,7 @@ class FleetPlan:
     max_restarts: int | None = None
     options: Mapping[str, Any] = field(default_factory=dict)
     pace: float | None = None
+    given_start_method: StartMethod | None = None
 
     def __post_init__(self) -> None:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
@@ -65,6 +68,12 @@ class FleetPlan:
                 f'Leave it out, or give speeds, as in --fleet "{self.fleet.workers} 100ms".'
             )
         self.names = [f"w{index}" for index in range(self.fleet.workers)]
+        self.start_method = choose_start_method(self.given_start_method, self.is_local)
+
+    @property
+    def has_fork_server(self) -> bool:
+        """Whether one process on the driver's host imports torch for all machines."""
+        return self.is_local and self.start_method is StartMethod.FORK
 
     @property
     def is_local(self) -> bool:

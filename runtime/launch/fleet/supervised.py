@@ -1,6 +1,6 @@
 """The process that supervises the script of one machine of a fleet.
 
-    python -m offbeat.runtime.launch.fleet.supervised MAX_RESTARTS SCRIPT ARGUMENT...
+    python -m offbeat.runtime.launch.fleet.supervised START_METHOD MAX_RESTARTS SCRIPT ARGUMENT...
 
 It leads a process group, which is killed when its standard input is closed.
 """
@@ -15,7 +15,8 @@ from offbeat.core import system
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.distributed.peers.attempts import CURRENT_BATCH
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
-from offbeat.runtime.distributed.reporting.journal import Died, journal
+from offbeat.runtime.distributed.reporting.journal import Died, Journal
+from offbeat.runtime.launch.start_method import StartMethod
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor, describe_exit
 
 KILLED = "killed"  # the file exists if the driver has killed the script
@@ -27,9 +28,16 @@ class FleetSupervisor(Supervisor):
     """Without ``max_restarts``, it restarts only a script that was killed or has hung."""
 
     def __init__(
-        self, arguments: Sequence[str], launch: LaunchSettings, max_restarts: int | None
+        self,
+        arguments: Sequence[str],
+        launch: LaunchSettings,
+        max_restarts: int | None,
+        start_method: StartMethod,
     ) -> None:
-        super().__init__(arguments, launch, MAX_RESTARTS if max_restarts is None else max_restarts)
+        limit = MAX_RESTARTS if max_restarts is None else max_restarts
+        super().__init__(arguments, launch, limit, start_method)
+        self._journal = Journal()  # a forked script must find the module's own journal closed
+        self._journal.open(Path(launch.scratch))
         self._restarts_errors = max_restarts is not None
         self._kills = self._last_code = 0
 
@@ -40,7 +48,8 @@ class FleetSupervisor(Supervisor):
     def _run_once(self, restarts: int) -> int:
         scratch = Path(self._launch.scratch)
         if restarts:
-            journal.note(Died, f"its script has ended with {describe_exit(self._last_code)}", True)
+            why = f"its script has ended with {describe_exit(self._last_code)}"
+            self._journal.note(Died, why, True)
         while True:
             self._last_code = super()._run_once(restarts + self._kills)
             if self._is_stopping or not self._last_code or not (scratch / KILLED).exists():
@@ -48,7 +57,7 @@ class FleetSupervisor(Supervisor):
             for path in [scratch / KILLED, *scratch.rglob(CURRENT_BATCH)]:  # no batch is to blame
                 path.unlink()
             self._kills += 1
-            journal.note(Died, "the driver has killed its script")
+            self._journal.note(Died, "the driver has killed its script")
 
 
 def main() -> None:
@@ -58,9 +67,12 @@ def main() -> None:
     guard = ["/bin/sh", "-c", GUARD, "offbeat-guard", str(os.getpid()), launch.scratch]
     subprocess.run(guard, check=True, process_group=0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    journal.open(Path(launch.scratch))
-    code = FleetSupervisor(sys.argv[2:], launch, int(sys.argv[1]) if sys.argv[1] else None).run()
-    sys.exit(f"the script has ended with {describe_exit(code)}" if code < 0 else code)
+    start_method, restarts, *command = sys.argv[1:]
+    max_restarts = int(restarts) if restarts else None
+    code = FleetSupervisor(command, launch, max_restarts, StartMethod(start_method)).run()
+    if code < 0:
+        print(f"the script has ended with {describe_exit(code)}", file=sys.stderr)
+    os._exit(1 if code < 0 else code)  # it has nothing to flush, and torch is slow to unload
 
 
 if __name__ == "__main__":

@@ -179,7 +179,9 @@ def test_the_scripts_of_frameworks_run_unchanged(tmp_path, name, package, steps)
         ("--fleet 2 --engine ray(2)", "workers_per_actor does not"),
         ("--fleet 2 --engine ray(device=cpu)", "device does not"),
         ("--fleet fleet.toml", "attack"),
-        ("--fleet 100", "GB of memory"),
+        ("--fleet 1000", "GB of memory"),
+        ("--fleet 100 --start-method spawn", "GB of memory"),
+        ("tcp://127.0.0.1:1 --start-method fork", "--start-method is for a script with"),
         ("--fleet 2 --out old", "already holds a run"),
     ],
 )

@@ -1,0 +1,1 @@
+"""Starts Python programs as forks of one process that has already imported torch."""
