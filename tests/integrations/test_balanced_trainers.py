@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from forks import TRAINERS
 from frameworks import collect_warnings, pretend_torchrun
 from gossip_ranks import flatten
 from ranks import RankPool
@@ -33,7 +34,7 @@ BALANCED = {"algorithm": "allreduce", "balance": "micro-batches"}
 def pool():
     pytest.importorskip("transformers")
     pytest.importorskip("lightning")
-    with closing(RankPool(N)) as ranks:
+    with closing(RankPool(N, TRAINERS)) as ranks:
         yield ranks
 
 

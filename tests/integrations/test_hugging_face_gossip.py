@@ -7,6 +7,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
+from forks import TRAINERS
 from frameworks import pretend_torchrun
 from gossip_ranks import flatten, make_problem
 from ranks import RankPool
@@ -32,7 +33,7 @@ assert_close = partial(np.testing.assert_allclose, rtol=0, atol=1e-6)
 def pool():
     pytest.importorskip("accelerate")
     pytest.importorskip("transformers")
-    with closing(RankPool(N)) as ranks:
+    with closing(RankPool(N, TRAINERS)) as ranks:
         yield ranks
 
 

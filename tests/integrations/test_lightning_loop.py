@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from forks import TRAINERS
 from frameworks import collect_warnings, pretend_torchrun, straggle
 from gossip_ranks import flatten
 from ranks import RankPool
@@ -38,7 +39,7 @@ def asynchronous_method(request, monkeypatch):
 @pytest.fixture(scope="module")
 def pool():
     pytest.importorskip("lightning")
-    with closing(RankPool(N)) as ranks:
+    with closing(RankPool(N, TRAINERS)) as ranks:
         yield ranks
 
 

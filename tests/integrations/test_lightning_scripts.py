@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from forks import TRAINERS
 from frameworks import pretend_torchrun
 from gossip_ranks import flatten, make_problem
 from ranks import RankPool
@@ -32,7 +33,7 @@ assert_close = partial(np.testing.assert_allclose, rtol=0, atol=1e-10)
 @pytest.fixture(scope="module")
 def pool():
     pytest.importorskip("lightning")
-    with closing(RankPool(N)) as ranks:
+    with closing(RankPool(N, TRAINERS)) as ranks:
         yield ranks
 
 
@@ -316,7 +317,7 @@ def test_methods_that_all_reduce_resume_on_fewer_and_more_ranks(pool, tmp_path):
         with pytest.raises(offbeat.ConfigError, match="the world size was 2"):
             fit_on_equal_data(rank, "choco", None, tmp_path / "epoch=0.ckpt")
 
-    with closing(RankPool(3)) as larger:
+    with closing(RankPool(3, TRAINERS)) as larger:
         for index, method in enumerate(["allreduce", DILOCO, "async-diloco", "async-allreduce"]):
             two, three = tmp_path / f"two-{index}", tmp_path / f"three-{index}"
             whole = pool.run(fit_on_equal_data, method, two)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from forks import TRAINERS
 from frameworks import pretend_torchrun
 from portable_weights import seed_linear_layers
 from ranks import RankPool
@@ -25,7 +26,7 @@ BATCH = 4
 @pytest.fixture(scope="module")
 def pool():
     pytest.importorskip("lightning")
-    ranks = RankPool(N)
+    ranks = RankPool(N, TRAINERS)
     yield ranks
     ranks.close()
 

@@ -1,11 +1,11 @@
 """Under ``offbeat launch``, a resumed trainer has the rates of that trainer without offbeat."""
 
 import json
-from contextlib import closing
 from importlib.util import find_spec
 
 import pytest
-from forked_launches import ForkedLaunches
+from forked_launches import launch_functions
+from forks import TRAINERS
 
 pytestmark = [
     pytest.mark.wide,
@@ -25,18 +25,13 @@ CASES = {
 }
 
 
-@pytest.fixture(scope="module")
-def launches():
-    with closing(ForkedLaunches("scheduled_trainers")) as launches:
-        yield launches
-
-
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("trainer", ["hugging_face", "lightning"])
-def test_a_second_launch_follows_its_arguments(launches, tmp_path, trainer, case):
+def test_a_second_launch_follows_its_arguments(tmp_path, trainer, case):
     def launch(options, code=0):
         (tmp_path / "a.jsonl").write_text("")
-        assert launches.run(tmp_path, f"scheduled_trainers.run_{trainer}", options) == [code]
+        function = f"scheduled_trainers.run_{trainer}"
+        assert launch_functions(tmp_path, function, options, preload=TRAINERS) == [code]
         return list(map(json.loads, (tmp_path / "a.jsonl").read_text().splitlines()))
 
     options, changes, first_step = CASES[case]

@@ -7,6 +7,7 @@ import time
 from contextlib import contextmanager
 
 import psutil
+from forks import ForkedPopen
 from processes import command
 
 from offbeat.runtime.report.recorded import read_rows
@@ -73,12 +74,12 @@ def count_starts(folder):
 
 
 class FleetRun:
-    """One command, with its files in ``folder``."""
+    """One command, with its files in ``folder``. Unless it ``is_cold``, it is a fork."""
 
-    def __init__(self, folder, words):
+    def __init__(self, folder, words, is_cold=False):
         self.folder, self.out = folder, folder / "run"
         with (folder / "output").open("w") as output:
-            self.process = subprocess.Popen(
+            self.process = (subprocess.Popen if is_cold else ForkedPopen)(
                 command("launch", "--out", "run", *map(str, words)),
                 cwd=folder,
                 env=os.environ | {MARK: str(folder)},
@@ -106,8 +107,13 @@ class FleetRun:
             time.sleep(0.1)
 
     def list_processes(self):
-        marked = psutil.process_iter(["environ"])
-        return [one for one in marked if (one.info["environ"] or {}).get(MARK) == str(self.folder)]
+        """The system shows a fork with its parent's environment, so its folder also counts."""
+        return [
+            process
+            for process in psutil.process_iter(["environ", "cwd"])
+            if (process.info["environ"] or {}).get(MARK) == str(self.folder)
+            or (process.info["cwd"] == str(self.folder) and process.pid != os.getpid())
+        ]
 
     def check_end(self, code):
         """Assert that it ends with this exit code, and leaves no process."""
@@ -119,9 +125,12 @@ class FleetRun:
 
 
 @contextmanager
-def launch_fleet(folder, *options, method="allreduce", steps=10**6, script=None, arguments=None):
+def launch_fleet(
+    folder, *options, method="allreduce", steps=10**6, script=None, arguments=None, is_cold=False
+):
     arguments = [folder, method, steps] if arguments is None else arguments
-    run = FleetRun(folder, [*options, "--script", script or write_script(folder), "--", *arguments])
+    words = [*options, "--script", script or write_script(folder), "--", *arguments]
+    run = FleetRun(folder, words, is_cold)
     try:
         yield run
     finally:

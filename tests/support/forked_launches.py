@@ -1,133 +1,65 @@
-"""Launches machines in a fraction of a second: their scripts are forks of one process with torch.
+"""Launches machines whose script is one function of a test, in a fraction of a second.
 
-The supervisor, the links and the files are the real ones. The arguments are modules to import.
+The supervisor, the links and the files are the real ones; only the command line is left out.
+
+    python forked_launches.py supervise MAX_RESTARTS MODULE.FUNCTION OPTIONS
+    python forked_launches.py MODULE.FUNCTION OPTIONS
 """
 
-import atexit
-import gc
 import json
 import os
-import random
-import signal
-import socket
 import subprocess
 import sys
-import traceback
-from contextlib import suppress
+from contextlib import ExitStack
 from importlib import import_module
-from pathlib import Path
 
-from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+import torch.distributed as dist
+from forks import ForkedPopen
+from processes import free_port
+
+from offbeat.core.system import kill_process_group
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
+from offbeat.runtime.launch.start_method import StartMethod
 from offbeat.runtime.launch.supervisor import Supervisor
 
 LIMIT_S = 120
-PRELOADED = (
-    "torch._dynamo",
-    "scipy.sparse.csgraph",
-    "offbeat.runtime.distributed.optimizer",
-    "offbeat.runtime.distributed.peers.backend",
-)
 
 
-class ForkedLaunches:
-    def __init__(self, *modules):
-        self._process = subprocess.Popen(
-            [sys.executable, __file__, *PRELOADED, *modules],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-            env=os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"},
-        )
-
-    def run(self, folder, function, /, *options, max_restarts=0, **settings):
-        """Call ``module.function(name, **own)`` as machine a, b, ... and return the exit codes."""
-        request = (
-            str(folder),
-            *function.split("."),
-            options,
-            max_restarts,
-            settings,
-        )
-        print(json.dumps(request), file=self._process.stdin, flush=True)
-        codes = json.loads(self._process.stdout.readline())
-        for path in sorted(folder.glob("*.log")):
-            print(f"-- {path.name}\n{path.read_text()[-2500:]}")
-        return codes
-
-    def close(self):
-        os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.communicate()
-
-
-def fork(function, *arguments):
-    if pid := os.fork():
-        return pid
-    atexit._clear()
-    signal.alarm(LIMIT_S)
-    try:
-        code = function(*arguments) or 0
-    except BaseException as error:
-        sys.last_value, code = error, getattr(error, "exit_code", getattr(error, "code", 1))
-        traceback.print_exc()
-    atexit._run_exitfuncs()
-    os._exit(code)
-
-
-def wait(pid):
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-
-
-class ForkingSupervisor(Supervisor):
-    def _run_once(self, restarts):
-        return wait(fork(self._run_script, restarts))
-
-    def _run_script(self, restarts):
-        import torch.distributed as dist
-
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        os.environ.update(self._launch.to_environment(), TORCHELASTIC_RESTART_COUNT=str(restarts))
-        os.environ.update(RANK="0", LOCAL_RANK="0", GROUP_RANK="0", WORLD_SIZE="1")
-        os.environ.update(LOCAL_WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-        function, options = self._arguments
-        function(self._launch.name, **options)
-
-
-def supervise(function, options, launch, max_restarts):
-    with Path(f"{launch.name}.log").open("w") as log:
-        os.dup2(log.fileno(), 1)
-        os.dup2(log.fileno(), 2)
-    return ForkingSupervisor((function, options), launch, max_restarts).run()
-
-
-def find_ports(count):
-    """Return free ones below the ephemeral ports, which any other socket could get meanwhile."""
-    ports = set()
-    while len(ports) < count:
-        with (
-            suppress(OSError),
-            socket.create_server(("127.0.0.1", random.randrange(12000, 20000))) as one,
-        ):
-            ports.add(one.getsockname()[1])
-    return ports
-
-
-def launch_machines(folder, module, name, options, max_restarts, settings):
-    os.chdir(folder)
-    function, count, pids = getattr(import_module(module), name), len(options), []
+def launch_functions(folder, function, /, *options, max_restarts=0, preload=(), **settings):
+    """Call ``module.function(name, **own)`` as machine a, b, ... and return the exit codes."""
+    count, processes = len(options), []
     names = list("abcd"[:count])
-    endpoints = [f"tcp://127.0.0.1:{port}" for port in find_ports(count)]
-    for index, own in enumerate(options):
-        given = {"min_replicas": count, "folder": f"{folder}/{names[index]}"} | settings
-        launch = LaunchSettings(names, endpoints, [1] * count, index, endpoints[index], **given)
-        pids.append(fork(supervise, function, own, launch, max_restarts))
-    return list(map(wait, pids))
+    endpoints = [f"tcp://127.0.0.1:{free_port()}" for _ in names]
+    with ExitStack() as stack:
+        stack.callback(print_logs, folder)
+        for index, own in enumerate(options):
+            given = {"min_replicas": count, "folder": f"{folder}/{names[index]}"} | settings
+            launch = LaunchSettings(names, endpoints, [1] * count, index, endpoints[index], **given)
+            arguments = ["supervise", str(max_restarts), function, json.dumps(own)]
+            with (folder / f"{names[index]}.log").open("w") as log:
+                process = ForkedPopen(
+                    [sys.executable, __file__, *arguments],
+                    preload=preload,
+                    cwd=folder,
+                    env=os.environ | launch.to_environment(),
+                    stdout=log,
+                    stderr=subprocess.STDOUT,
+                    start_new_session=True,
+                )
+            processes.append(stack.enter_context(process))
+            stack.callback(kill_process_group, process.pid)
+        return [process.wait(LIMIT_S) for process in processes]
+
+
+def print_logs(folder):
+    for path in sorted(folder.glob("*.log")):
+        print(f"-- {path.name}\n{path.read_text()[-2500:]}")
 
 
 if __name__ == "__main__":
-    for module in sys.argv[1:]:
-        import_module(module)
-    gc.freeze()
-    for line in sys.stdin:
-        print(json.dumps(launch_machines(*json.loads(line))), flush=True)
+    if sys.argv[1] == "supervise":
+        script, max_restarts = [__file__, *sys.argv[3:]], int(sys.argv[2])
+        os._exit(Supervisor(script, read_launch_settings(), max_restarts, StartMethod.FORK).run())
+    module, name = sys.argv[1].split(".")
+    dist.init_process_group("gloo")
+    getattr(import_module(module), name)(read_launch_settings().name, **json.loads(sys.argv[2]))

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import subprocess
 import sys
 import time
 from contextlib import contextmanager
@@ -10,6 +9,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import torch.distributed as dist
+from forks import run_forked
 
 
 def pretend_torchrun():
@@ -42,7 +42,7 @@ def run_example(name, ranks, folder, *arguments, timeout_s=300):
     """Return what the example prints."""
     script = Path(__file__).parents[2] / "examples" / name
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    done = subprocess.run(
+    done = run_forked(
         [*command, "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}", script, *arguments],
         cwd=folder,
         env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""},

@@ -1,4 +1,7 @@
-"""Machines on the loopback interface, each an ``offbeat launch`` of ``launched_script``."""
+"""Machines on the loopback interface, each an ``offbeat launch`` of ``launched_script``.
+
+The commands and their scripts are forks of the tests' fork server, unless ``is_cold`` is set.
+"""
 
 import json
 import os
@@ -8,12 +11,15 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 
 from offbeat.runtime.network.transport import keys
 
 SCRIPT = Path(__file__).with_name("launched_script.py")
 OFFBEAT = [sys.executable, "-m", "offbeat"]
+LAUNCH = [*OFFBEAT, "launch"]
 TIMEOUT_S = 150
 
 
@@ -31,6 +37,8 @@ class Machines:
         self.hosts = folder / "hosts.toml"
         self.processes, self.namespaces = {}, {}
         self.script = SCRIPT
+        self.is_cold = not find_spec("offbeat.runtime.forking")  # as in an earlier release
+        self.preload = ()  # further modules that the scripts import
 
     def configure(self, names, *flags, sizes=None, through="", **options):
         self.flags, self.options = flags, options
@@ -57,9 +65,16 @@ class Machines:
 
     def spawn(self, name, command):
         place = self.namespaces[name].entered() if self.namespaces else nullcontext()
+        command, start = list(map(str, command)), subprocess.Popen
+        if not self.is_cold and not self.namespaces:
+            from forks import ForkedPopen
+
+            start = partial(ForkedPopen, preload=self.preload)
+            if command[: len(LAUNCH)] == LAUNCH:
+                command.insert(len(LAUNCH), "--start-method=fork")
         with place, (self.folder / f"{name}.log").open("a") as log:
-            self.processes[name] = subprocess.Popen(
-                list(map(str, command)),
+            self.processes[name] = start(
+                command,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -68,7 +83,7 @@ class Machines:
 
     def start(self, names, *flags, **options):
         for name in names:
-            command = [*OFFBEAT, "launch", self.hosts, "--name", name, "--script", self.script]
+            command = [*LAUNCH, self.hosts, "--name", name, "--script", self.script]
             arguments = [self.folder, name, json.dumps(self.options | options)]
             self.spawn(name, [*command, *self.flags, *flags, "--", *arguments])
 

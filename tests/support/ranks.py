@@ -1,27 +1,19 @@
 """A pool of real ``torch.distributed`` processes on loopback, which run functions of test files."""
 
-import gc
 import os
-import signal
 import sys
 import traceback
+from contextlib import ExitStack, suppress
 from datetime import timedelta
-from importlib import import_module
-from multiprocessing.connection import wait
+from multiprocessing.connection import Connection, Pipe, wait
 from tempfile import TemporaryDirectory
 
 import cloudpickle
 import torch
 import torch.distributed as dist
-import torch.multiprocessing as mp
+from forks import ForkedPopen
 
 LIMIT_S = 120.0
-PRELOADED = [
-    "torch._dynamo",
-    "scipy.sparse.csgraph",
-    "offbeat.runtime.distributed.optimizer",
-    "gossip_ranks",
-]
 
 
 def serve(rank, size, store, connection):
@@ -40,61 +32,30 @@ def serve(rank, size, store, connection):
         connection.send_bytes(cloudpickle.dumps(outcome))
 
 
-def fork_rank(rank, store, connections):
-    if (pid := os.fork()) == 0:
-        try:
-            for other in connections[rank + 1 :]:
-                other.close()
-            serve(rank, len(connections), store, connections[rank])
-        except EOFError:  # the tests have ended
-            pass
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            os._exit(1)
-    connections[rank].close()
-    return pid
-
-
-def launch_ranks(control):
-    """Import once what takes seconds. Each request replaces the ranks, until ``control`` closes."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the pool ends them
-    for name in PRELOADED:
-        import_module(name)
-    gc.freeze()  # or each rank would scan, and so copy, all that was imported
-    while True:
-        try:
-            connections = control.recv()
-        except EOFError:
-            os._exit(0)  # torch takes seconds to unload
-        with TemporaryDirectory() as folder:
-            store = f"{folder}/store"
-            pids = [fork_rank(rank, store, connections) for rank in range(len(connections))]
-            control.poll(None)
-            for pid in pids:
-                os.kill(pid, signal.SIGKILL)
-                os.waitpid(pid, 0)
-
-
 class RankPool:
-    """``size`` ranks in one gloo group. They start again after a call that failed."""
+    """``size`` ranks in one gloo group. They start again after a call that failed.
 
-    def __init__(self, size):
+    They are forks of a server that has also imported the modules in ``preload``.
+    """
+
+    def __init__(self, size, preload=()):
         self.size = size
-        self._launcher = None
+        self._preload = preload
+        self._resources = ExitStack()
         self._connections = []
         self._call_count = 0
 
     def _start(self):
-        context = mp.get_context("spawn")
-        if self._launcher is None:
-            self._control, theirs = context.Pipe()
-            self._launcher = context.Process(target=launch_ranks, args=(theirs,), daemon=True)
-            self._launcher.start()
-            theirs.close()
-        pipes = [context.Pipe() for _ in range(self.size)]
-        self._connections = [ours for ours, _ in pipes]
-        self._control.send([theirs for _, theirs in pipes])
+        folder = self._resources.enter_context(TemporaryDirectory())
+        for rank in range(self.size):
+            ours, theirs = Pipe()
+            self._connections.append(self._resources.enter_context(ours))
+            with theirs:
+                arguments = [rank, self.size, f"{folder}/store", theirs.fileno(), *sys.path]
+                command = [sys.executable, __file__, *map(str, arguments)]
+                process = ForkedPopen(command, pass_fds=[theirs.fileno()], preload=self._preload)
+            self._resources.callback(process.wait)
+            self._resources.callback(process.kill)
 
     def run(self, function, *arguments):
         """Return ``function(rank, *arguments)`` of each rank. Its module is pickled by value."""
@@ -123,8 +84,7 @@ class RankPool:
 
     def restart(self):
         """End the ranks. The next call starts new ones."""
-        if self._connections and self._launcher.is_alive():
-            self._control.send([])  # or they would stay as zombies until the next call
+        self._resources.close()
         self._connections = []
         self._call_count = 0
 
@@ -134,8 +94,11 @@ class RankPool:
             self.restart()
 
     def close(self):
-        if self._launcher is not None:
-            self._control.close()
-            self._launcher.join()
-        self._launcher = None
-        self._connections = []
+        self.restart()
+
+
+if __name__ == "__main__":
+    rank, size, store, descriptor, *sys.path[:] = sys.argv[1:]
+    with suppress(EOFError):  # the tests have ended
+        serve(int(rank), int(size), store, Connection(int(descriptor)))
+    os._exit(1)

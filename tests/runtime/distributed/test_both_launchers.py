@@ -11,6 +11,7 @@ import gpu_cases
 import launcher_cases as cases
 import pytest
 import torch
+from forks import TRAINERS
 from launcher_cases import BATCH, CASES, EPOCHS, LOOP_CASES, SAMPLES, TRAINER_CASES
 from machines import OFFBEAT, Machines, find_free_ports
 from torch.utils.data import default_collate
@@ -36,7 +37,12 @@ def open_machines(folder):
         machines.kill([name for name, one in machines.processes.items() if one.poll() is None])
 
 
+def preload_trainers(machines, case_names):
+    machines.preload = TRAINERS if set(case_names) & set(TRAINER_CASES) else ()
+
+
 def launch(machines, names, case_names, script=cases.__file__):
+    preload_trainers(machines, case_names)
     for name in names:
         command = [*OFFBEAT, "launch", machines.hosts, "--name", name, "--script", script]
         machines.spawn(name, [*command, *machines.flags, "--", machines.folder, *case_names])
@@ -51,6 +57,7 @@ def run_cases(folder, launcher, names, sizes=None, script=cases.__file__):
             ranks = sum(sizes.values()) if sizes else RANKS
             torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
             address = ["--master-addr=127.0.0.1", f"--master-port={find_free_ports(1)[0]}"]
+            preload_trainers(machines, names)
             machines.spawn("a", [*torchrun, *address, script, folder, *names])
         for name in names:  # each has a timeout of its own
             machines.wait_until((folder / name / "result-0.json").exists)

@@ -3,12 +3,11 @@
 import json
 import shutil
 import time
-from contextlib import closing
 
 import closure_scripts as scripts
 import pytest
 import torch
-from forked_launches import ForkedLaunches
+from forked_launches import launch_functions
 from torch.optim import lr_scheduler as lrs
 
 from offbeat.runtime.distributed.state.script_setup import (
@@ -63,17 +62,11 @@ def test_readings_of_the_clock_are_told_from_settings():
     assert not any(map(is_clock_reading, [1 / 3, 3600.0, 1e6, 10**12, round(time.monotonic(), 1)]))
 
 
-@pytest.fixture(scope="module")
-def launches():
-    with closing(ForkedLaunches()) as launches:
-        yield launches
-
-
 @pytest.fixture
-def launch(launches, tmp_path):
+def launch(tmp_path):
     def launch(*options):
         """Return the last report and the log of each machine."""
-        assert launches.run(tmp_path, "closure_scripts.train", *options) == [0, 0]
+        assert launch_functions(tmp_path, "closure_scripts.train", *options) == [0, 0]
         rows = [(tmp_path / f"{name}.jsonl").read_text().splitlines()[-1] for name in "ab"]
         return list(map(json.loads, rows)), [(tmp_path / f"{n}.log").read_text() for n in "ab"]
 

@@ -2,12 +2,11 @@
 
 import json
 import shutil
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 import torch
-from forked_launches import ForkedLaunches
+from forked_launches import launch_functions
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.cli import launch as command
@@ -16,17 +15,11 @@ AT_CALL = "request_stop() finishes this run"
 FINISHED = "takes no further step. To train on, add --continue"
 
 
-@pytest.fixture(scope="module")
-def launches():
-    with closing(ForkedLaunches()) as launches:
-        yield launches
-
-
 @pytest.fixture
-def launch(launches, tmp_path, monkeypatch):
+def launch(tmp_path, monkeypatch):
     def launch(*options, script="train", code=0, **settings):
         """Return the step at which all machines have ended."""
-        codes = launches.run(tmp_path, f"stopping_scripts.{script}", *options, **settings)
+        codes = launch_functions(tmp_path, f"stopping_scripts.{script}", *options, **settings)
         assert set(codes) == {code}
         if code:
             return None

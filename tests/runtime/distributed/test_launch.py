@@ -4,7 +4,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 from collections import Counter
 from urllib.request import urlopen
 
@@ -13,6 +12,7 @@ import namespaces
 import psutil
 import pytest
 import torch
+from forks import run_forked
 from machines import OFFBEAT, Machines, find_free_ports
 
 from offbeat.runtime.network.transport import keys
@@ -49,7 +49,7 @@ def check_rates(machines, names):
 
 
 def run_command(*words):
-    done = subprocess.run([*OFFBEAT, *map(str, words)], capture_output=True, text=True, check=False)
+    done = run_forked([*OFFBEAT, *map(str, words)], capture_output=True, text=True, check=False)
     return done.stdout + done.stderr
 
 
@@ -59,6 +59,7 @@ ABORTS_AT_EXIT = "import atexit; atexit.register(os.abort); "
 
 
 def test_machines_with_different_seeds_take_the_steps_of_one_large_batch(machines):
+    machines.is_cold = True  # the default of a host file; most other tests fork
     machines.configure("ab", "--timeout-s=60", steps=12, code=PATIENT, saves_every=5)
     machines.start("a", workers=1)
     machines.start("b", seed=1, workers=1)

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 from fleets import launch_fleet
+from forks import run_forked
 from machines import Machines, find_free_ports
 
 from offbeat.runtime.distributed.settings import make_topology
@@ -45,7 +46,7 @@ def torchrun(folder, ranks, stages):
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
     command += ["--master-addr=127.0.0.1", f"--master-port={find_free_ports(1)[0]}"]
     command += [gossip_script.__file__, folder, json.dumps(stages)]
-    subprocess.run(command, check=True, timeout=600, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
+    run_forked(command, check=True, timeout=600, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
 
 
 def keep_top_half(x):

@@ -3,12 +3,11 @@
 import json
 import random
 import shutil
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 import scheduled_scripts as scripts
-from forked_launches import ForkedLaunches
+from forked_launches import launch_functions
 
 from offbeat.runtime.cli.status import _build_machine_table
 
@@ -19,18 +18,12 @@ PLACES = "before the batch", "in the batch", "after the update", "in validation"
 CHANGES = {"lr": 0.003, "decay": 0.2, "beta": 0.8, "gamma": 0.6, "length": 21, "variant": True}
 
 
-@pytest.fixture(scope="module")
-def launches():
-    with closing(ForkedLaunches()) as launches:
-        yield launches
-
-
 @pytest.fixture
-def launch(launches, tmp_path, monkeypatch):
+def launch(tmp_path, monkeypatch):
     def launch(*options, script=scripts.train, **settings):
         for path in tmp_path.glob("?.jsonl"):
             path.unlink()
-        return launches.run(
+        return launch_functions(
             tmp_path, f"{script.__module__}.{script.__name__}", *options, **settings
         )
 

@@ -6,7 +6,6 @@ A preset whose rule changes must therefore keep the earlier rule for such a stat
 
 import json
 import shutil
-from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +13,7 @@ import preset_scripts as scripts
 import pytest
 import torch
 from compat.tools.write_script_states import STOPPED_RUNS
-from forked_launches import ForkedLaunches
+from forked_launches import launch_functions
 
 COMPAT = Path(__file__).parents[2] / "compat"
 RELEASES = sorted(
@@ -32,17 +31,11 @@ def test_the_state_dicts_of_a_preset_continue_by_their_releases_rule(release, pr
     np.testing.assert_allclose(found, expected, rtol=0, atol=TOLERANCE)
 
 
-@pytest.fixture(scope="module")
-def launches():
-    with closing(ForkedLaunches()) as launches:
-        yield launches
-
-
 @pytest.fixture
-def launch(launches, tmp_path):
+def launch(tmp_path):
     def launch(names, function, continues=False, **options):
         """Return the last report of the first machine."""
-        codes = launches.run(tmp_path, function, *[options] * len(names), continues=continues)
+        codes = launch_functions(tmp_path, function, *[options] * len(names), continues=continues)
         assert set(codes) == {0}
         return json.loads((tmp_path / "a.jsonl").read_text().splitlines()[-1])
 

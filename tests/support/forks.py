@@ -1,0 +1,130 @@
+"""Starts Python commands in milliseconds, as forks of the fork server of ``offbeat launch``.
+
+A test of what a new interpreter imports, or of how it starts, uses ``subprocess`` instead.
+"""
+
+import atexit
+import os
+import runpy
+import subprocess
+import sys
+from functools import cache, partial
+from importlib.util import find_spec
+from pathlib import Path
+from unittest.mock import patch
+
+from offbeat.runtime.forking.preloading import (
+    INTERPRETER_VARIABLES,
+    LIBRARY_VARIABLES,
+    Preloaded,
+    get_preloaded,
+)
+from offbeat.runtime.forking.programs import Program, fork_program
+from offbeat.runtime.forking.server import ForkServer, request_fork
+from offbeat.runtime.launch.start_method import PRELOADED
+
+SUPPORT = Path(__file__).parent
+MODULES = (
+    *PRELOADED,
+    "offbeat.runtime.cli.commands",
+    "offbeat.runtime.launch.fleet.driver",
+    "offbeat.runtime.distributed.torchrun.backend",
+    "torch.distributed.run",
+)
+TRAINERS = tuple(  # a value of ``preload``
+    f"offbeat.integrations.{name}" for name in ("transformers", "lightning") if find_spec(name)
+)
+# A command that changes one of these needs a new interpreter. child_site reads the last.
+START_VARIABLES = (*INTERPRETER_VARIABLES, *LIBRARY_VARIABLES, "DEVICE_COUNTS_", "HF_")
+ENVIRONMENT = dict(os.environ)
+POPEN = subprocess.Popen
+
+
+@cache
+def get_server(preload=()):
+    """Return the server that has also imported ``preload``. The first call starts it."""
+    path = os.pathsep.join(filter(None, [ENVIRONMENT.get("PYTHONPATH"), str(SUPPORT)]))
+    server = ForkServer([*MODULES, __name__, *preload], ENVIRONMENT | {"PYTHONPATH": path})
+    atexit.register(server.close)
+    return server, path
+
+
+class ForkedPopen(POPEN):
+    """A ``Popen`` for ``python -m MODULE``, ``python -c CODE`` or ``python SCRIPT``.
+
+    The process is the server's child, in the server's process group unless it starts a session.
+    """
+
+    _fork = None
+
+    def __init__(self, args, preload=(), **options):
+        self._preload, self._options = tuple(preload), options
+        super().__init__(args, **options)
+
+    def _execute_child(self, args, *rest):
+        python, *words = map(str, args)
+        environment = dict(self._options.get("env") or os.environ)
+        changed = Preloaded(ENVIRONMENT).list_changed_variables(environment, START_VARIABLES)
+        if get_preloaded() is not None:  # this is a fork of torchrun, whose ranks are its children
+            start = fork_program
+        elif python != sys.executable or changed:
+            return super()._execute_child(args, *rest)
+        else:
+            server, environment["PYTHONPATH"] = get_server(self._preload)
+            start = partial(request_fork, server.address)
+        pipes = stdin, _, _, stdout, _, stderr = rest[9:15]
+        descriptors = {n: n if end == -1 else end for n, end in enumerate((stdin, stdout, stderr))}
+        descriptors |= {number: number for number in self._options.get("pass_fds", ())}
+        directory = os.fspath(self._options.get("cwd") or ".")
+        has_own_session = self._options.get("start_new_session", False)
+        self._fork = start(
+            Program(__name__, words, environment, directory, has_own_session), descriptors
+        )
+        self.pid, self._child_created = self._fork.pid, True
+        self._close_pipe_fds(*pipes)
+
+    def _internal_poll(self, **options):
+        if self._fork is None:
+            return super()._internal_poll(**options)
+        with self._waitpid_lock:
+            self.returncode = self._fork.poll()
+        return self.returncode
+
+    def _wait(self, timeout):
+        if self._fork is None:
+            return super()._wait(timeout)
+        self.returncode = self._fork.wait(timeout)
+        return self.returncode
+
+
+def run_forked(command, preload=(), **options):
+    """Like ``subprocess.run``, with a ``ForkedPopen``."""
+    with patch("subprocess.Popen", partial(ForkedPopen, preload=preload)):
+        return subprocess.run(command, **options)
+
+
+def main():
+    """In a fork, do what ``python`` does with the words in ``sys.argv``."""
+    words = sys.argv[2:] if sys.argv[1] == "-u" else sys.argv[1:]
+    subprocess.Popen = ForkedPopen if words[:2] == ["-m", "torch.distributed.run"] else POPEN
+    sys.orig_argv = [sys.executable, *words]
+    if words[0] == "-m":
+        sys.path.insert(0, os.getcwd())
+        sys.argv = words[1:]
+        sys.modules.pop(words[1] if "." in words[1] else "", None)  # or runpy would warn
+        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+    elif words[0] == "-c":
+        sys.path.insert(0, "")
+        sys.argv = ["-c", *words[2:]]
+        sys.modules["__main__"] = type(sys)("__main__")
+        exec(compile(words[1], "<string>", "exec"), vars(sys.modules["__main__"]))
+    else:
+        sys.path.insert(0, os.path.dirname(os.path.realpath(words[0])))
+        sys.argv = words
+        script = sys.modules["__main__"] = type(sys)("__main__")
+        script.__file__ = os.path.abspath(words[0])
+        exec(compile(Path(words[0]).read_bytes(), script.__file__, "exec"), vars(script))
+
+
+if __name__ == "__main__":
+    main()
