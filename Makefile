@@ -19,9 +19,10 @@ $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
 demo: $(VENV)/.installed  ## the three core methods; tables, and pictures in runs/demo
 	$(BIN)/offbeat demo
 
-# Three workers, even on two cores: many tests wait for other processes. Each file goes to one
-# worker, so that fixtures such as a Ray cluster start once. (--dist loadgroup would be finer, but
-# pytest 9.2 with pytest-xdist 3.8 silently ignores the xdist_group mark.)
+# Three workers, even on two cores: many tests wait for other processes. Further workers take the
+# files that mostly wait; see tests/support/durations.py. Each file goes to one worker, so that
+# fixtures such as a Ray cluster start once. (--dist loadgroup would be finer, but pytest 9.2 with
+# pytest-xdist 3.8 silently ignores the xdist_group mark.)
 SUITE := $(BIN)/python -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
 
 test: $(VENV)/.installed  ## the quick suite: tests/suites/quick.txt
@@ -38,16 +39,21 @@ rest: $(VENV)/.trainers  ## the other tests that are neither wide nor soak
 launchers: $(VENV)/.trainers  ## lost machines, and the trainers under both launchers: tests/suites/launchers.txt
 	$(SUITE) -n 2 --suite=launchers $(TESTS)
 
+# It lists the tests that are done, so that an interrupted `make all` continues.
+PROGRESS := build/progress
+
 all: $(VENV)/.trainers  ## those three suites and the wide tests: every method, engine, kind of fault and claim
-	$(SUITE) -m "ci or not soak"
-	$(MAKE) rounding
+	$(SUITE) -n 6 -m "ci or not soak" --progress=$(PROGRESS)/tests $(TESTS)
+	$(MAKE) rounding ROUNDING_PROGRESS=$(PROGRESS)
+	rm -r $(PROGRESS)
 
 # Each setting makes torch or MKL round as on another processor.
 KERNELS := ATEN_CPU_CAPABILITY=default MKL_CBWR=AVX2 MKL_CBWR=COMPATIBLE
 
 rounding: $(VENV)/.installed  ## the tests that compare with stored numbers, with other processors' rounding
 	for setting in $(KERNELS); do \
-	    echo "$$setting"; env "$$setting" $(SUITE) -m "not soak" @tests/rounding.txt $(TESTS) || exit; \
+	    echo "$$setting"; env "$$setting" $(SUITE) -m "not soak" @tests/rounding.txt $(TESTS) \
+	        $(ROUNDING_PROGRESS:%=--progress=%/$$setting) || exit; \
 	done
 
 # The tests' packages go into an environment of their own, which also sees those of $(PYTHON). So

@@ -16,6 +16,8 @@ from covering import choose_cover
 from hypothesis import HealthCheck, settings
 from suite_lists import COLLECTED, LISTS, REST, find_suite
 
+pytest_plugins = ["durations", "progress"]
+
 # One BLAS thread per process. This must happen before NumPy is imported.
 for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(name, "1")
@@ -47,7 +49,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 settings.register_profile("suite", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("suite")
 
-SLOW_FILES = ("test_docs.py", "test_architecture.py", "test_stored_runs.py")
 SLOW_IMPORTS = "offbeat.runtime.engines.zmq.launcher.SLOW_IMPORTS"
 PRELOADED = [  # by the fork server, for the processes of studies and peers
     "offbeat.runtime.cli.commands",
@@ -73,6 +74,10 @@ def pytest_addoption(parser):
     parser.addoption("--suite", choices=[*LISTS, REST], help="run only this part of CI")
 
 
+def pytest_configure():
+    import forks  # noqa: F401 - it records the environment, before any test changes that
+
+
 def pytest_ignore_collect(collection_path, config):
     listed = LISTS.get(config.getoption("--suite"))
     if listed and collection_path.match("test_*.py") and not listed.needs_file(collection_path):
@@ -89,7 +94,6 @@ def pytest_collection_modifyitems(config, items):
         deselect(config, items, {item for item in items if suites[item] != suite})
     elif not config.getoption("--all-combinations"):
         deselect(config, items, {item for item in find_repeated_cases(items) if not suites[item]})
-    order_files(items)
     return (yield)
 
 
@@ -149,16 +153,6 @@ def mark_smoke_cases(items):
     soak = [item for item in items if any(map(item.get_closest_marker, ("soak", "brief")))]
     for _, cases in groupby(soak, lambda item: item.path):
         min(cases, key=lambda case: not case.get_closest_marker("brief")).add_marker("smoke")
-
-
-def order_files(items):
-    """Start the slow files first, and spread those that mostly wait among those that compute."""
-    files = list(dict.fromkeys(item.path for item in items))
-    waiting = [file for file in files if file.parent.name == "system"]
-    position = {file: index / len(files) for index, file in enumerate(files)}
-    position |= {file: 0.7 * index / len(waiting) for index, file in enumerate(waiting)}
-    position |= {file: 0.0 for file in files if file.name in SLOW_FILES}
-    items.sort(key=lambda item: position[item.path])
 
 
 def pytest_collection_finish(session):

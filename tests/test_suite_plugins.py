@@ -1,0 +1,63 @@
+"""The plugins that order the test files, and that continue an interrupted run."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from durations import Duration, choose_file, find_durations, read_stored
+from suite_lists import TESTS
+
+EXAMPLE = """
+import os
+import pytest
+
+@pytest.mark.parametrize("name", "abcd")
+def test_case(name):
+    with open(".calls", "a") as file:
+        file.write(name)
+    assert name not in os.environ["FAILING"]
+    if name in os.environ["INTERRUPTED"]:
+        raise KeyboardInterrupt
+"""
+
+
+def test_each_worker_takes_the_longest_file_of_its_kind():
+    stored = {
+        "computes": {"rest": Duration(90, 80)},
+        "waits": {"rest": Duration(60, 5), "quick": Duration(1, 1)},
+    }
+    assert find_durations(stored, "quick")["waits"] == (1, 1)
+    durations = find_durations(stored, "all")
+    assert durations["waits"] == (61, 6)
+    assert choose_file(["computes", "waits"], durations, is_for_waiting=True) == "waits"
+    assert choose_file(["waits", "new"], durations, is_for_waiting=False) == "new"
+    assert choose_file(["computes", "new"], durations, is_for_waiting=True) == "computes"
+
+
+def test_the_longest_files_are_collected_first(request):
+    if request.config.pluginmanager.has_plugin("randomly"):
+        pytest.skip("the order is random")
+    durations = find_durations(read_stored(), request.config.getoption("--suite") or "all")
+    files = [item.nodeid.partition("::")[0] for item in request.session.items]
+    seconds = [durations.get(file, Duration()).seconds for file in files]
+    assert seconds == sorted(seconds, reverse=True)
+
+
+@pytest.mark.parametrize("options", [[], pytest.param(["-n1"], marks=pytest.mark.wide)])
+def test_an_interrupted_run_continues_unless_a_file_has_changed(tmp_path, options):
+    def run(failing="", interrupted=""):
+        (tmp_path / ".calls").write_text("")
+        variables = {"FAILING": failing, "INTERRUPTED": interrupted}
+        variables |= {"PYTHONPATH": str(TESTS / "support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        plugins = ["-p", "progress", "-p", "xdist.plugin", "--progress=build/done"]
+        command = [sys.executable, "-m", "pytest", *plugins, *options]
+        code = subprocess.run(command, cwd=tmp_path, env=os.environ | variables).returncode
+        return (tmp_path / ".calls").read_text(), code
+
+    (tmp_path / "test_example.py").write_text(EXAMPLE)
+    assert run(failing="a", interrupted="c") == ("abc", pytest.ExitCode.INTERRUPTED)
+    assert run() == ("acd", 0)
+    assert run() == ("", 0)
+    (tmp_path / "data.txt").touch()
+    assert run() == ("abcd", 0)
