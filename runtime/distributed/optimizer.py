@@ -432,6 +432,9 @@ class DistributedOptimizer(Optimizer):
         is the plain loop. With an asynchronous one, a counter in the loop is not the run's, so
         prefer ``batches`` for whatever depends on the step.
 
+        If the ranks' loaders have different lengths, an epoch has their mean. A short loader then
+        repeats, and a long one continues in the next epoch.
+
         Args:
             loader: This rank's batches.
             scheduler: One that is meant to advance with every step, or a list of them. It follows

@@ -48,6 +48,7 @@ class Replica:
         own_parameters: This rank's parameters, while the model holds the mean.
         leave_averaged: Ends an ``averaged`` block that a trainer has put around the user's hook.
         step_lock: Held during a step, so that a prefetcher's thread cannot end the epoch in it.
+        script_thread: The identifier of the thread that has created the optimiser.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class Replica:
         self.leave_averaged: Callable[[], None] | None = None
         self.is_closed = False
         self.step_lock = threading.RLock()
+        self.script_thread = threading.get_ident()
         self._is_in_step = False
         self._writes = parameters.count_writes()
         self._cleanup = ExitStack()

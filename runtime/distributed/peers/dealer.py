@@ -22,6 +22,7 @@ from offbeat.runtime.distributed.data.dealers import Dealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
+from offbeat.runtime.distributed.peers.epoch_lengths import EpochLengths
 from offbeat.runtime.distributed.peers.ledger import NEVER
 from offbeat.runtime.distributed.peers.loader_positions import keeping_place
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
@@ -117,6 +118,7 @@ class LedgerDealer:
         meetings: PeerMeetings,
     ) -> None:
         self._meetings = meetings
+        self.epoch_lengths = EpochLengths(connection, position, session, meetings)
         self._setup = setup
         self._connection = connection
         self._stepper = stepper

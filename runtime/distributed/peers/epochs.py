@@ -4,8 +4,9 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.data.feeds import find_length
+from offbeat.runtime.distributed.data.feeds import SamplerFeed, find_length, make_feed
 from offbeat.runtime.distributed.loop.schedule import Schedule
+from offbeat.runtime.distributed.peers.dealer import LedgerDealer
 from offbeat.runtime.distributed.replica import Replica
 
 
@@ -20,6 +21,12 @@ def iterate_steps(
             "epoch(): the loader has no length, so the machines cannot share its batches. Pass "
             "steps, the number of batches that each would take under DDP."
         )
+    if not isinstance(make_feed(loader), SamplerFeed):  # else all machines have the same length
+        assert isinstance(loop.dealer, LedgerDealer)
+        loop.team.check_present()
+        loop.check_may_continue("epoch()")
+        loop.join(may_jump=False)
+        length = loop.dealer.epoch_lengths.agree(length, is_given=steps is not None)
     history = loop.position.epochs  # it counts the batches of all nodes, as under torchrun
     done = history.taken * length // history.total if history.taken < history.total else 0
     for step in range(done, length):

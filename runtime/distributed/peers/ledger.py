@@ -36,6 +36,7 @@ class Posting(msgspec.Struct, frozen=True, array_like=True):
     place: Place
     purpose: str
     data: bytes
+    waits_for_copies: bool = False  # whether machines that are still copying the model count
 
 
 class Gathered(msgspec.Struct, frozen=True, array_like=True):
@@ -177,10 +178,12 @@ class Ledger(msgspec.Struct):
             for node, one in postings.items()
             if node in notes and notes[node].place == one.place
         }
+        waits_for_copies = any(one.waits_for_copies for one in self.postings.values())
         live = {
             node: note.place
             for node, note in notes.items()
-            if node in self.postings or (note.has_model and not (note.is_overdue or note.is_closed))
+            if node in self.postings
+            or ((note.has_model or waits_for_copies) and not (note.is_overdue or note.is_closed))
         }
         place = min(live.values(), default=None)
         due = {node: one for node, one in self.postings.items() if one.place == place}

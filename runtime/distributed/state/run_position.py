@@ -38,6 +38,11 @@ class EpochHistory:
     ahead: int = 0  # how many of these steps the batches of all ranks have not reached yet
 
 
+def read_epoch_lengths(text: str) -> list[tuple[int, int]]:
+    """Return the ``epoch_lengths`` in what ``RunPosition.state`` returned."""
+    return [(first, length) for first, length in json.loads(text).get("epoch_lengths", ())]
+
+
 class RunPosition:
     """The step that a script has reached in its run, and the positions of its loaders.
 
@@ -52,6 +57,8 @@ class RunPosition:
         is_step_given: Whether the script has specified the step at which it resumes.
         function_loader: The single loader for all functions that the script passes in place of a
             loader, since it may make a new lambda in each step.
+        epoch_lengths: Under ``offbeat launch``, the first step and the length of each epoch over
+            the machines' own loaders whose length differs from that of the epoch before.
         feeds: A ``Feed`` for each loader, in the order of their first use.
         objects: The script's registered objects, which a machine copies from a peer, by name.
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
@@ -73,6 +80,7 @@ class RunPosition:
         self.is_step_given = False
         self.function_loader = BatchFunction()
         self.epochs = EpochHistory()
+        self.epoch_lengths: list[tuple[int, int]] = []
         self.epoch_batches = 0  # the batches that this rank has taken in all asynchronous epochs
         self.feeds: list[Feed] = []
         self.has_log = False
@@ -152,6 +160,8 @@ class RunPosition:
         feeds = self._saved | {feed.name: feed.state() for feed in self.feeds}
         step = self.step + self.is_in_step  # a step counts once its batch has been taken
         state = {"step": step, "epochs": asdict(epochs or self.epochs), "feeds": feeds}
+        if self.epoch_lengths:
+            state["epoch_lengths"] = self.epoch_lengths
         if self.history:
             state |= {"history": self.history, "stage": self.stage}
         return json.dumps(state)
@@ -162,6 +172,7 @@ class RunPosition:
         self.step = state["step"]
         self.history, self.stage = state.get("history"), state.get("stage")
         self.epochs = EpochHistory(**state["epochs"])
+        self.epoch_lengths = read_epoch_lengths(text)
         self.feeds = []
         self._saved = state["feeds"]
         self.is_resumed = True

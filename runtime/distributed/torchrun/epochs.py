@@ -9,6 +9,8 @@ import threading
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from torch.utils.data import DistributedSampler
+
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.data.feeds import (
     Feed,
@@ -17,6 +19,7 @@ from offbeat.runtime.distributed.data.feeds import (
     find_length,
     make_feed,
 )
+from offbeat.runtime.distributed.loop.epoch_length import count_epoch_steps, warn_of_unequal_lengths
 from offbeat.runtime.distributed.loop.meetings import Reason
 from offbeat.runtime.distributed.loop.schedule import ROUNDING, Schedule
 from offbeat.runtime.distributed.replica import Replica
@@ -44,6 +47,8 @@ class Epoch:
         self._loader = loader
         self._schedule = schedule
         self._given_length = steps
+        # A prefetcher that calls ``epoch`` itself does so while the last epoch's steps still run.
+        self._is_called_by_script = threading.get_ident() == replica.script_thread
         self._batches = self._steps = 0  # of this rank
         # Both counts after the first batch that had a step, and after the last.
         self._first = self._last = 0, 0
@@ -64,12 +69,39 @@ class Epoch:
         self._due_steps = self._batches * steps / batches + ROUNDING if batches else 0
 
     def _iterate(self) -> Iterator[Any]:
-        if self._given_length is None and isinstance(make_feed(self._loader), LoaderFeed):
-            yield from self._iterate_in_lock_step(self._loader)
-            return
+        if isinstance(own := make_feed(self._loader), LoaderFeed):
+            if self._may_lengths_differ(own):
+                self._exchange_lengths(self._given_length or find_length(self._loader))
+            if self._given_length is None:
+                yield from self._iterate_in_lock_step(self._loader)
+                return
         feed = self._open_feed(is_resumed=False)
         left = math.ceil(self._count_tickets_left(feed) / self._dealer.nodes)
         yield from self._iterate_in_lock_step(self._fetch_in_lock_step(self._given_length or left))
+
+    def _may_lengths_differ(self, feed: LoaderFeed) -> bool:
+        """Return whether the ranks must meet to find the epoch's length."""
+        if getattr(self._replica.setup.method, "step_counts", None):  # they are meant to differ
+            return False
+        is_equal = self._given_length is None and type(feed.sampler) is DistributedSampler
+        return self._is_called_by_script and not is_equal
+
+    def _exchange_lengths(self, length: int | None) -> int:
+        """Return the batches of all nodes. If their lengths differ, all continue with the mean.
+
+        A loader then goes on from epoch to epoch, as with ``steps``, so a long one is read to its
+        end. Every rank must call this.
+        """
+        replica = self._replica
+        with replica.step_lock:
+            lengths = replica.meetings.synchronize(lambda: length, Reason.LOOP_START)
+        if None in lengths:
+            return 0
+        if len(set(lengths)) > 1:
+            if self._given_length is None:
+                warn_of_unequal_lengths(replica.connection, lengths)
+            self._given_length = count_epoch_steps(lengths)
+        return sum(lengths)
 
     def _open_feed(self, is_resumed: bool) -> Feed:
         feed = self._dealer.open_feed(self._loader, MAX_LOADERS if self._given_length else 1)
@@ -186,7 +218,7 @@ class AsyncEpoch(Epoch):
                 "epoch(): the loader has no length, so the ranks cannot share its batches. Pass "
                 "steps, the number of batches that each would take under DDP."
             )
-        self._total = total = sum(replica.meetings.synchronize(lambda: length, Reason.LOOP_START))
+        self._total = total = self._exchange_lengths(length)
         replica.meetings.after.pop("epoch", None)
         self._dealer.end_sharing()
         self._number = replica.meetings.count

@@ -1,0 +1,42 @@
+"""Scripts for ranks with their own data, under either launcher: own_data_script.py FOLDER STAGES
+
+STAGES is a JSON list of options, each with the ``name`` of a function. A stage adds a line to
+FOLDER/RANK.jsonl.
+"""
+
+import json
+import sys
+
+import torch
+import torch.distributed as dist
+from gossip_script import write_row
+from torch import nn
+
+import offbeat
+
+
+def train_epochs(method, lengths, epochs=3, **options):
+    """Return the batches that this rank has taken, and the steps at which the epochs ended."""
+    rank = offbeat.get_rank()
+    torch.manual_seed(rank)  # so that all but one machine begin by copying the model
+    model, loader = nn.Linear(2, 1), range(lengths[rank])
+    inner = torch.optim.SGD(model.parameters(), 0.01)
+    optimizer = offbeat.DistributedOptimizer(model, inner, method, **options)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    taken, ends = [], []
+    for _ in range(epochs):
+        for batch in optimizer.epoch(loader, scheduler=scheduler):
+            optimizer.zero_grad()
+            model(torch.ones(2)).square().sum().backward()
+            optimizer.step()
+            taken.append(batch)
+        ends.append([optimizer.run_step, scheduler.last_epoch])
+    optimizer.close()
+    return {"taken": taken, "ends": ends, "final": model.weight.tolist()}
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    for stage, settings in enumerate(json.loads(sys.argv[-1])):
+        write_row(stage, **globals()[settings.pop("name")](**settings))
+    dist.destroy_process_group()
