@@ -506,7 +506,8 @@ class DistributedOptimizer(Optimizer):
         """Within the block, the model is the mean over all nodes. Every rank must enter it.
 
         Floating-point buffers and frozen parameters are averaged too, and backward passes stay
-        local. Afterwards each rank has its own values and gradients again.
+        local. Afterwards each rank has its own values and gradients again. The buffers of a slow
+        rank, such as BatchNorm's statistics, count less while they lag far behind the others'.
         """
         with self._replica.averaged():
             yield

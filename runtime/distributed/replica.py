@@ -23,6 +23,7 @@ from offbeat.runtime.distributed.data.workers import protect_loader_workers
 from offbeat.runtime.distributed.loop.backend import Backend
 from offbeat.runtime.distributed.loop.batch_loop import BatchLoop
 from offbeat.runtime.distributed.loop.meetings import Meetings
+from offbeat.runtime.distributed.model.buffer_age import weigh_by_age
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.settings import Setup
@@ -229,10 +230,27 @@ class Replica:
     def _list_float_buffers(self) -> list[Tensor]:
         return list(filter(torch.is_floating_point, self.parameters.list_buffers()))
 
+    def _weigh_buffers(self, buffers: list[Tensor]) -> list[float]:
+        """Return this rank's factor on each buffer in the mean. All ranks must call it."""
+        if not buffers:
+            return []
+        own = self.loop.buffer_age.mean_step, compute_checksums(buffers)
+        mean_steps, checksums = zip(*self.connection.ranks.gather(own), strict=True)
+        weights = weigh_by_age(mean_steps)
+        factor = 1.0 if weights is None else weights[self.transport.index] * len(weights)
+        # A factor would round the buffers that are equal on all ranks.
+        return [factor if len(set(sums)) > 1 else 1.0 for sums in zip(*checksums, strict=True)]
+
+    def _average_between_machines(self) -> None:
+        buffers = self.parameters.list_buffers()
+        self.loop.team.average_buffers(buffers, self.loop.buffer_age.mean_step)
+
     def _load_mean(self, frozen: list[Tensor]) -> None:
         """Replace the parameters, the buffers and these ``frozen`` tensors by their means."""
         parameters = self.parameters
-        tensors = [*self._list_float_buffers(), *frozen]
+        buffers = self._list_float_buffers()
+        factors = self._weigh_buffers(buffers)
+        tensors = [*buffers, *frozen]
         if not parameters.have_their_shapes():
             tensors += map(get_local, parameters.trainable.values())
         elif self._may_models_differ():
@@ -242,7 +260,11 @@ class Replica:
                 torch.float64 if any(t.dtype == torch.float64 for t in tensors) else torch.float32
             )
             joined = torch.cat([t.to(parameters.device, dtype).reshape(-1) for t in tensors])
-            means = self.transport.compute_mean(joined).split([t.numel() for t in tensors])
+            sizes = [t.numel() for t in tensors]
+            for piece, factor in zip(joined.split(sizes), factors, strict=False):
+                if factor != 1:
+                    piece.mul_(factor)
+            means = self.transport.compute_mean(joined).split(sizes)
             for tensor, mean in zip(tensors, means, strict=True):
                 tensor.copy_(mean.view(tensor.shape))
 
@@ -261,7 +283,7 @@ class Replica:
         lock = nullcontext() if self.monitor.loop else self.connection.lock
         with lock, parameters.preserved(frozen) as own, parameters.keeping_gradients():
             self._load_mean(frozen)
-            self.loop.team.average_buffers(self.parameters.list_buffers())
+            self._average_between_machines()
             self.own_parameters = own
             try:
                 with parameters.ignoring_writes():  # they are undone
@@ -281,7 +303,7 @@ class Replica:
         if communicates and self.can_communicate:
             self.check_not_averaged("close()")
             self.synchronize(checks_model=False)
-            self.loop.team.average_buffers(self.parameters.list_buffers())
+            self._average_between_machines()
             self.stepper.discard_messages()
             self._finish_training()
             return_group(self.connection.ranks.group)

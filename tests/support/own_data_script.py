@@ -6,6 +6,7 @@ FOLDER/RANK.jsonl.
 
 import json
 import sys
+import time
 
 import torch
 import torch.distributed as dist
@@ -33,6 +34,29 @@ def train_epochs(method, lengths, epochs=3, **options):
         ends.append([optimizer.run_step, scheduler.last_epoch])
     optimizer.close()
     return {"taken": taken, "ends": ends, "final": model.weight.tolist()}
+
+
+def train_with_norm(method, steps, slow_s=0.0, **options):
+    """Return BatchNorm's means. Its input is 3 on the last rank, and 1 on the others."""
+    is_last = offbeat.get_rank() == offbeat.get_world_size() - 1
+    model = nn.Sequential(nn.BatchNorm1d(1), nn.Linear(1, 1))
+    model[0].num_batches_tracked += 10**6  # as in a pretrained model
+    model.register_buffer("constant", torch.tensor([0.1, -torch.inf]))
+    inner = torch.optim.SGD(model.parameters(), 0.01)
+    optimizer = offbeat.DistributedOptimizer(model, inner, method, **options)
+    batch = torch.tensor([[-1.0], [1.0]]) + (3 if is_last else 1)
+    for _ in range(steps):
+        for inputs in optimizer.batches(lambda: batch):
+            time.sleep(slow_s * is_last)
+            optimizer.zero_grad()
+            model(inputs).square().sum().backward()
+            optimizer.step()
+    own = model[0].running_mean.item()
+    with optimizer.averaged():
+        averaged = model[0].running_mean.item()
+    optimizer.close()
+    assert torch.equal(model.constant, torch.tensor([0.1, -torch.inf]))
+    return {"own": own, "averaged": averaged, "closed": model[0].running_mean.item()}
 
 
 if __name__ == "__main__":

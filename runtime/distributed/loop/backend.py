@@ -137,8 +137,11 @@ class Team(Protocol):
         Only a rank with a request waits for the other ranks. A rank without one gets an empty list.
         """
 
-    def average_buffers(self, buffers: Sequence[Tensor]) -> None:
-        """After a meeting, average ``buffers`` in place with replicas outside the process group."""
+    def average_buffers(self, buffers: Sequence[Tensor], mean_step: float = 0.0) -> None:
+        """After a meeting, average ``buffers`` in place with replicas outside the process group.
+
+        Their weights follow from each replica's ``BufferAge.mean_step``.
+        """
 
     def claim_write(
         self, folder: Path, show_mean: Scope = nullcontext

@@ -15,6 +15,7 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
+from offbeat.runtime.distributed.model.buffer_age import BufferAge
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
 from offbeat.runtime.distributed.reporting.first_step import (
     StepSize,
@@ -39,6 +40,7 @@ class BatchLoop:
         position: How far the script has come in the run.
         dealer: Decides which batches this rank takes.
         team: The access to the other replicas.
+        buffer_age: How recent this rank's running statistics are.
     """
 
     def __init__(
@@ -61,6 +63,8 @@ class BatchLoop:
         self.dealer = backend.open_dealer(stepper, meetings, monitor)
         self.team = backend.open_team(meetings, monitor)
         self._status = connection.board.own
+        self.buffer_age = BufferAge(setup.parameters.module)
+        self._batches_at_step = 0  # the count of the status after the last step
         self._recorder = Recorder(self._status)
         self._is_run_by_trainer = False
         self._published_s = 0.0
@@ -265,6 +269,7 @@ class BatchLoop:
         """Continue from a saved position, after a meeting."""
         self.position.restore(state)
         self.dealer.restore()
+        self.buffer_age.reset()
         self._has_checked_start = False
         self.publish()
 
@@ -324,6 +329,9 @@ class BatchLoop:
     def after_step(self) -> None:
         """Count a step of the model."""
         self._status.steps += 1
+        batches = max(self._status.batches - self._batches_at_step, 1)  # a plain loop counts none
+        self._batches_at_step = self._status.batches
+        self.buffer_age.add_batches(batches, self.position.step)
         # A DiLoCo weights only the steps of its warm-up.
         has_weight = self._optimizers.given_weight is not None
         self._is_weighted = has_weight and not self._setup.warmup_steps

@@ -8,7 +8,7 @@ import signal
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import FrameType
@@ -26,6 +26,7 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.loop.backend import Scope
+from offbeat.runtime.distributed.model.buffer_age import weigh_by_age
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.peers.ledger import GATHER_BYTES, Gathered
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
@@ -157,7 +158,7 @@ class PeerTeam:
                 own += [set()] if data is None else decode_item(data, list[set[str]])
         return own
 
-    def average_buffers(self, buffers: Sequence[Tensor]) -> None:
+    def average_buffers(self, buffers: Sequence[Tensor], mean_step: float = 0.0) -> None:
         """Send only those that differ, such as BatchNorm's statistics, and in pieces.
 
         Those that have no mean, such as its counter, get the values of the first machine.
@@ -166,34 +167,41 @@ class PeerTeam:
             return
         session = self._session
         checksums = session.island.share(lambda: compute_checksums(buffers))
-        if (
-            gathered := self._meetings.gather("checksums", msgspec.msgpack.encode(checksums))
-        ) is None:
+        own = msgspec.msgpack.encode((checksums, mean_step))
+        if (gathered := self._meetings.gather("checksums", own)) is None:
             return
-        rows = [decode_item(data, list[int]) for data in gathered.values.values() if data]
-        columns = zip(buffers, *rows, strict=True)
+        rows = {
+            node: decode_item(data, tuple[list[int], float])
+            for node, data in gathered.values.items()
+            if data
+        }
+        mean_steps = {node: step for node, (_, step) in rows.items()}
+        columns = zip(buffers, *(sums for sums, _ in rows.values()), strict=True)
         unequal = [buffer for buffer, *sums in columns if len(set(sums)) > 1]
         if not unequal:
             return
         for is_float in True, False:
             if alike := [one for one in unequal if one.is_floating_point() == is_float]:
-                self._combine_buffers(alike, torch.float64 if is_float else torch.int64)
+                self._combine_buffers(alike, torch.float64 if is_float else torch.int64, mean_steps)
 
-    def _combine_buffers(self, buffers: Sequence[Tensor], dtype: torch.dtype) -> None:
+    def _combine_buffers(
+        self, buffers: Sequence[Tensor], dtype: torch.dtype, mean_steps: Mapping[int, float]
+    ) -> None:
         joined = torch.cat([one.detach().to("cpu", dtype).reshape(-1) for one in buffers])
         for piece in joined.split(GATHER_BYTES // (joined.itemsize * len(self.names))):
             gathered = self._meetings.gather("buffers", piece.numpy().tobytes())
-            values = [] if gathered is None else filter(None, gathered.values.values())
-            vectors = [
-                np.frombuffer(data, piece.numpy().dtype)
-                for data in values
-                if len(data) == piece.nbytes
-            ]
-            if vectors:
-                combined = (
-                    np.mean(vectors, axis=0) if dtype.is_floating_point else vectors[0].copy()
-                )
-                piece.copy_(torch.from_numpy(combined))
+            values = {} if gathered is None else gathered.values
+            vectors = {
+                node: np.frombuffer(data, piece.numpy().dtype)
+                for node, data in values.items()
+                if data and len(data) == piece.nbytes
+            }
+            if not vectors:
+                continue
+            rows = np.array(list(vectors.values()))
+            weights = weigh_by_age([mean_steps.get(node, 0.0) for node in vectors])
+            combined = np.average(rows, 0, weights) if dtype.is_floating_point else rows[0]
+            piece.copy_(torch.from_numpy(combined))
         for buffer, mean in zip(
             buffers, joined.split([one.numel() for one in buffers]), strict=True
         ):

@@ -91,7 +91,7 @@ class StoreTeam:
             "its log, or raise the timeout of the process group."
         )
 
-    def average_buffers(self, buffers: Sequence[Tensor]) -> None:
+    def average_buffers(self, buffers: Sequence[Tensor], mean_step: float = 0.0) -> None:
         """Do nothing, since the process group reaches all replicas."""
 
     def claim_write(

@@ -4,7 +4,10 @@ import json
 
 import own_data_script
 import pytest
+import torch
 from fleets import launch_fleet
+
+from offbeat.runtime.distributed.model.buffer_age import BufferAge, weigh_by_age
 
 WIDE = pytest.mark.wide
 
@@ -75,3 +78,43 @@ def test_epochs_keep_their_length_after_the_loss_of_one_machine_and_of_all(stage
         assert [step for step, _ in end["ends"]] == list(range(8, 81, 8))
         assert end["final"] == ends[0]["final"]
         assert 0 < len(end["taken"]) < 60  # it has been restarted
+
+
+# -- Running statistics --------------------------------------------------------------------------
+
+NORM_STAGES = [
+    {"name": "train_with_norm", "steps": 30, "method": method}
+    for method in ("delayed-nesterov-auto", "async-allreduce", "allreduce")
+]
+
+
+def check_statistics(ends, stage):
+    own = [end["own"] for end in ends]
+    assert {end[key] for end in ends for key in ("averaged", "closed")} == {ends[0]["closed"]}
+    if stage["method"] == "allreduce":
+        assert ends[0]["closed"] == pytest.approx(sum(own) / len(own))
+    else:
+        assert own[-1] < 2  # it is still far from its 3
+        assert min(own[:-1]) - 1e-3 < ends[0]["closed"] < max(own[:-1]) + 1e-3
+
+
+@pytest.mark.parametrize("stage", NORM_STAGES, ids=lambda stage: stage["method"])
+def test_stale_statistics_are_left_out_under_torchrun(stage, pool):
+    slow_s = 0.0 if stage["method"] == "allreduce" else 0.4
+    check_statistics(pool.run(run_stage, stage | {"slow_s": slow_s}), stage)
+
+
+@WIDE
+def test_stale_statistics_are_left_out_under_launch(tmp_path):
+    results = launch(tmp_path, "2 10ms stragglers=1x10", NORM_STAGES)
+    for ends, stage in zip(results, NORM_STAGES, strict=True):
+        check_statistics(ends, stage)
+
+
+@pytest.mark.parametrize(("slow_steps", "weight"), [(range(0, 3000, 4), 0.5), (range(2000), 0.0)])
+def test_a_slow_rank_counts_fully_in_a_long_run_unless_it_has_stalled(slow_steps, weight):
+    fast, slow = (BufferAge(torch.nn.BatchNorm1d(1)) for _ in range(2))
+    for age, steps in (fast, range(3000)), (slow, slow_steps):
+        for step in steps:
+            age.add_batches(1, step)
+    assert weigh_by_age([fast.mean_step, slow.mean_step])[1] == pytest.approx(weight, abs=0.01)
