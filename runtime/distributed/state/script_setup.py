@@ -175,14 +175,26 @@ def describe_schedule(setup: ScriptSetup, name: str) -> dict[str, Any]:
     return {"class": setup["classes"][name], **entries, "function": setup["functions"][name]}
 
 
-def is_clock_reading(value: object) -> bool:
-    """Return whether a number is a reading of the wall clock or of the monotonic clock.
-
-    Such a number has more decimals than anyone types. It may also be a deadline in the future.
-    """
+def may_depend_on_clock(value: object) -> bool:
+    """Return whether a number may be a time or a deadline, by the wall or the monotonic clock."""
     if not isinstance(value, float):
         return False
-    return value > UNIX_TIME or (value > EARLIEST_MONOTONIC_S and round(value, 4) != value)
+    return value > UNIX_TIME or (value > EARLIEST_MONOTONIC_S and _has_many_decimals(value))
+
+
+def is_clock_reading(value: object) -> bool:
+    """Return whether a number is a reading of either clock that this script has taken.
+
+    It is stricter than ``may_depend_on_clock``, because a resumed run ignores a change of such a
+    number. A budget of 2e9 tokens, or of 50000 / 3 steps, must count as a setting.
+    """
+    if not isinstance(value, float) or not _has_many_decimals(value):
+        return False
+    return value > UNIX_TIME or EARLIEST_MONOTONIC_S < value <= time.monotonic()
+
+
+def _has_many_decimals(value: float) -> bool:
+    return round(value, 4) != value if value < UNIX_TIME else not value.is_integer()
 
 
 def is_from_closure(setup: ScriptSetup, owner: str, path: KeyPath) -> bool:
@@ -204,7 +216,7 @@ def is_from_closure(setup: ScriptSetup, owner: str, path: KeyPath) -> bool:
 
 def _has_callable_or_clock(state: Any) -> bool:
     return any(
-        is_clock_reading(value) or (value is not None and not CALLABLE_KEYS.isdisjoint(path))
+        may_depend_on_clock(value) or (value is not None and not CALLABLE_KEYS.isdisjoint(path))
         for path, value in iterate_leaves(state)
     )
 
@@ -225,7 +237,9 @@ def list_shared_settings(setup: ScriptSetup) -> SharedSettings:
             if not is_local and PROGRESS_KEYS.isdisjoint(path):
                 by_name.setdefault(names, []).append(value)
         for names, values in by_name.items():
-            may_differ = is_from_closure(setup, owner, names) or any(map(is_clock_reading, values))
+            may_differ = is_from_closure(setup, owner, names) or any(
+                map(may_depend_on_clock, values)
+            )
             settings = shared.closures if may_differ else shared.required
             shown = map(show_value, values[:MAX_SHOWN_CHARACTERS])
             settings[name_setting(owner, names)] = " ".join(shown)

@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler as lrs
 from offbeat.runtime.distributed.state.script_setup import (
     is_clock_reading,
     list_shared_settings,
+    may_depend_on_clock,
     read_setup,
 )
 
@@ -57,9 +58,13 @@ def test_plain_settings_of_a_scheduler_must_be_equal_beside_a_function():
 
 
 def test_readings_of_the_clock_are_told_from_settings():
-    readings = [time.time(), time.monotonic() + 1e-7, time.monotonic() + 3600 + 1e-7]
+    readings = [int(time.time()) + 1 / 3, int(time.monotonic()) - 1 / 3]
+    doubtful = [int(time.monotonic()) + 10000 / 3, 2e9]  # a deadline, or the length of a schedule
+    settings = [1 / 3, 3600.0, 1e6, 10**12, round(time.monotonic(), 1)]
     assert all(map(is_clock_reading, readings))
-    assert not any(map(is_clock_reading, [1 / 3, 3600.0, 1e6, 10**12, round(time.monotonic(), 1)]))
+    assert not any(map(is_clock_reading, doubtful + settings))
+    assert all(map(may_depend_on_clock, readings + doubtful))
+    assert not any(map(may_depend_on_clock, settings))
 
 
 @pytest.fixture
