@@ -150,3 +150,8 @@ def test_every_paper_can_be_the_first_that_is_imported():
 def test_every_export_of_a_lazy_package_exists(package):
     module = import_module(f"offbeat.{package}")
     assert [name for name in module.__all__ if isinstance(getattr(module, name), type(os))] == []
+
+
+def test_the_actor_of_a_fleets_machine_imports_no_large_library():
+    done = run_python("import sys, offbeat.runtime.launch.fleet.actor; print(*sys.modules)")
+    assert {"torch", "scipy", "networkx"}.isdisjoint(done.stdout.split())

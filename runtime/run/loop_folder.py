@@ -18,7 +18,6 @@ MACHINES = "machines.json"
 EVENTS = "events.jsonl"
 TIMELINE = "timeline.jsonl"  # only of offbeat launch --fleet
 TRAINING = "training"
-COUNTERS = ("steps", "batches", "updates", "staleness")  # that a rank's status has too
 ROW_SPACING = 0.001  # between two rows of metrics, as a share of the run's time so far
 MAX_ROW_SPACING_S = 60.0
 # A recorded number with one of these names gets the prefix "recorded_".

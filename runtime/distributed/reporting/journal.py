@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from offbeat.core import clock
-from offbeat.runtime.run.loop_folder import COUNTERS
 
 if TYPE_CHECKING:
     from offbeat.runtime.distributed.comm.status import RankStatus
@@ -23,6 +22,7 @@ log = logging.getLogger("offbeat")
 JOURNAL = "journal.jsonl"
 START = "start"  # the file exists once all machines are ready
 START_POLL_S = 0.02
+COUNTERS = ("steps", "batches", "updates", "staleness")  # fields of both a status and the records
 
 
 class JournalEntry(msgspec.Struct, tag=True, array_like=True):

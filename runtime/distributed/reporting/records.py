@@ -10,7 +10,7 @@ from torch import Tensor
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.comm.status import RankStatus
-from offbeat.runtime.run.loop_folder import COUNTERS
+from offbeat.runtime.distributed.reporting.journal import COUNTERS
 
 RECENT_STEPS = 20  # of the run, whose values make up a mean
 READ_STEPS = 10  # between two reads from a GPU

@@ -19,6 +19,7 @@ from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.registry import parse_call
 from offbeat.runtime.distributed.comm.status import RankStatus
+from offbeat.runtime.distributed.reporting.journal import COUNTERS
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
 from offbeat.runtime.distributed.variables import RUN_NAME
 from offbeat.runtime.experiment.files import describe_differences, flatten
@@ -218,7 +219,7 @@ class RunLog:
         machine = self._machines.setdefault(name, Machine())
         if name not in self._announced:
             machine.state = TRAINING
-        counters = {key: getattr(status, key) for key in (*loop_folder.COUNTERS, "seconds_waited")}
+        counters = {key: getattr(status, key) for key in (*COUNTERS, "seconds_waited")}
         # Counters begin at 0 in every process.
         if any(value < machine.reported.get(key, 0) for key, value in counters.items()):
             machine.reported |= dict.fromkeys(counters, 0)
@@ -227,7 +228,7 @@ class RunLog:
             if bytes_sent < machine.reported.get("bytes", 0):
                 machine.reported["bytes"] = 0
         growth = {key: value - machine.reported.get(key, 0) for key, value in counters.items()}
-        for key in loop_folder.COUNTERS:
+        for key in COUNTERS:
             setattr(machine, key, getattr(machine, key) + int(growth[key]))
         machine.seconds_waited += growth["seconds_waited"]
         machine.bytes += int(growth.get("bytes", 0))

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from threadpoolctl import threadpool_limits
-
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.runtime.compute.shipment import check_task, report_warning
+from offbeat.runtime.compute.shipment import report_warning
+from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.gpus import count_room, keep_gpus_visible, list_needs, reserve_gpus
 from offbeat.runtime.engines.ray.reservation import place_in_reservation
 from offbeat.runtime.engines.ray.start import last_line, load, start
 from offbeat.runtime.run import signals
-from offbeat.workers.tasks.contract import Task
-from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -37,31 +33,6 @@ DID_NOT_START = "it did not start again"
 # Each group has its own thread, so these calls do not wait for a job.
 HEARTBEAT, WATCH = "heartbeat", "watch"
 CONCURRENCY_GROUPS = {HEARTBEAT: 1, WATCH: 1}
-
-
-class SupervisedActor:
-    """The base class of a run's actors. Each computes on one core."""
-
-    _warnings: Sequence[str] = ()
-
-    def __init__(self) -> None:
-        threadpool_limits(1)  # there may be more actors than cores
-        if "torch" in sys.modules:
-            sys.modules["torch"].set_num_threads(1)
-
-    def _adopt_task(self, task: Task, device: str) -> Task:
-        """Move the task to this actor's device, check it against the driver's, and return it."""
-        task = devices.adopt_task(task, device)
-        self._warnings = check_task(task)
-        return task
-
-    def list_warnings(self) -> Sequence[str]:
-        """Return how this actor was found to differ from the driver."""
-        return self._warnings
-
-    def heartbeat(self) -> Hashable:
-        """Show that the process responds. A subclass may return what it is working on."""
-        return None
 
 
 class ActorSlot:

@@ -20,9 +20,9 @@ from offbeat.runtime.engines.ray.actors import (
     HEARTBEAT,
     WATCH,
     ActorSupervisor,
-    SupervisedActor,
     describe_death,
 )
+from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.gpus import choose_actor_device
 from offbeat.runtime.engines.ray.loops import ActorLoops, adopt_initial_model, finish_loops
 from offbeat.runtime.engines.ray.server import INLINE_BYTES

@@ -11,7 +11,8 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.engines.link_probe import LinkTimes, measure_link
-from offbeat.runtime.engines.ray.actors import ActorSupervisor, SupervisedActor
+from offbeat.runtime.engines.ray.actors import ActorSupervisor
+from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.start import last_line, load
 
 if TYPE_CHECKING:

@@ -27,9 +27,9 @@ from offbeat.runtime.engines.ray.actors import (
     START_EACH_S,
     START_S,
     ActorSupervisor,
-    SupervisedActor,
     describe_death,
 )
+from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.gossip import store_experiment
 from offbeat.runtime.engines.ray.gpus import choose_actor_device
 from offbeat.runtime.engines.ray.start import last_line, load

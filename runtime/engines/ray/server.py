@@ -32,9 +32,9 @@ from offbeat.runtime.compute.watchdog import Watchdog, describe_failure, describ
 from offbeat.runtime.engines.ray.actors import (
     DID_NOT_START,
     ActorSupervisor,
-    SupervisedActor,
     describe_death,
 )
+from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.gpus import choose_actor_device
 from offbeat.runtime.engines.ray.loops import LoopRunner, adopt_initial_model, finish_loops
 from offbeat.runtime.engines.ray.start import copy_if_mutable, load

@@ -4,8 +4,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from offbeat.runtime.engines.ray.actors import SupervisedActor
-from offbeat.runtime.engines.ray.start import load
+from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent
 from offbeat.runtime.launch.fleet.shipping import Files, read_dates, unpack_files
 from offbeat.runtime.launch.supervisor import LOOPBACK
@@ -17,7 +16,9 @@ class MachineActor(MachineAgent, SupervisedActor):
     """Unless it ``is_local``, it listens at its node's address and runs a copy of the script."""
 
     def __init__(self, is_local: bool) -> None:
-        super().__init__(LOOPBACK if is_local else load().util.get_node_ip_address())
+        from ray.util import get_node_ip_address
+
+        super().__init__(LOOPBACK if is_local else get_node_ip_address())
         self._copy: Path | None = None
         self._dates: dict[str, int] = {}
 

@@ -7,7 +7,8 @@ import pytest
 import ray
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from offbeat.runtime.engines.ray.actors import ActorSupervisor, SupervisedActor
+from offbeat.runtime.engines.ray.actors import ActorSupervisor
+from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.loopback import loopback_only
 from offbeat.runtime.experiment.engines import ENGINES
 
