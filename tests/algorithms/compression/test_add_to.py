@@ -51,6 +51,7 @@ def test_sparse_messages_never_become_dense(text, n):
     compressor = COMPRESSORS.parse(text).for_shapes([(100, 1000), (300, 1000)])
     message = decode(compressor.compress(x, rng).encode())
     expected = x + message.dense()
+    decode(message.encode()).add_to(x.copy())  # NumPy imports some of its modules on first use
     tracemalloc.start()
     try:
         assert message.is_finite()
