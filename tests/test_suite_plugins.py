@@ -1,4 +1,4 @@
-"""The plugins that order the test files, and that continue an interrupted run."""
+"""What keeps the suites short: forks, the order of the files, and continuing a run."""
 
 import os
 import subprocess
@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from durations import Duration, choose_file, find_durations, read_stored
+from forks import run_forked
 from suite_lists import TESTS
 
 EXAMPLE = """
@@ -20,6 +21,11 @@ def test_case(name):
     if name in os.environ["INTERRUPTED"]:
         raise KeyboardInterrupt
 """
+
+
+def test_what_the_tests_have_imported_does_not_prevent_forks():
+    """If a library sets a variable that a fork cannot take over, all tests silently get slower."""
+    run_forked([sys.executable, "-c", "import sys; assert 'torch' in sys.modules"], check=True)
 
 
 def test_each_worker_takes_the_longest_file_of_its_kind():

@@ -21,13 +21,14 @@ LIBRARY_VARIABLES = (
     *("OMP_", "GOMP_", "MKL_", "OPENBLAS_", "NPY_", "NUMPY_", "SCIPY_"),
     *("NETWORKX_", "SYMPY_", "TQDM_"),
 )
+# With this, torch.cuda.is_available() does not initialise the driver, which no fork could then use.
+FORK_SAFE_CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 # Prefixes of the exceptions, which torch reads only when it needs them.
 LAZY_VARIABLES = (
     *("TORCHELASTIC_", "TORCH_NCCL_", "TORCH_HOME", "TORCH_EXTENSIONS_DIR", "TORCH_CUDA_ARCH_LIST"),
     *("TORCHINDUCTOR_CACHE_DIR", "PYTORCH_ENABLE_MPS_FALLBACK", "PYTORCH_MPS_"),
+    FORK_SAFE_CUDA_CHECK,  # importing Lightning sets it
 )
-# With this, torch.cuda.is_available() does not initialise the driver, which no fork could then use.
-FORK_SAFE_CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
 @dataclass

@@ -24,6 +24,7 @@ FACTS = """
 import atexit, ctypes, gc, gzip, json, logging, os, signal, sys, threading, time, zipfile
 os.environ["OMP_NUM_THREADS"] = os.environ["MKL_NUM_THREADS"] = "2"
 os.environ["PYTHONHASHSEED"] = os.environ["CUDA_VISIBLE_DEVICES"] = "0"
+os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # as Lightning does
 import sympy  # the script's own, although torch imports one too
 import torch
 
