@@ -23,11 +23,12 @@ LIBRARY_VARIABLES = (
 )
 # With this, torch.cuda.is_available() does not initialise the driver, which no fork could then use.
 FORK_SAFE_CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
-# Prefixes of the exceptions, which torch reads only when it needs them.
+# Prefixes of the exceptions, which are read only when they are needed.
 LAZY_VARIABLES = (
     *("TORCHELASTIC_", "TORCH_NCCL_", "TORCH_HOME", "TORCH_EXTENSIONS_DIR", "TORCH_CUDA_ARCH_LIST"),
     *("TORCHINDUCTOR_CACHE_DIR", "PYTORCH_ENABLE_MPS_FALLBACK", "PYTORCH_MPS_"),
     FORK_SAFE_CUDA_CHECK,  # importing Lightning sets it
+    "PYTHONBREAKPOINT",  # Ray sets it in its actors
 )
 
 

@@ -8,7 +8,7 @@ from offbeat.runtime.launch.start_method import StartMethod
 # Lower bounds of the memory that processes do not share, so that nothing that fits is refused.
 SCRIPT_BYTES = 150 * 10**6  # with torch imported
 SUPERVISOR_BYTES = 20 * 10**6
-FORK_BYTES = 5 * 10**6  # of a script or a supervisor that shares its libraries with a fork server
+FORK_BYTES = 10 * 10**6  # of a script or a supervisor that shares its libraries with a fork server
 ACTOR_BYTES = 50 * 10**6
 RESERVE_BYTES = 200 * 10**6
 

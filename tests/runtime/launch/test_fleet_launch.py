@@ -200,7 +200,7 @@ def test_what_cannot_work_is_refused_before_the_start(tmp_path, monkeypatch, wor
 @pytest.mark.wide
 def test_a_model_that_does_not_fit_is_refused_before_the_first_step(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(system, "find_free_memory", lambda: 300 * 10**6)
+    monkeypatch.setattr(system, "find_free_memory", lambda: 250 * 10**6)
     Path("large.py").write_text(
         "import torch, offbeat\n"
         "torch.distributed.init_process_group('gloo')\n"
@@ -208,7 +208,7 @@ def test_a_model_that_does_not_fit_is_refused_before_the_first_step(tmp_path, mo
         "offbeat.DistributedOptimizer(m, torch.optim.SGD(m.parameters()), 'allreduce').run_step\n"
     )
     command = ["launch", "--fleet", "1", "--script", "large.py"]
-    with pytest.raises(ConfigError, match=r"at least 0\.4 GB"):
+    with pytest.raises(ConfigError, match=r"at least 0\.3 GB"):
         CliRunner().invoke(app, command, catch_exceptions=False, standalone_mode=False)
 
 

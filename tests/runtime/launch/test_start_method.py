@@ -82,7 +82,7 @@ import numpy as np, torch, offbeat
 
 draws = [torch.rand(1).item(), np.random.rand(), random.random(), tempfile.mktemp()]
 with open("draws.jsonl", "a") as file:
-    print(json.dumps([was_forked, *draws]), file=file)
+    print(json.dumps([was_forked, hash("seed"), *draws]), file=file)
 if offbeat.get_rank() == 0 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     os.kill(os.getpid(), 9)
 torch.distributed.init_process_group("gloo")
@@ -188,7 +188,8 @@ def test_each_start_of_a_fleet_draws_its_own_numbers(tmp_path, options, is_forke
     with launch_fleet(tmp_path, "--fleet", 2, *options, **given) as run:
         run.check_end(0)
     rows = map(json.loads, (tmp_path / "draws.jsonl").read_text().splitlines())
-    were_forked, *draws = zip(*rows, strict=True)
+    were_forked, hashes, *draws = zip(*rows, strict=True)
+    assert len(set(hashes)) == (1 if is_forked else 3)  # the forks of one server share that seed
     assert were_forked == (is_forked,) * 3  # one of them is a restart
     assert [len(set(column)) for column in draws] == [3] * 4
 
