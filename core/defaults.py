@@ -19,8 +19,18 @@ F = TypeVar("F", bound=Callable[..., Any])
 KEY = "defaults"  # in an experiment file
 VARIABLE = "OFFBEAT_DEFAULTS"
 # The revision of each release; see ``formats.corrections``. The first was also called 0.1.
-REVISIONS = {"4b9d885": 1, "0.1": 3, "0.2": 4, "0.3": 5, "0.4": 6, "0.5": 7, "0.6": 7, "0.7": 8}
-CURRENT = "0.7"
+REVISIONS = {
+    "4b9d885": 1,
+    "0.1": 3,
+    "0.2": 4,
+    "0.3": 5,
+    "0.4": 6,
+    "0.5": 7,
+    "0.6": 7,
+    "0.7": 8,
+    "0.8": 9,
+}
+CURRENT = "0.8"
 
 # Revision -> "kind name" of a registered part -> the defaults that its options had before it.
 EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {

@@ -29,7 +29,8 @@ SHARED = {
     "logistic newton passes quadratic shards side_by_side views",
     "workers.work": "balanced batching compressed configured contract costless device_state epochs "
     "mean_optimizer steps torch_steps wrapper",
-    "workers.work.optimizers": "builtin contract custom factories momentum torch_optim torch_state",
+    "workers.work.optimizers": "builtin contract custom factories momentum momentum_probe "
+    "step_length torch_optim torch_state",
 }
 PAPERS = {
     f"offbeat.{package}.{path.stem}"

@@ -168,9 +168,18 @@ class MeanStepper(Protocol):
         """Return the state of a new optimiser."""
 
     def step_in_place(
-        self, x: ArrayT, gradient: ArrayT, state: dict[str, Any], index: int | None = None
+        self,
+        x: ArrayT,
+        gradient: ArrayT,
+        state: dict[str, Any],
+        index: int | None = None,
+        *,
+        momentum: ArrayT | None = None,
     ) -> ArrayT:
-        """Return the model after step ``index``, by default this round's, and update ``state``."""
+        """Return the model after step ``index``, by default this round's, and update ``state``.
+
+        "motef-auto" passes its ``momentum``, from which the length of its steps is measured.
+        """
 
 
 SETUP = RenamedMethod("meet", "setup", ("topology", "task"))

@@ -18,9 +18,9 @@ With a run's ``optimizer``, its step on V replaces -lr V, which the paper's theo
 M then takes the place of the optimiser's own momentum, and like that it starts from zero:
 M_0 = V_0 = lam g(X_0). MoTEF-VR corrects no error in M_0, so it keeps g(X_0).
 
-Adam divides V by V's own root mean square, and a moving average of noise is sqrt(lam / (2 - lam))
-times as large as the noise. "motef-auto" multiplies the rate by that, so that the steps are as long
-as under DistributedDataParallel.
+Adam divides V by V's own root mean square, and under DistributedDataParallel it would divide by
+that of the mean gradient, about sqrt(|V|^2 + |g - M|^2 / n). "motef-auto" measures the ratio of the
+two on each node, and multiplies the rate by it.
 
 The theory assumes a symmetric W. Otherwise the fixed point is the same, but it may be unstable.
 Without compression, for f = L/2 |x|^2 and an eigenvalue l of W, disagreement evolves like z^k with
@@ -35,6 +35,8 @@ Islamov, Gao, Stich, Towards Faster Decentralized Stochastic Optimization with C
 Compression, ICLR 2025 (arXiv:2405.20114); Zhao et al., BEER, NeurIPS 2022 (arXiv:2201.13320).
 The form of MoTEF-VR is UNVERIFIED against the paper's text, which describes it as STORM-type.
 """
+
+from typing import Literal
 
 from numpy.typing import NDArray
 
@@ -101,6 +103,11 @@ class AutoMoTEF(MoTEF):
     capabilities = ELEMENTWISE
     _keeps_step_length = True
 
+    def _descend(self, node: Node, x: NDArray) -> NDArray:
+        if self.mean_optimizer is None:
+            return super()._descend(node, x)
+        return self.mean_optimizer.step_in_place(x, node.v, node.optimizer_state, momentum=node.m)
+
 
 class MoTEFVR(MoTEF):
     """MoTEF with STORM variance reduction, which needs two gradients on the same minibatch."""
@@ -136,7 +143,10 @@ def motef(
 
 @ALGORITHMS.register("motef-auto")
 def motef_auto(
-    lr: Positive = 0.05, gamma: Positive | None = None, compressor: str = "int4"
+    lr: Positive = 0.05,
+    gamma: Positive | None = None,
+    compressor: str = "int4",
+    rate: Literal["measured", "fixed"] | None = None,
 ) -> MoTEF:
     """MoTEF with settings that follow from the optimiser and the compressor. Keep those of DDP.
 
@@ -145,6 +155,9 @@ def motef_auto(
         gamma: Consensus step size. By default it is 1 with four bits or more, 0.5 with one bit or
             a tenth of the entries, and 0.1 with less.
         compressor: Spec string of a contractive compressor. "int1" sends one bit per entry.
+        rate: With "measured", the factor of the optimiser's rate follows from the gradients. With
+            "fixed", it is sqrt(lam / (2 - lam)) for Adam and its relatives, as in release 0.7. By
+            default a new run measures it, and a stored run keeps its rule.
     """
     return AutoMoTEF(lr, gamma or _choose_gamma(made(compressor)), 0.1, compressor)
 

@@ -14,6 +14,8 @@ starts a job that was queued on a busy worker. We reproduce neither. Which of th
 shuffle-once variants the paper runs asynchronously is UNVERIFIED against its full text.
 """
 
+from typing import Literal
+
 from offbeat.algorithms.server.arithmetic import divide
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
 from offbeat.algorithms.server.method import (
@@ -92,15 +94,23 @@ class AutoShuffled(GradientMethod):
 
 
 @ALGORITHMS.register("shuffled-auto")
-def shuffled_auto(*, lr: Positive = 0.1, compressor: str | None = None) -> Method:
+def shuffled_auto(
+    *,
+    lr: Positive = 0.1,
+    compressor: str | None = None,
+    rate: Literal["measured", "fixed"] | None = None,
+) -> Method:
     """``shuffled`` with settings that follow from the optimiser and n workers. Keep those of DDP.
 
     The optimiser steps with 1 / n of its rate, and without momentum, for which the delays stand
-    in. SGD with a momentum of b gets 1 / (1 - b^2) times that rate.
+    in. SGD with a momentum of b gets 1 / (1 - b^2) times that rate. Adam and its relatives get
+    a further factor, which is how many times as large a gradient is as the mean of n.
 
     Args:
         lr: Learning rate of the mean of n gradients, in a run without an optimiser.
         compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
+        rate: With "measured", the further factor follows from the gradients. With "fixed", it is 1,
+            as in release 0.7. By default a new run measures it, and a stored run keeps its rule.
     """
     return set_compressor(AutoShuffled(Schedule(Permuted()), [StepSize(lr)]), compressor)
 

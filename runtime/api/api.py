@@ -50,7 +50,13 @@ from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record,
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
-from offbeat.runtime.formats.corrections import describe_replay, describe_resume, find_corrections
+from offbeat.runtime.formats.corrections import (
+    FIRST_MEASURING_REVISION,
+    describe_kept_rules,
+    describe_replay,
+    describe_resume,
+    find_corrections,
+)
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
 from offbeat.runtime.gossip.gradient_rounds import GradientRoundsLoop
@@ -399,6 +405,7 @@ def _continue(
             _add_task_options(experiment.table(), experiment.task), state["revision"]
         )
         experiment.notes.extend(describe_resume(corrections))
+        experiment.notes.extend(describe_kept_rules(experiment.table(), state["revision"]))
         if has_new_stop and experiment.stop.steps and experiment.stop.steps < state["step"]:
             raise ConfigError(
                 f"{folder}: stop.steps={experiment.stop.steps} is behind the run, which has "
@@ -521,7 +528,14 @@ def read_revision(folder: Path) -> int:
     return revision
 
 
+def _keep_stored_rule(experiment: Experiment, revision: int) -> None:
+    """Start the optimiser of a replay as it started in a run of that ``revision``."""
+    if revision < FIRST_MEASURING_REVISION and experiment.mean_optimizer is not None:
+        experiment.mean_optimizer.steps.fix_rate()
+
+
 def _replay_nodes(experiment: Experiment, inputs: Inputs, revision: int) -> Result:
+    _keep_stored_rule(experiment, revision)
     records = Records(experiment.fleet, None, seed=experiment.seed)
     return _finish(ReplayLoop(experiment, inputs, records, revision))
 
@@ -551,6 +565,7 @@ def _replay(folder: Path, objects: Objects) -> tuple[Result, NDArray]:
         length = state["records"]["lengths"]["trace.jsonl"]
         inputs = read_inputs(folder / "trace.jsonl", length)
         return _replay_nodes(experiment, inputs, state["revision"]), state["x"]
+    _keep_stored_rule(experiment, state["revision"])
     path = folder / "trace.jsonl"
     rows = read_trace(path)[: state["records"]["flushed"]]
     timers = read_timers(path) if experiment.real or experiment.fleet.links else None

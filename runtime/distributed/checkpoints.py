@@ -1,6 +1,7 @@
 """Saves and restores a replica with one of its optimisers, also on another number of ranks."""
 
 import inspect
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -184,6 +185,8 @@ def _select_entry(
     saved = dict(entry["settings"])
     if _has_shared_anchor(replica):
         saved |= {key: settings[key] for key in (WORLD_SIZE, "topology")}
+    if _drop_rate(saved["algorithm"]) == _drop_rate(settings["algorithm"]):
+        saved["algorithm"] = settings["algorithm"]
     if difference := find_difference({"fragments": 1, **saved}, {"fragments": 1, **settings}):
         name, before, now = difference
         raise ConfigError(
@@ -191,6 +194,11 @@ def _select_entry(
             "Resume with the same, or start a new optimiser from a model saved in averaged()."
         )
     return plain, entry
+
+
+def _drop_rate(algorithm: str) -> str:
+    """Return a spec string without the presets' option ``rate``, which a resume may change."""
+    return re.sub(r", rate='(fixed|measured)'", "", algorithm)
 
 
 def _has_shared_anchor(replica: Replica) -> bool:

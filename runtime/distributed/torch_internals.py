@@ -1,6 +1,7 @@
 """What ``DistributedOptimizer`` needs of torch's private names. ``make oldest`` checks them."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -23,6 +24,18 @@ def get_group_store(group: Any) -> dist.Store:
     if hasattr(group, "get_group_store"):
         return group.get_group_store()
     return dist.distributed_c10d._get_process_group_store(group)
+
+
+@contextmanager
+def calling_before_post_hooks(optimizer: Any, function: Callable[[], None]) -> Iterator[None]:
+    """Within the block, call ``function`` before the optimiser's step post hooks, if it has any."""
+    hooks = getattr(optimizer, "_optimizer_step_post_hooks", None)
+    if not hooks:
+        yield
+        return
+    with optimizer.register_step_post_hook(lambda *_: function()) as handle:
+        hooks.move_to_end(handle.id, last=False)
+        yield
 
 
 def get_backends(group: Any) -> dict[str, Any]:

@@ -63,6 +63,7 @@ METRICS = {
     "epsilon": Metric("privacy spent, epsilon", "epsilon", "{:.3g}", None),
     "staleness_mean": Metric("mean staleness", "staleness", "{:.1f}"),
     "staleness_max": Metric("maximum staleness", "max", "{:.0f}"),
+    "rate_factor": Metric("measured factor of the learning rate", "rate factor", "{:.3g}", None),
     "edge_age_mean": Metric("mean age of neighbours' models", "link age", "{:.1f}"),
     "edge_age_max": Metric("maximum age of neighbours' models", "oldest", "{:.0f}"),
     "busy": Metric("busy fraction", "busy", "{:.0%}", HIGHER),

@@ -11,17 +11,21 @@ from offbeat.algorithms.server.method import DiscardStale
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.training import find_optimizer_use
 from offbeat.workers.work.optimizers.momentum import (
+    Measurement,
     StepChanges,
     divides_by_magnitude,
     find_momentum,
     find_stale_factor,
+    read_momentum,
 )
+from offbeat.workers.work.optimizers.momentum_probe import MomentumKind, find_momentum_kind
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from offbeat.algorithms.server.nesterov_auto import AutoDelayed
 
+MEASURING = ("motef-auto", "shuffled-auto")
 DEFAULT_LAM = 0.1
 MAX_EXCESS = 0.45  # of a momentum over the suitable one, without a warning
 
@@ -34,7 +38,7 @@ def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[Tracking]:
 
 
 def find_rate_factor(method: Algorithm | Gossip) -> float:
-    """Return by how much the method shortens the steps of an optimiser such as Adam."""
+    """Return the fixed factor by which the method shortens the steps of an Adam."""
     if replaces_momentum(method) and method._keeps_step_length:
         return math.sqrt(method.lam / (2 - method.lam))
     return 1.0
@@ -43,8 +47,27 @@ def find_rate_factor(method: Algorithm | Gossip) -> float:
 def find_step_changes(method: Algorithm | Gossip, workers: int) -> StepChanges | None:
     """Return how the method changes the optimiser's steps; None if those keep their momentum."""
     if get_method_name(method) == "shuffled-auto" and workers > 1:
-        return StepChanges(parts=workers)
-    return StepChanges(find_rate_factor(method)) if replaces_momentum(method) else None
+        return StepChanges(parts=workers, measurement=_plan_measurement(method, workers, None))
+    if not replaces_momentum(method):
+        return None
+    return StepChanges(
+        find_rate_factor(method), measurement=_plan_measurement(method, workers, method.lam)
+    )
+
+
+def _measures_steps(method: Algorithm | Gossip) -> bool:
+    """Return whether the method is a preset that measures the length of its steps."""
+    spec = method.spec
+    return spec is not None and spec.name in MEASURING and spec.options.get("rate") != "fixed"
+
+
+def _plan_measurement(
+    method: Algorithm | Gossip, workers: int, lam: float | None
+) -> Measurement | None:
+    if method.spec is None or not _measures_steps(method):
+        return None
+    is_required = method.spec.options.get("rate") == "measured"
+    return Measurement(method.spec.name, workers, lam, is_required)
 
 
 def derives_outer_momentum(method: Algorithm | Gossip) -> TypeGuard["AutoDelayed"]:
@@ -85,11 +108,12 @@ def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: in
         ConfigError: The optimiser does not work without its momentum.
     """
     if replaces_momentum(method):
-        return _move_momentum(method, optimizer)
+        return [*_move_momentum(method, optimizer), *_check_momentum_kind(method, optimizer)]
     if find_optimizer_use(method) != "server":
         return []
     if find_step_changes(method, workers):
-        return [_describe_divided_step(method, optimizer, workers)]
+        note = _describe_divided_step(method, optimizer, workers)
+        return [note, *_check_momentum_kind(method, optimizer)]
     concurrency = _count_concurrent_jobs(method, workers)
     momentum = find_momentum(optimizer)
     suitable = suggest_momentum(concurrency)
@@ -113,10 +137,35 @@ def _describe_divided_step(method: Algorithm | Gossip, optimizer: "Optimizer", w
             f"optimizer: {name} turns the momentum off and divides the learning rate, which this "
             f'{kind} does not allow. Use another optimiser, or "shuffled" with your own settings.'
         )
+    factor = find_stale_factor(optimizer, groups[0], workers, _measures_steps(method))
+    is_measured = _measures_steps(method) and any(map(divides_by_magnitude, groups))
+    further = " A measured factor keeps its steps as long as DDP's." if is_measured else ""
     return (
         f"{name}: {kind} steps on each of the {workers} workers' gradients, with "
-        f"{find_stale_factor(optimizer, groups[0], workers):.3g} times its rate and no momentum."
+        f"{factor:.3g} times its rate and no momentum.{further}"
     )
+
+
+def _check_momentum_kind(method: Algorithm | Gossip, optimizer: "Optimizer") -> list[str]:
+    """Return a warning if turning the optimiser's momentum off may shorten its steps."""
+    name, optimizer_name = get_method_name(method), type(optimizer).__name__
+    for group in filter(read_momentum, optimizer.param_groups):
+        momentum, kind = read_momentum(group), find_momentum_kind(optimizer, group)
+        assumed = find_momentum_kind(optimizer, group, probes=_measures_steps(method))
+        gain = f"{1 / (1 - momentum):.3g}"
+        if kind is MomentumKind.UNKNOWN:
+            return [
+                f"{name}: it turns off the momentum of {optimizer_name}, and cannot tell how that "
+                f"changes the length of its steps. If {optimizer_name} sums its gradients as SGD "
+                f"does, multiply its rate by {gain}. If it averages them as Adam does, keep it."
+            ]
+        if kind is not assumed:
+            preset = name if name in MEASURING else "motef-auto"
+            return [
+                f"{name}: without its momentum, the steps of {optimizer_name} are {gain} times "
+                f'shorter. Raise its rate, or use "{preset}(rate=measured)", which allows for that.'
+            ]
+    return []
 
 
 def _move_momentum(method: Tracking, optimizer: "Optimizer") -> list[str]:
@@ -132,10 +181,12 @@ def _move_momentum(method: Tracking, optimizer: "Optimizer") -> list[str]:
         method.lam = round(1 - momentum, 12)
     is_adaptive = any(map(divides_by_magnitude, optimizer.param_groups))
     if method._keeps_step_length:
-        factor = find_rate_factor(method) if is_adaptive else 1.0
+        rate = f"{find_rate_factor(method) if is_adaptive else 1.0:.2g} times its rate"
+        if is_adaptive and _measures_steps(method):
+            rate = "a measured factor of its rate, which keeps its steps as long as DDP's"
         return [
             f"{name}: compressor={method.compressor}, gamma={method.channels['x'].gain:g}, "
-            f"lam={method.lam:g} in place of {kind}'s momentum, and {factor:.2g} times its rate."
+            f"lam={method.lam:g} in place of {kind}'s momentum, and {rate}."
         ]
     if not momentum:
         return []

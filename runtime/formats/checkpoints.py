@@ -29,11 +29,19 @@ def _upgrade_3_to_4(state: State, experiment: Experiment) -> None:
         hosted["node"].setdefault("worker_state", None)
 
 
+def _upgrade_5_to_6(state: State, experiment: Experiment) -> None:
+    """Format 6 adds a meter to the optimiser's state of "motef-auto" and "shuffled-auto".
+
+    An earlier state stays without one, and so continues with the fixed factor.
+    """
+
+
 MIGRATIONS: Mapping[int, Callable[[State, Experiment], None]] = {
     1: upgrade_1_to_2,
     2: upgrade_2_to_3,
     3: _upgrade_3_to_4,
     4: upgrade_4_to_5,
+    5: _upgrade_5_to_6,
 }
 
 

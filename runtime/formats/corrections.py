@@ -9,8 +9,9 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-REVISION = 8  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
+REVISION = 9  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
+FIRST_MEASURING_REVISION = 9  # before it, the presets had only rate=fixed
 LAST_UNRECORDED_REVISION = 3
 TASKS_WITHOUT_LAYERS = ("quadratic", "least-squares")
 
@@ -24,11 +25,13 @@ class Correction(NamedTuple):
         revision: The first revision that has it.
         summary: What changed, as the middle of a sentence.
         affects: Whether it concerns an experiment. It reads the table and builds nothing.
+        spares_stored_runs: Whether a run that began before it continues by the earlier rule.
     """
 
     revision: int
     summary: str
     affects: Callable[[Settings], bool]
+    spares_stored_runs: bool = False
 
 
 def _get_option(settings: Settings, part: str, option: str) -> Any:
@@ -182,6 +185,12 @@ def _clips_quantised_mean(settings: Settings) -> bool:
     return _is_method("allreduce", "async-allreduce")(settings) and is_quantised and any(norms)
 
 
+def _measures_steps(settings: Settings) -> bool:
+    is_preset = _is_method("motef-auto", "shuffled-auto")(settings)
+    is_fixed = _get_option(settings, "algorithm", "rate") == "fixed"
+    return is_preset and not is_fixed and bool(settings.get("optimizer"))
+
+
 CORRECTIONS = (
     Correction(
         2,
@@ -289,12 +298,33 @@ CORRECTIONS = (
         "the rounding errors of a clipped spike are no longer added to later gradients",
         _clips_quantised_mean,
     ),
+    Correction(
+        FIRST_MEASURING_REVISION,
+        "motef-auto and shuffled-auto now measure the length of the optimiser's steps",
+        _measures_steps,
+        spares_stored_runs=True,
+    ),
 )
 
 
+def list_corrections(settings: Settings, revision: int) -> list[Correction]:
+    """Return the corrections since ``revision`` that affect a new run of an experiment."""
+    return [one for one in CORRECTIONS if one.revision > revision and one.affects(settings)]
+
+
 def find_corrections(settings: Settings, revision: int) -> list[str]:
-    """Return the summaries of the corrections since ``revision`` that affect an experiment."""
-    return [one.summary for one in CORRECTIONS if one.revision > revision and one.affects(settings)]
+    """Return the summaries of the corrections since ``revision`` that affect a stored run."""
+    corrections = list_corrections(settings, revision)
+    return [one.summary for one in corrections if not one.spares_stored_runs]
+
+
+def describe_kept_rules(settings: Settings, revision: int) -> list[str]:
+    """Return a note for each correction that a resumed run of ``revision`` does not follow."""
+    return [
+        f"This run continues by the rule that it started with. In new runs, {one.summary}."
+        for one in list_corrections(settings, revision)
+        if one.spares_stored_runs
+    ]
 
 
 def describe_resume(corrections: list[str]) -> list[str]:

@@ -7,10 +7,10 @@ from typing import Any
 
 from offbeat.core.errors import StorageError
 
-CHECKPOINT_FORMAT = 5
+CHECKPOINT_FORMAT = 6
 RUN_FORMAT = 2
 STUDY_FORMAT = 2
-LAUNCH_STATE_FORMAT = 2
+LAUNCH_STATE_FORMAT = 3
 FORMAT_KEY = "format"  # of experiment.toml and study.toml; a file without it has format 1
 
 

@@ -31,6 +31,7 @@ from offbeat.runtime.gossip.loop import VirtualGossipLoop, compute_at_points
 from offbeat.runtime.gossip.node.asynchronous import ANSWER, OFFER, SHARES, AsynchronousNode
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.items import ChannelValues, load_vector
+from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.vectors import stack_vectors
 from offbeat.runtime.run.records import Records
@@ -400,6 +401,9 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def models(self) -> NDArray:
         return np.stack([to_numpy(node.model) for node in self.nodes])
+
+    def _list_nodes(self) -> list[MethodNode]:
+        return [node.node for node in self.nodes]
 
     def _measure_staleness(self) -> dict[str, float]:
         ages = np.array(list(self.ages.values())).reshape(-1, 4)

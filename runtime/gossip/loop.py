@@ -16,6 +16,7 @@ from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.method_costs import find_compute_factor
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
+from offbeat.runtime.gossip.node.method_node import OPTIMIZER_STATE, MethodNode
 from offbeat.runtime.gossip.node.node import SAMPLES
 from offbeat.runtime.gossip.node.shared_model import DROPPED
 from offbeat.runtime.run.job_lifecycle import JobLifecycle
@@ -27,6 +28,7 @@ from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 from offbeat.workers.work.batching import update_jobs
 from offbeat.workers.work.contract import Work, WorkerState, copy_rows, make_worker_state
 from offbeat.workers.work.device_state import move_worker_state
+from offbeat.workers.work.optimizers.step_length import read_metrics
 
 COUNTS = ("bytes", "messages", "messages_lost")  # summed over all nodes
 CHUNK_SIZE = 2**20  # numbers processed at a time when distances between models are measured
@@ -99,6 +101,7 @@ class GossipLoop(Loop):
             "busy": self.records.busy(self.time_s, self._in_progress_s())
         }
         row |= self.records.goodput(self.time_s, self.lost_s)
+        row |= read_metrics(node.fields().get(OPTIMIZER_STATE, {}) for node in self._list_nodes())
         return self.evaluations.defer_grad_norm(row, mean, scope)
 
     def _measure_models(
@@ -132,6 +135,10 @@ class GossipLoop(Loop):
             row["node_loss"] = [node["loss"] for node in nodes]
             row |= summarise_nodes(nodes, self.task.better)
         return row
+
+    def _list_nodes(self) -> list[MethodNode]:
+        """Return the state of the nodes that this process simulates."""
+        return []
 
     def _measure_staleness(self) -> dict[str, float]:
         """Return the metrics of staleness."""

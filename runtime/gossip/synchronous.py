@@ -23,6 +23,7 @@ from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip import round_blocks
 from offbeat.runtime.gossip.loop import COUNTS, VirtualGossipLoop
+from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import RoundGraph
 from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
 from offbeat.runtime.gossip.round_blocks import RoundBlocks
@@ -215,6 +216,9 @@ class SynchronousLoop(VirtualGossipLoop):
 
     def models(self) -> NDArray:
         return self.arithmetic.models()
+
+    def _list_nodes(self) -> list[MethodNode]:
+        return [self.node]
 
     def _measure_staleness(self) -> dict[str, float]:
         return {}  # every value is from the previous round

@@ -102,7 +102,8 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         key for key in candidates if key not in metrics.COSTS and _has_curve(collection, key)
     ]
     if all(run.is_training_loop for run in runs):  # what a script has recorded comes first
-        y_choices.sort(key=lambda key: (key == "alive", key == "seconds_waited"))
+        last = "alive", "seconds_waited", "rate_factor"
+        y_choices.sort(key=lambda key: [key == name for name in last])
     measures = sections.list_measures(collection, columns, recorded)
     bounds = [study.bound for study in collection.studies if study.bound is not None]
     target = judge.target

@@ -35,6 +35,7 @@ SHOWN_METRICS = (
     "consensus",
     "bytes",
     "staleness_mean",
+    "rate_factor",
     "busy",
 )
 MAX_EVENTS = 10

@@ -21,6 +21,7 @@ from offbeat.workers.layout import find_embeddings, is_network
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.contract import WorkerState, copy_rows
+from offbeat.workers.work.optimizers.step_length import METER, read_metrics
 from offbeat.workers.work.steps import LocalSteps
 
 if TYPE_CHECKING:
@@ -306,11 +307,20 @@ class OptimizingServerState(ServerState):
             self.x.setflags(write=False)
         self.step += 1
 
+    def measure_optimizer(self) -> dict[str, float]:
+        """Return the optimiser's metrics."""
+        return read_metrics([self._optimizer_state])
+
     def dump_optimizer(self) -> WorkerState:
         """Return a copy of the optimiser's state on the host."""
         return {name: to_numpy(values).copy() for name, values in self._optimizer_state.items()}
 
     def load_optimizer(self, state: Mapping[str, NDArray]) -> None:
         """Continue from what ``dump_optimizer`` returned."""
-        check_keys("the server's optimiser", state, self._optimizer_state)
+        # A run with the fixed factor has no meter, and continues without one.
+        found, expected = (
+            {name: values for name, values in one.items() if name != METER}
+            for one in (state, self._optimizer_state)
+        )
+        check_keys("the server's optimiser", found, expected)
         self._optimizer_state = copy_rows(dict(state))

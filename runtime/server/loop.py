@@ -416,6 +416,8 @@ class ServerLoop(Loop):
         activity |= self._count_workers(scheduler.backend.status())
         activity |= records.goodput(self.time_s, scheduler.lost_s)
         row |= metrics | records.staleness() | activity
+        if isinstance(self.server, OptimizingServerState):
+            row |= self.server.measure_optimizer()
         return self.evaluations.defer_grad_norm(row, self.x, scope)
 
     # -- Checkpoints -----------------------------------------------------------------------------

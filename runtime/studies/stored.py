@@ -5,7 +5,7 @@ from pathlib import Path
 import tomli_w
 
 from offbeat.runtime.experiment.loading import read_toml
-from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, find_corrections
+from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, list_corrections
 from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.versions import FORMAT_KEY, STUDY_FORMAT, read_format
 from offbeat.runtime.run.checkpoint import write_atomically
@@ -40,8 +40,8 @@ def describe_corrected_cells(done: Done) -> list[str]:
     """Return a note for each correction that some of the finished cells predate."""
     counts: dict[str, int] = {}
     for line in done.values():
-        for summary in find_corrections(line["settings"], line["revision"]):
-            counts[summary] = counts.get(summary, 0) + 1
+        for correction in list_corrections(line["settings"], line["revision"]):
+            counts[correction.summary] = counts.get(correction.summary, 0) + 1
     return [
         f"{count:,} stored runs predate a correction: {summary}. They are kept as they are, and "
         "new runs follow the corrected rule. Use a new folder to run them all again."

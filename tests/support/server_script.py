@@ -84,6 +84,22 @@ def compute_gradient(weight, node, numbers):
     return model.weight.grad
 
 
+class PlainFactor:
+    """The factor of "shuffled-auto": how many times as large a gradient is as the mean of n."""
+
+    def __init__(self, n, beta=0.999):
+        self.n, self.beta, self.gradients = n, beta**n, []
+        self.value, self.single, self.mean = 1.0, 0.0, 0.0
+
+    def add(self, gradient):
+        self.gradients.append(gradient.flatten().clone())
+        if len(self.gradients) == self.n:
+            rows, self.gradients = torch.stack(self.gradients), []
+            self.single = self.beta * self.single + rows.square().sum(1).mean().item()
+            self.mean = self.beta * self.mean + rows.mean(0).square().sum().item()
+            self.value = min((self.single / self.mean) ** 0.5, self.n)
+
+
 def replay_asgrad(ends, method, has_meetings=False):
     """x_{t+1} = x_t - step(g_{i_t}(x_{pi_t})). It derives the delays pi_t from the order i_t."""
     n, (model, adamw) = len(ends), make_model()
@@ -94,13 +110,17 @@ def replay_asgrad(ends, method, has_meetings=False):
     if method == "random":
         picks = reversed(rng(0, "uniform", 0, 0).integers(n, size=1024))
     history, queues, furthest = [model.weight.data.clone()], [deque([0]) for _ in ends], 0
+    factor = PlainFactor(n)
     for node, start, *_ in ends[0]["arrivals"]:
         assigned = queues[node].popleft()
         assert start >= assigned if has_meetings else start == assigned
         step, numbers = next(own[node])
         furthest = max(furthest, step)
-        group["lr"] = LR * DECAY**furthest / (n if is_auto else 1)
+        group["lr"] = LR * DECAY**furthest * (factor.value / n if is_auto else 1)
+        group["weight_decay"] = 0.01 / factor.value
         model.weight.grad = compute_gradient(history[start], node, numbers)
+        if is_auto:
+            factor.add(model.weight.grad)
         adamw.step()
         queues[node if method == "pure" else next(picks)].append(len(history))
         history.append(model.weight.data.clone())

@@ -57,7 +57,7 @@ class MeanOptimizer:
 
     def init_state(self, x: Array) -> WorkerState:
         """Return the state of a new optimiser."""
-        state = self.steps.init_state(1, _select_first(x))
+        state = self.steps.init_state(1, _select_first(x)) | self.steps.init_meters(1)
         return {name: rows[0] for name, rows in state.items()}
 
     def warm_up(self, x: Array) -> None:
@@ -78,11 +78,14 @@ class MeanOptimizer:
         state: WorkerState,
         index: int | None = None,
         lr_factor: float = 1.0,
+        *,
+        momentum: ArrayT | None = None,
     ) -> ArrayT:
         """Return the model after step ``index``, by default this round's, and update ``state``.
 
         ``x`` and ``gradient`` are unchanged. Entries of ``state`` that are read-only, or not on the
         model's device, are replaced; the others are modified. ``lr_factor`` scales the step.
+        ``momentum`` is MoTEF's M, if the method measures the length of its steps.
         """
         if TENSORS in state and not is_tensor(state[TENSORS]):
             if is_tensor(x):
@@ -94,16 +97,21 @@ class MeanOptimizer:
                 state[name] = values.copy()
         index = self.round if index is None else index
         step = self._step_vector if x.ndim == 1 else self._step_rows
-        stepped: Any = step(x, gradient, state, index)
+        stepped: Any = step(x, gradient, state, index, momentum)
         return cast(ArrayT, stepped if lr_factor == 1 else x + lr_factor * (stepped - x))
 
-    def _step_vector(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
+    def _step_vector(
+        self, x: Array, gradient: Array, state: WorkerState, index: int, momentum: Array | None
+    ) -> Array:
         rows = {name: values[None] for name, values in state.items()}
-        apply = self.steps.apply_beside_jobs if self._is_beside_jobs else self.steps.apply_gradient
-        return apply(x, gradient, rows, index, self.progress)
+        if self._is_beside_jobs:
+            return self.steps.apply_beside_jobs(x, gradient, rows, index, self.progress)
+        return self.steps.apply_gradient(x, gradient, rows, index, self.progress, momentum)
 
-    def _step_rows(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
-        stepped = self._step_vector(x[0], gradient[0], state, index)
+    def _step_rows(
+        self, x: Array, gradient: Array, state: WorkerState, index: int, momentum: Array | None
+    ) -> Array:
+        stepped = self._step_vector(x[0], gradient[0], state, index, None)
         return get_namespace(x).tile(stepped, (len(x), 1))
 
 
@@ -112,13 +120,18 @@ class NodeOptimizers(MeanOptimizer):
 
     def init_state(self, x: Array) -> WorkerState:
         """Return the state of a new optimiser, or of one for each row of ``x``."""
-        return super().init_state(x) if x.ndim == 1 else self.steps.init_state(len(x), x[0])
+        if x.ndim == 1:
+            return super().init_state(x)
+        return self.steps.init_state(len(x), x[0]) | self.steps.init_meters(len(x))
 
-    def _step_rows(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
+    def _step_rows(
+        self, x: Array, gradient: Array, state: WorkerState, index: int, momentum: Array | None
+    ) -> Array:
         stepped = get_namespace(x).empty_like(x)
         for node in range(len(x)):
             own = {name: rows[node] for name, rows in state.items()}
-            stepped[node] = self._step_vector(x[node], gradient[node], own, index)
+            own_momentum = None if momentum is None else momentum[node]
+            stepped[node] = self._step_vector(x[node], gradient[node], own, index, own_momentum)
         return stepped
 
 

@@ -39,6 +39,13 @@ from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.optimizers.momentum import StepChanges, without_momentum
+from offbeat.workers.work.optimizers.step_length import (
+    METER,
+    EntrySample,
+    StepMeter,
+    make_meter_state,
+    read_step_options,
+)
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.optimizers.torch_state import SharedOptimizer, StateLayout
 from offbeat.workers.work.steps import LocalSteps
@@ -71,6 +78,7 @@ class TorchSteps(LocalSteps):
     """
 
     _stand_in: TorchModel | None = None  # has the model's parameters, for ``apply_beside_jobs``
+    _logged_alarm = 0  # the highest of any node's meter
 
     def __init__(
         self,
@@ -291,19 +299,57 @@ class TorchSteps(LocalSteps):
         return self._is_elementwise or stored.data_ptr() % ALIGNMENT == 0
 
     def set_step_changes(self, changes: StepChanges) -> None:
-        """Set those of ``without_momentum``, for an optimiser whose momentum is off."""
+        """Set how the method changes the steps of an optimiser whose momentum is off."""
         self._changes = changes
+        if changes.measurement is not None:
+            self._sample = EntrySample(self._model.sizes)
 
-    def _step_optimizer(self, optimizer: Optimizer, closure: Callable[[], Tensor]) -> Tensor:
+    def fix_rate(self) -> None:
+        """Use the fixed factor instead of measuring one, as release 0.7 did."""
+        self._changes = self._changes._replace(measurement=None)
+
+    def init_meters(self, n: int) -> WorkerState:
+        """Return the state of n new meters, if the method measures the length of its steps."""
+        if self._changes.measurement is None:
+            return {}
+        return {METER: np.tile(make_meter_state(self._sample), (n, 1))}
+
+    def _open_meter(self, state: WorkerState) -> StepMeter | None:
+        """Return the meter in one optimiser's ``state``; None if the factor is fixed."""
+        measurement = self._changes.measurement
+        if measurement is None:
+            return None
+        if METER in state:
+            return StepMeter(measurement, self._sample, state[METER][0])
+        if measurement.is_required:
+            raise ConfigError(
+                f"algorithm: this run of {measurement.method} began with rate=fixed, and cannot "
+                "change to rate=measured. Leave rate out, or start a new run."
+            )
+        return None
+
+    def _read_sample(self, vectors: list[Array]) -> NDArray:
+        """Return the sampled entries of each vector, on the host."""
+        positions: Any = self._sample.positions
+        if self.device.type == "cpu":
+            return np.stack([to_numpy(vector)[positions] for vector in vectors])
+        positions = to_device(positions, self.device)
+        return to_numpy(torch.stack([self._load(vector)[positions] for vector in vectors]))
+
+    def _step_optimizer(
+        self,
+        optimizer: Optimizer,
+        closure: Callable[[], Tensor],
+        changes: StepChanges | None = None,
+    ) -> Tensor:
         """Take one step, and return the loss before it."""
         loss: Tensor
         if self.needs_closure:
             loss = optimizer.step(closure)  # type: ignore[arg-type, assignment]
         else:
             loss = closure()
-            with (
-                nullcontext() if self._has_momentum else without_momentum(optimizer, *self._changes)
-            ):
+            changes = changes or self._changes
+            with nullcontext() if self._has_momentum else without_momentum(optimizer, changes):
                 optimizer.step()
         return loss
 
@@ -394,6 +440,7 @@ class TorchSteps(LocalSteps):
         state: WorkerState,
         index: int,
         progress: RunProgress | None = None,
+        momentum: Array | None = None,
     ) -> Array:
         """Take step number ``index`` from ``x [d]`` with a given gradient, instead of a job's.
 
@@ -403,6 +450,7 @@ class TorchSteps(LocalSteps):
             state: One optimiser's state, with one row. It must be writable, and is updated.
             index: The number of earlier steps.
             progress: How far the run has come, if the schedule follows that.
+            momentum: MoTEF's M, if the method measures the length of its steps.
 
         Returns:
             The new model, which is a tensor if ``x`` is one.
@@ -410,7 +458,7 @@ class TorchSteps(LocalSteps):
         self._follow_model()
         with generators(self._model.device) as seed:
             seed(index)
-            return self._step_model(self._model, x, gradient, state, index, progress)
+            return self._step_model(self._model, x, gradient, state, index, progress, momentum)
 
     def apply_beside_jobs(
         self,
@@ -458,11 +506,13 @@ class TorchSteps(LocalSteps):
         state: WorkerState,
         index: int,
         progress: RunProgress | None,
+        momentum: Array | None = None,
     ) -> Array:
         y = _copy_vector(self._load(x))
         schedule = self.follow_run(index, progress).lr_schedule
         g = self._load(gradient)
         g = _copy_vector(g) if self._may_write_gradient else g.contiguous()
+        meter, changes = self._open_meter(state), self._changes
 
         def set_gradient(step: int) -> Tensor:
             self._set_gradient(model, g)
@@ -470,9 +520,27 @@ class TorchSteps(LocalSteps):
 
         with model.loaded(y):
             with self._use_optimizer(model, state, 0) as optimizer:
-                self._train(model, optimizer, set_gradient, np.array([index]), schedule)
+                if meter is not None:
+                    options = read_step_options(optimizer, model.parameters())
+                    changes = meter.adjust(changes, options)
+                    if (scale := meter.find_gradient_scale(options)) != 1:
+                        g = g * scale
+                draws = np.array([index])
+                self._train(model, optimizer, set_gradient, draws, schedule, changes=changes)
+                if meter is not None:  # the step has clipped the server's ``g``
+                    vectors: list[Array] = [g] if momentum is None else [gradient, momentum]
+                    self._measure_step(meter, optimizer, model, vectors)
             _collect_parameters(model, y)
         return y if is_tensor(x) else to_numpy(y)
+
+    def _measure_step(
+        self, meter: StepMeter, optimizer: Optimizer, model: TorchModel, vectors: list[Array]
+    ) -> None:
+        if (options := read_step_options(optimizer, model.parameters())) is not None:
+            meter.add(self._read_sample(vectors), options)
+        if meter.alarm > self._logged_alarm:
+            self._logged_alarm = meter.alarm
+            log.warning("%s", meter.describe_alarm())
 
     def step_on_gradient(
         self,
@@ -541,6 +609,7 @@ class TorchSteps(LocalSteps):
         draws: NDArray,
         schedule: ScheduledRates | None,
         deadline_s: float | None = None,
+        changes: StepChanges | None = None,
     ) -> float:
         """Take a job's steps on the loaded model, and return their mean loss."""
         parameters = model.parameters()
@@ -549,7 +618,7 @@ class TorchSteps(LocalSteps):
             check_deadline(deadline_s)
             self._set_rates(optimizer, draw, schedule)
             closure = partial(self._differentiate, optimizer, parameters, backward, step)
-            losses.append(self._step_optimizer(optimizer, closure))
+            losses.append(self._step_optimizer(optimizer, closure, changes))
         return torch.stack(losses).detach().cpu().double().mean().item()
 
     def _set_rates(self, optimizer: Optimizer, draw: int, schedule: ScheduledRates | None) -> None:

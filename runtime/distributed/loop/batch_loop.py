@@ -29,6 +29,7 @@ from offbeat.runtime.distributed.reporting.records import Recorder, RunStats, su
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.base import Stepper
+from offbeat.workers.work.optimizers.step_length import RATE_FACTOR
 
 PUBLISH_S = 0.2  # the interval between two statuses of a loop that does not use ``batches()``
 
@@ -339,6 +340,8 @@ class BatchLoop:
         is_plain_loop = not (self.position.counts_calls or self._monitor.loop)
         if is_plain_loop:  # then each optimiser step is a step of the run
             self.position.step += 1
+        if (changed_steps := self._stepper.changed_steps) is not None:
+            self._recorder.record(self.position.step, changed_steps.read_metrics())
         if time.monotonic() - self._published_s > PUBLISH_S:
             self.publish(may_wait=True)
 
@@ -369,6 +372,10 @@ class BatchLoop:
         self.publish()
         stats = summarize_statuses(self.team.read_statuses())
         stats.arrivals = list(self._stepper.arrivals)
+        if self._stepper.changed_steps is not None:  # the script has not recorded the factor
+            stats.rate_factor = stats.means.pop(RATE_FACTOR, None)
+            stats.sums.pop(RATE_FACTOR, None)
+            stats.counts.pop(RATE_FACTOR, None)
         return stats
 
     def open_log(self, folder: Path | None, track: Sequence[str], metrics: str) -> None:

@@ -255,23 +255,25 @@ class PeerGossipStepper(GossipStepper, RoundMethod[CallResult]):
     def read_shared(self) -> dict[str, Any]:
         collect = self.rounds.processes.collect
         carried = {name: collect(to_numpy(one)) for name, one in self._read_carried().items()}
-        return {CARRIED: carried, "steps": self._optimizers.steps}
+        return {CARRIED: carried, "steps": self._optimizers.steps} | self._read_meters()
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         if state is not None:
             self._calls.reset()
+            self._load_meters(state)
             distribute = self.rounds.processes.distribute
             self._carried = {name: distribute(one).numpy() for name, one in state[CARRIED].items()}
             self._transport, self._optimizers.steps = None, state["steps"]
 
     def state(self) -> Entry:
         carried = {name: to_numpy(one).copy() for name, one in self._read_carried().items()}
-        return {"node": convert_to_tensors({CARRIED: carried})}
+        return {"node": convert_to_tensors({CARRIED: carried}), **self._read_meters()}
 
     def restore(self, state: Entry) -> None:
         if CARRIED not in (tree := convert_to_arrays(state["node"])):
             raise ConfigError(OTHER_LAUNCHER)
         self._carried = {name: one.copy() for name, one in tree[CARRIED].items()}
+        self._load_meters(state)
 
 
 class PeerGradientGossipStepper(PeerGossipStepper, GradientGossipStepper):

@@ -4,7 +4,8 @@
 file of that form, which is written again only if they have changed.
 
 Format 2 adds the script's setup, the history of its loop, the devices of the objects' tensors, and
-what a script needs to repeat the code after a step.
+what a script needs to repeat the code after a step. Format 3 adds the meters of "motef-auto" and
+"shuffled-auto" to the method's state. A state without them continues with the fixed factor.
 """
 
 import errno

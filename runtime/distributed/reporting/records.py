@@ -66,12 +66,15 @@ class RunStats(_RunStatsTuple):
         update_shares: With those methods, the part of all updates that each rank has sent.
         arrivals: Their last 10,000 updates that this rank has applied, in that order. Each has a
             ``rank``, ``start``, ``step``, ``window``, ``local_steps`` and ``run_step``.
+        rate_factor: With "motef-auto" and "shuffled-auto", the recent mean of the measured factor
+            of the optimiser's rate. Otherwise it is None.
     """
 
     shares: Sequence[float] = ()
     staleness: Sequence[float] = ()
     update_shares: Sequence[float] = ()
     arrivals: Sequence[AppliedUpdate] = ()
+    rate_factor: float | None = None
 
     def __repr__(self) -> str:
         text = f"{super().__repr__()[:-1]}, shares={self.shares}"

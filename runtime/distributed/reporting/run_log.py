@@ -51,7 +51,8 @@ RECORDS = (
     "summary.json",
     "experiment.toml",
 )
-TUNABLE_OPTIONS = "lr", "max_grad_norm", "compressor"  # of a method; no saved state depends on them
+# The options of a method that may differ from those with which its state was saved.
+TUNABLE_OPTIONS = "lr", "max_grad_norm", "compressor", "rate"
 FIXED_SETTINGS = ("task", "algorithm", "optimizer", "seed", TRAINING_LOOP)
 
 
@@ -334,7 +335,7 @@ def _check_same_run(folder: Path, table: Mapping[str, Any], run: str | None) -> 
     path = folder / "experiment.toml"
     stored = read_toml(path)
     read_format(path, stored, "run folder", RUN_FORMAT)
-    tunable = () if run is None else tuple(f"algorithm.{key}" for key in TUNABLE_OPTIONS)
+    tunable = tuple(f"algorithm.{key}" for key in (["rate"] if run is None else TUNABLE_OPTIONS))
     was, now = (
         {
             key: value

@@ -16,6 +16,8 @@ The formats differ as follows:
   unequal. It also has a round's rounding errors by bucket, and the scales of small entries.
 - Format 5 adds a gossip node that has mixed its next messages already, gossip under
   ``offbeat launch``, and the server methods.
+- Format 6 adds the meters of "motef-auto" and "shuffled-auto". A state without them continues with
+  the fixed factor.
 """
 
 import json
@@ -32,7 +34,7 @@ from offbeat.core.state import Tree, extract_arrays, insert_arrays
 from offbeat.core.tensors import to_numpy
 
 KEY = "offbeat"
-FORMAT = 5
+FORMAT = 6
 ALL_RANKS = "all ranks"
 SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
 
@@ -75,6 +77,7 @@ class Entry(TypedDict, total=False):
     anchors: AnchorState | None
     server: dict[str, Any]  # the server of AsGrad or delayed Nesterov
     errors: Any  # the rounding errors of a quantised all-reduce
+    meters: dict[str, Tensor]  # the measured length of the steps; from format 6 on
     unwritten: list[int]
     parameters: Tensor
     buffers: dict[str, Tensor]

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -40,6 +41,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
+from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
@@ -73,7 +75,10 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         super().__init__(setup, connection, optimizers, position, open_rounds, divider)
         rounds, dtype = self.rounds, self._processes.dtype
         assert setup.server_method is not None
-        self.steps.changes = find_step_changes(setup.server_method, rounds.replicas)
+        if changes := find_step_changes(setup.server_method, rounds.replicas):
+            warns = dist.get_rank() == 0  # all replicas measure the same
+            self.changed_steps = ChangedSteps(changes, setup.parameters, connection.ranks, warns)
+            self.steps.changed_steps = self.changed_steps
         self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)
         self.arrivals = self._server.arrivals
         layout = setup.describe_gradients(self._processes.shapes, is_compressed=True)
@@ -255,12 +260,13 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
 
     def state(self) -> Entry:
         errors = {name: torch.from_numpy(error) for name, error in self._encoder.state().items()}
-        return {"server": {"jobs": self._server.state()}, "errors": errors}
+        return {"server": {"jobs": self._server.state()}, "errors": errors, **self._read_meters()}
 
     def restore(self, state: Entry) -> None:
         super().restore(state)
         self._forget_jobs()
         self._encoder.clear_errors()
+        self._load_meters(state if "server" in state else None)  # else it is a checkpoint of DDP
         is_same_size = "server" in state and self._server.restore(state["server"]["jobs"])
         if is_same_size and state["index"] == self._connection.transport.index:
             self._encoder.restore(
@@ -268,12 +274,13 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             )
 
     def read_shared(self) -> dict[str, Any]:
-        return super().read_shared() | {"jobs": self._server.state()}
+        return super().read_shared() | {"jobs": self._server.state()} | self._read_meters()
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         super().load_shared(state)
         self._forget_jobs()
         self._encoder.clear_errors()
+        self._load_meters(state)
         if state is not None:
             self._server.restore(state["jobs"])
 

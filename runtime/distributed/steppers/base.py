@@ -16,7 +16,7 @@ The steppers use these terms:
 # ruff: noqa: B027 (most steppers need only some of the hooks)
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -34,6 +34,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import Anchors
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
+from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 
 Closure = Callable[[], Any]
@@ -67,11 +68,13 @@ class Stepper(ABC):
         has_own_state: Whether a rank has to save more than it would under DDP.
         divider: With ``balance``, divides each step's micro-batches among the ranks.
         arrivals: The latest updates of a server method, in the order in which they were applied.
+        changed_steps: Takes the optimisers' steps, if the method turns their momentum off.
     """
 
     anchors: Anchors | None = None
     divider: MicroBatchDivider | None = None
     arrivals: Collection[AppliedUpdate] = ()
+    changed_steps: ChangedSteps | None = None
     overlaps = False
     claims_ahead = has_own_state = True
 
@@ -198,6 +201,19 @@ class Stepper(ABC):
     @abstractmethod
     def restore(self, state: Entry) -> None:
         """Load what ``state`` returned, after the parameters. All ranks must call this."""
+
+    def _read_meters(self) -> Any:
+        """Return the entries that ``changed_steps`` adds to a state."""
+        return {} if self.changed_steps is None else self.changed_steps.state()
+
+    def _load_meters(self, state: Mapping[str, Any] | None) -> None:
+        """Continue the measurements from a ``state`` of this method; with None, start them."""
+        if self.changed_steps is None:
+            return
+        if state is None:
+            self.changed_steps.reset()
+        else:
+            self.changed_steps.restore(state)
 
     def discard_messages(self) -> None:
         """Wait for the messages that are still in flight after the last meeting."""

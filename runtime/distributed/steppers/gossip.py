@@ -41,9 +41,11 @@ from offbeat.runtime.distributed.steppers.base import (
     RoundStepper,
     evaluate_closure,
 )
+from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.tracked_step import TrackedStep
+from offbeat.runtime.experiment.momentum import find_step_changes
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 
@@ -94,6 +96,10 @@ class GossipStepper(RoundStepper):
         # The point that the parameters still hold, if the node has taken rounds without them.
         self._held_point: Array | None = None
         self._exchange: PostedTransfers | None = None  # set while a thread is using the node
+        nodes = setup.network_settings.topology.n
+        if optimizer is not None and (changes := find_step_changes(setup.method, nodes)):
+            ranks = connection.ranks
+            self.changed_steps = ChangedSteps(changes, setup.parameters, ranks, ranks.leads_island)
         self._open_node()
 
     def _open_node(self) -> None:
@@ -276,6 +282,7 @@ class GossipStepper(RoundStepper):
             "node": convert_to_tensors(self.node.state()),
             "anchors": None if self.anchors is None else self.anchors.state(),
             "unwritten": sorted(self._unwritten),
+            **self._read_meters(),
         }
 
     def restore(self, state: Entry) -> None:
@@ -286,6 +293,7 @@ class GossipStepper(RoundStepper):
         self.node.restore(tree)
         self.node.counts = self._connection.counts
         self._unwritten = state["unwritten"]
+        self._load_meters(state)
         self._has_started = False
 
     def discard_messages(self) -> None:
@@ -378,7 +386,7 @@ class GradientGossipStepper(GossipStepper):
         settings = super()._copy_settings()
         if self._optimizer is None:
             return settings
-        self._tracked_step = TrackedStep(self._optimizer, self._parameters, self._method)
+        self._tracked_step = TrackedStep(self._optimizer, self._parameters, self.changed_steps)
         return replace(settings, mean_optimizer=self._tracked_step)
 
     def _load_point(self) -> None:

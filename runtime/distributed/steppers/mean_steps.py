@@ -6,7 +6,7 @@ duration of the step.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from numbers import Integral, Real
 from typing import Any
 
@@ -16,8 +16,8 @@ from torch import Tensor
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.rounds.notes import DENSE, BatchInfo, Settings
+from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
-from offbeat.workers.work.optimizers.momentum import StepChanges, without_momentum
 
 
 class MeanSteps:
@@ -25,7 +25,7 @@ class MeanSteps:
 
     Attributes:
         max_grad_norm: The norm to which each mean is clipped, or None.
-        changes: How the method changes the optimisers' settings in each step, if it does.
+        changed_steps: Takes the optimisers' steps, if the method changes their settings.
         state_names: The entries of the groups that a step has changed. They are not sent.
     """
 
@@ -35,7 +35,7 @@ class MeanSteps:
         self._parameters = parameters
         self._optimizers = optimizers
         self.max_grad_norm = max_grad_norm
-        self.changes: StepChanges | None = None
+        self.changed_steps: ChangedSteps | None = None
         everything = [*parameters.trainable.values(), *parameters.frozen.values()]
         self._indices = {id(p): index for index, p in enumerate(everything)}
         # Some optimisers, such as Prodigy, keep state in their groups. A sender's copy is old.
@@ -84,7 +84,8 @@ class MeanSteps:
     def step(self, mean: Tensor, info: BatchInfo) -> None:
         """Step each optimiser that has a gradient in ``mean``. The script's gradients are kept."""
         parameters = self._parameters
-        pairs = parameters.pair_with(mean.to(parameters.device))
+        mean = mean.to(parameters.device)
+        pairs = parameters.pair_with(mean)
         own = [p.grad for p, _ in pairs]
         for index, (p, piece) in enumerate(pairs):
             p.grad = None
@@ -96,10 +97,12 @@ class MeanSteps:
         with self._using_settings(info.settings), parameters.ignoring_writes(), stepping:
             for optimizer in self._optimizers.in_use.values():
                 groups = optimizer.param_groups
-                if any(p.grad is not None for group in groups for p in group["params"]):
-                    changes = self.changes
-                    with without_momentum(optimizer, *changes) if changes else nullcontext():
-                        optimizer.step()
+                if all(p.grad is None for group in groups for p in group["params"]):
+                    continue
+                if self.changed_steps is None:
+                    optimizer.step()
+                else:
+                    self.changed_steps.step(optimizer, [mean])
         for (p, _), gradient in zip(pairs, own, strict=True):
             p.grad = gradient
 

@@ -2,20 +2,17 @@
 
 import weakref
 from collections.abc import Collection
-from contextlib import nullcontext
 from typing import TypeVar, cast
 
 import torch
 from torch.optim import Optimizer
 
-from offbeat.algorithms.gossip import Gossip
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.distributed.model.parameters import LoopParameters
-from offbeat.runtime.experiment.momentum import find_rate_factor, replaces_momentum
-from offbeat.workers.work.optimizers.momentum import without_momentum
+from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 
 State = TypeVar("State")
 
@@ -32,10 +29,12 @@ class TrackedStep:
         is_enabled: False while the script is using the parameters. A step then changes nothing.
     """
 
-    def __init__(self, optimizer: Optimizer, parameters: LoopParameters, method: Gossip) -> None:
+    def __init__(
+        self, optimizer: Optimizer, parameters: LoopParameters, changed_steps: ChangedSteps | None
+    ) -> None:
         self._optimizer = optimizer
         self._parameters = parameters
-        self._method = method
+        self._changed_steps = changed_steps
         self._unused = parameters.parameters()  # by this rank's last backward pass
         self.frozen: Collection[int] = ()
         self.is_enabled = True
@@ -50,7 +49,13 @@ class TrackedStep:
         return self.step_in_place(x, gradient, state), state
 
     def step_in_place(
-        self, x: ArrayT, gradient: ArrayT, state: object, index: int | None = None
+        self,
+        x: ArrayT,
+        gradient: ArrayT,
+        state: object,
+        index: int | None = None,
+        *,
+        momentum: ArrayT | None = None,
     ) -> ArrayT:
         """Return ``x`` after the optimiser's step on ``gradient``."""
         if not self.is_enabled:
@@ -67,9 +72,11 @@ class TrackedStep:
                 if p.grad is not None:
                     get_local(p.grad).copy_(piece)
             drop_zero_gradients(self._unused)
-            options = without_momentum(optimizer, find_rate_factor(self._method))
-            with options if replaces_momentum(self._method) else nullcontext():
+            if self._changed_steps is None:
                 optimizer.step()
+            else:
+                vectors = [gradient] if momentum is None else [gradient, momentum]
+                self._changed_steps.step(optimizer, vectors)
         finally:
             for p, own in own_gradients:
                 p.grad = own

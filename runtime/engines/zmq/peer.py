@@ -42,7 +42,11 @@ from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, DrivenPoli
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
-from offbeat.runtime.formats.corrections import describe_resume, find_corrections
+from offbeat.runtime.formats.corrections import (
+    describe_kept_rules,
+    describe_resume,
+    find_corrections,
+)
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.make import make_node
@@ -233,6 +237,7 @@ class PeerProcess:
         folders.keep_old_files(self.folder)
         upgrade_checkpoint(self.folder, state, self.experiment)
         notes += describe_resume(find_corrections(self.experiment.table(), state["revision"]))
+        notes += describe_kept_rules(self.experiment.table(), state["revision"])
         return state, notes
 
     # -- The loop --------------------------------------------------------------------------------

@@ -71,10 +71,17 @@ class FormulaStepper:
         return self._optimizer.init_state(x)
 
     def step_in_place(
-        self, x: Any, gradient: Any, state: dict[str, Any], index: int | None = None
+        self,
+        x: Any,
+        gradient: Any,
+        state: dict[str, Any],
+        index: int | None = None,
+        *,
+        momentum: Any = None,
     ) -> Any:
         """Return the model after a step, and update ``state``."""
-        return self._optimizer.step_in_place(compute(x), compute(gradient), state, index)
+        x, gradient, momentum = compute(x), compute(gradient), compute(momentum)
+        return self._optimizer.step_in_place(x, gradient, state, index, momentum=momentum)
 
 
 def call_in_slices(hook: Callable[..., Any], node: MethodNode, *arguments: Vectors) -> Any:

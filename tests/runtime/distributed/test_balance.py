@@ -452,20 +452,11 @@ def test_with_async_allreduce_a_slow_rank_gets_less_and_is_in_time(pool):
 # -- On a GPU --------------------------------------------------------------------------------------
 
 
-def measure_call(name, args, kwargs, *others, measure=transfers.measure_call):
-    """A copy that is queued is no wait. The next test shows when the host waits for its end."""
-    found = measure(name, args, kwargs, *others)
-    if found and name == "copy_" and kwargs.get("non_blocking"):
-        assert args[0].untyped_storage().is_simulated_pinned
-        found.synchronizations = 0
-    return found
-
-
 def run_on_gpu(rank, balance):
     with (
         simulate_cuda() as device,
         open_strict_group("cuda") as group,
-        patch.object(transfers, "measure_call", measure_call),
+        transfers.ignore_queued_copies(),
     ):
         model = make_model().to(GPU)
         script = Script(slowdown=slow_in_turn, model=model, group=group, balance=balance)

@@ -21,8 +21,11 @@ CASES = [
     ("SGD", {"lr": 0.01, "momentum": 0.8}, {"lr": 0.01, "momentum": 0.8}),
 ]
 METHODS = [
-    ("motef-auto", "motef(gamma=1, compressor=int4)"),
-    ("motef-auto(compressor=int1)", "motef(gamma=0.5, compressor='blocks(scaled-sign, 128)')"),
+    ("motef-auto(rate=fixed)", "motef(gamma=1, compressor=int4)"),
+    (
+        "motef-auto(compressor=int1, rate=fixed)",
+        "motef(gamma=0.5, compressor='blocks(scaled-sign, 128)')",
+    ),
 ]
 
 

@@ -30,6 +30,7 @@ from offbeat.runtime.distributed.comm import transport
 from offbeat.runtime.distributed.comm.groups import find_timeout
 from offbeat.runtime.distributed.steppers import consistency
 from offbeat.runtime.engines.torch import job
+from offbeat.workers.work.optimizers.step_length import SAMPLED_ENTRIES
 
 GPU = "cuda:1"
 ENGINE = f"torch(device='{GPU}')"
@@ -114,7 +115,8 @@ def count_host_bytes(rank, compressor):
 def test_only_the_messages_of_motef_cross_to_the_host(bits, pool):
     message_bytes = 256**2 * (bits / 8 + 4 / 128)
     for count in pool.run(count_host_bytes, f"int{bits}"):
-        assert 1 <= count / (6 * message_bytes) < 1.15  # X and V: its own, and two neighbours'
+        messages = count - 2 * 4 * SAMPLED_ENTRIES  # of V and M, for the length of the step
+        assert 1 <= messages / (6 * message_bytes) < 1.15  # X and V: its own, and two neighbours'
 
 
 def step_with_closure(rank):

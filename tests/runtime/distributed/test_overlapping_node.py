@@ -55,7 +55,8 @@ def test_overlapping_changes_no_bit_also_across_checkpoints(method, graph, pool)
 def train_tiny_model(rank, steps, states=None):
     model, inputs, targets = make_problem()
     adamw = torch.optim.AdamW(model.parameters(), 0.01)
-    with offbeat.DistributedOptimizer(model, adamw, "motef-auto", "ring") as optimizer:
+    method = "motef-auto" if states else "motef-auto(rate=fixed)"  # which a stored state keeps
+    with offbeat.DistributedOptimizer(model, adamw, method, "ring") as optimizer:
         if states is not None:
             optimizer.load_state_dict(torch.load(states, weights_only=True)[rank])
         for _ in range(optimizer.run_step, steps):

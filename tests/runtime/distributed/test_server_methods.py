@@ -244,7 +244,9 @@ def train_from_stored_state(rank, method, path):
 @pytest.mark.parametrize("method", BOTH)
 def test_a_stored_state_of_format_5_continues(method, pool):
     """It is of this script after 11 plain steps, so in the middle of a job of local steps."""
-    resumed, whole = (pool.run(train_from_stored_state, method, path) for path in (STORED, None))
+    stored_rule = f"{method}(rate=fixed)" if method == "shuffled-auto" else method
+    resumed = pool.run(train_from_stored_state, method, STORED)
+    whole = pool.run(train_from_stored_state, stored_rule, None)
     np.testing.assert_allclose(resumed, whole, atol=1e-9)
 
 

@@ -13,7 +13,13 @@ ADAM = {"lr": 0.01, "betas": [0.8, 0.99], "weight_decay": 0.1}
 SGD = {"lr": 0.01, "momentum": 0.8}
 # A preset and its optimiser, and then the method and the options that take the same steps.
 CASES = [
-    ("shuffled-auto", "AdamW", ADAM, "shuffled", ADAM | {"lr": 0.01 / N, "betas": [0.0, 0.99]}),
+    (
+        "shuffled-auto(rate=fixed)",
+        "AdamW",
+        ADAM,
+        "shuffled",
+        ADAM | {"lr": 0.01 / N, "betas": [0.0, 0.99]},
+    ),
     ("shuffled-auto", "SGD", SGD, "shuffled", {"lr": 0.01 / 0.36 / N}),
     ("delayed-nesterov-auto", "AdamW", ADAM, "dylu(lr=1, momentum=0.21)", ADAM),
     ("delayed-nesterov-auto", "SGD", SGD, "dylu(lr=1, momentum=0.37)", SGD),
@@ -50,7 +56,7 @@ def test_a_preset_equals_its_settings_spelled_out(preset, name, options, spelled
     )
     got, expected = simulate(preset, name, options), simulate(spelled_out, name, tuned)
     np.testing.assert_allclose(flatten(got.model()), flatten(expected.model()), atol=1e-10)
-    assert sum(note.startswith(f"{preset}: ") for note in got.notes) == 1
+    assert sum(note.startswith(f"{preset.partition('(')[0]}: ") for note in got.notes) == 1
 
 
 @pytest.mark.parametrize(

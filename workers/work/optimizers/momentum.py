@@ -4,20 +4,53 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from offbeat.workers.work.optimizers.momentum_probe import MomentumKind, find_momentum_kind
+
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 __all__: list[str] = []
 
 
+class Measurement(NamedTuple):
+    """How a preset measures the length of its steps; see ``step_length.py``.
+
+    Attributes:
+        method: The preset's name, for messages.
+        nodes: The number of gradients that DistributedDataParallel would average.
+        lam: With MoTEF, the weight of a new gradient in its momentum. It is None with AsGrad.
+        is_required: Whether the user has asked for it, also for a run that began without it.
+    """
+
+    method: str
+    nodes: int
+    lam: float | None = None
+    is_required: bool = False
+
+
 class StepChanges(NamedTuple):
-    """The last arguments of ``without_momentum``."""
+    """How a method changes the steps of an optimiser whose momentum it turns off.
+
+    Attributes:
+        rate_factor: Multiplies the rate of a group that ``divides_by_magnitude``, but not its
+            weight decay per step.
+        parts: The number of steps on stale gradients that take the place of one step.
+        measurement: If set, a ``StepMeter`` provides the changes of each step instead.
+        max_lr: The rate to which the first group's is limited, or None. The other groups' rates
+            are lowered in proportion.
+        probes_momentum: Whether to find out if an optimiser that is not torch's sums its momentum.
+            Otherwise its momentum is taken to be an average.
+    """
 
     rate_factor: float = 1.0
     parts: int = 1
+    measurement: Measurement | None = None
+    max_lr: float | None = None
+    probes_momentum: bool = False
 
 
-def _read_momentum(options: Mapping[str, Any]) -> float:
+def read_momentum(options: Mapping[str, Any]) -> float:
+    """Return the momentum, or Adam's beta1, in the options of a parameter group."""
     if "betas" in options:
         return float(options["betas"][0])
     return float(options.get("momentum") or options.get("beta1") or 0.0)
@@ -29,22 +62,27 @@ def find_momentum(optimizer: "Optimizer") -> float:
     groups = [
         optimizer.defaults if "max_momentum" in one else one for one in optimizer.param_groups
     ]
-    return max(map(_read_momentum, groups))
+    return max(map(read_momentum, groups))
 
 
-def _list_changes(optimizer: "Optimizer", group: Mapping[str, Any]) -> dict[str, Any]:
+def _list_changes(optimizer: "Optimizer", group: Mapping[str, Any], probes: bool) -> dict[str, Any]:
     """Return the options with which ``group`` takes steps of the same length without momentum."""
-    from torch.optim import SGD, RMSprop
-
-    momentum = _read_momentum(group)
+    momentum = read_momentum(group)
     if not momentum:
         return {}
+    changes: dict[str, Any]
     if "betas" in group:
         first, *others = group["betas"]
-        return {"betas": (0 * first, *others)}  # it may be a tensor
-    changes = {key: type(group[key])() for key in ("momentum", "beta1", "nesterov") if key in group}
-    if isinstance(optimizer, SGD | RMSprop):  # their momentum is a sum, and not an average
-        changes["lr"] = group["lr"] * (1 - group.get("dampening", 0)) / (1 - momentum)
+        changes = {"betas": (0 * first, *others)}  # it may be a tensor
+    else:
+        keys = [key for key in ("momentum", "beta1", "nesterov") if key in group]
+        changes = {key: type(group[key])() for key in keys}
+    kind = find_momentum_kind(optimizer, group, probes)
+    if kind in (MomentumKind.SUM, MomentumKind.SUM_WITHOUT_DECAY):
+        kept = 1 - group.get("dampening", 0)
+        changes["lr"] = group["lr"] * kept / (1 - momentum)
+        if kind is MomentumKind.SUM_WITHOUT_DECAY:
+            changes["weight_decay"] = group["weight_decay"] * (1 - momentum) / kept
     return changes
 
 
@@ -53,40 +91,57 @@ def divides_by_magnitude(group: Mapping[str, Any]) -> bool:
     return "eps" in group and "ns_steps" not in group
 
 
-def find_stale_factor(optimizer: "Optimizer", group: Mapping[str, Any], parts: int) -> float:
+def find_stale_factor(
+    optimizer: "Optimizer", group: Mapping[str, Any], parts: int, probes: bool
+) -> float:
     """Return the factor of a group's rate if its step becomes so many ``parts`` without momentum.
 
     SGD's momentum b lengthens its steps by 1 / (1 - b). With stale gradients about half of that
     trains best, so it gets 1 / (1 - b^2).
     """
-    summed = _list_changes(optimizer, {**group, "lr": 1.0}).get("lr")
-    return (1.0 if summed is None else summed / (1 + _read_momentum(group))) / parts
+    summed = _list_changes(optimizer, {**group, "lr": 1.0}, probes).get("lr")
+    return (1.0 if summed is None else summed / (1 + read_momentum(group))) / parts
+
+
+def find_limit_factor(optimizer: "Optimizer", max_lr: float | None) -> float:
+    """Return the factor that keeps the first group's rate at or below ``max_lr``."""
+    if max_lr is None:
+        return 1.0
+    lr = float(optimizer.param_groups[0]["lr"])
+    return max_lr / lr if lr > max_lr else 1.0
 
 
 @contextmanager
-def without_momentum(
-    optimizer: "Optimizer", rate_factor: float = 1.0, parts: int = 1
-) -> Iterator[None]:
+def without_momentum(optimizer: "Optimizer", step: StepChanges) -> Iterator[list[float]]:
     """Within the block, the optimiser takes its gradients to be moving averages already.
 
-    ``rate_factor`` shortens the steps of a group that ``divides_by_magnitude``, but not its decay.
-    With several ``parts``, so many steps on stale gradients take the place of one.
+    Yields:
+        For each group, the factor by which the method scales the optimiser's own step.
     """
     has_decoupled_decay = any(name in type(optimizer).__name__ for name in ("AdamW", "Adafactor"))
-    originals = []
+    limit = find_limit_factor(optimizer, step.max_lr)
+    originals, factors = [], []
     for group in optimizer.param_groups:
-        changes = _list_changes(optimizer, group)
-        if rate_factor != 1 and divides_by_magnitude(group) and group.get("lr") is not None:
-            changes["lr"] = rate_factor * changes.get("lr", group["lr"])
+        changes, factor = _list_changes(optimizer, group, step.probes_momentum), 1.0
+        has_rate = group.get("lr") is not None
+        if has_rate and step.parts > 1:
+            stale = find_stale_factor(optimizer, group, step.parts, step.probes_momentum)
+            changes["lr"] = stale * group["lr"]
+            if "weight_decay" in changes:  # ``parts`` steps decay as much as one did
+                changes["weight_decay"] = group["weight_decay"] / (stale * step.parts)
+        if has_rate:
+            factor = step.rate_factor if divides_by_magnitude(group) else limit
+        if factor != 1:
+            changes["lr"] = factor * changes.get("lr", group["lr"])
             is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)
-            if is_decoupled and group.get("weight_decay"):
-                changes["weight_decay"] = group["weight_decay"] / rate_factor
-        if parts > 1 and group.get("lr") is not None:
-            changes["lr"] = find_stale_factor(optimizer, group, parts) * group["lr"]
+            if (is_decoupled or "weight_decay" in changes) and group.get("weight_decay"):
+                decay = changes.get("weight_decay", group["weight_decay"])
+                changes["weight_decay"] = decay / factor
+        factors.append(factor / step.parts if has_rate else 1.0)
         originals.append((group, {key: group[key] for key in changes}))
         group.update(changes)
     try:
-        yield
+        yield factors
     finally:
         for group, options in originals:
             group.update(options)

@@ -1,0 +1,214 @@
+"""The steps of a script's optimisers, as AsGrad's "shuffled-auto" and MoTEF change them.
+
+These methods turn the momentum off and scale the rate. The presets measure that factor (see
+``workers/work/optimizers/step_length.py``) from a sample of the gradient. The sampled entries do
+not depend on how the model is sharded, and the host does the arithmetic in a fixed order. So
+replicas that step on the same gradients get bitwise the same factor.
+"""
+
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from offbeat.core.array_types import Array
+from offbeat.core.parameter_vector import get_local
+from offbeat.core.tensors import allocate_host, to_numpy
+from offbeat.runtime.distributed.comm.collectives import unobserved
+from offbeat.runtime.distributed.comm.ranks import Ranks
+from offbeat.runtime.distributed.model.optimizer_set import is_trained
+from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
+from offbeat.runtime.distributed.steppers.rounded_weights import keeping_remainders
+from offbeat.workers.work.optimizers.momentum import StepChanges, without_momentum
+from offbeat.workers.work.optimizers.step_length import (
+    METER,
+    EntrySample,
+    StepMeter,
+    StepOptions,
+    make_meter_state,
+    read_metrics,
+    read_step_options,
+)
+
+log = logging.getLogger("offbeat")
+
+METERS = "meters"  # in a stepper's state; by the index of the first tensor of each optimiser
+
+
+class ShardSampler:
+    """Reads an ``EntrySample`` of the whole model from the vectors of this rank's shards.
+
+    All ranks of an island must create it and call it together.
+    """
+
+    def __init__(self, parameters: LoopParameters, island: Ranks) -> None:
+        tensors = parameters.parameters()
+        self.sample = EntrySample([p.numel() for p in tensors])
+        self._parameters = parameters
+        self._island = island
+        self._places: Tensor | None = None  # in the sample, of the entries that this rank has
+        positions = torch.from_numpy(self.sample.positions)
+        if any(map(is_sharded, tensors)):
+            positions, self._places = self._find_own_entries()
+        self._positions = positions.to(parameters.device)
+
+    def _find_own_entries(self) -> tuple[Tensor, Tensor]:
+        """Return their positions in this rank's vector, and their places in the sample."""
+        parameters = self._parameters
+        positions, places, offset, first = [], [], 0, 0
+        for p, chosen in zip(parameters.parameters(), self.sample.by_tensor, strict=True):
+            marks = torch.zeros(p.numel(), dtype=torch.int32, device="cpu")
+            numbers = np.arange(first + 1, first + 1 + len(chosen), dtype=np.int32)
+            marks[torch.from_numpy(chosen)] = torch.from_numpy(numbers)
+            with unobserved():
+                own = get_local(shard_like(marks.view(p.shape), p)).reshape(-1).cpu()
+            found = own.nonzero()[:, 0]
+            positions.append(found + offset)
+            places.append(own[found].long() - 1)
+            offset, first = offset + len(own), first + len(chosen)
+        return torch.cat(positions), torch.cat(places).to(parameters.device)
+
+    def read(self, vectors: Sequence[Array]) -> Tensor:
+        """Return the sampled entries of each vector as a row. The host does not wait for them."""
+        tensors = [self._parameters.as_tensor(vector) for vector in vectors]
+        own = torch.stack([tensor.index_select(0, self._positions) for tensor in tensors])
+        if self._places is None:
+            return own
+        whole = own.new_full((len(own), len(self.sample.positions)), -math.inf)
+        with unobserved():  # unlike a sum, a maximum also suits entries that several ranks have
+            return self._island.reduce_island_maxima(whole.index_copy_(1, self._places, own))
+
+
+class PendingSample(NamedTuple):
+    """A step's sample that its meter has yet to get. A GPU has delivered it after the ``event``."""
+
+    options: StepOptions
+    values: Tensor
+    event: "torch.cuda.Event | None"
+
+
+def _start_copy(options: StepOptions, values: Tensor) -> PendingSample:
+    if not values.is_cuda:
+        return PendingSample(options, values, None)
+    host = allocate_host(values.shape, values.dtype, values.device)
+    host.copy_(values, non_blocking=True)
+    event = torch.cuda.Event()
+    event.record(torch.cuda.current_stream(values.device))
+    return PendingSample(options, host, event)
+
+
+class ChangedSteps:
+    """Steps the optimisers of one replica without their momentum, and with the method's factor.
+
+    Args:
+        changes: The method's changes, with the fixed factor.
+        parameters: The model's parameters.
+        ranks: Its island has the other shards of the model.
+        warns: Whether this rank logs the meters' warnings.
+    """
+
+    def __init__(
+        self, changes: StepChanges, parameters: LoopParameters, ranks: Ranks, warns: bool
+    ) -> None:
+        self._changes = changes
+        self._parameters = parameters
+        self._tensors = parameters.parameters()
+        self._indices = {id(p): index for index, p in enumerate(self._tensors)}
+        self._warns = warns
+        self._sampler = ShardSampler(parameters, ranks) if changes.measurement else None
+        self._logged_alarm = 0
+        self._has_logged_rule = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all measurements, as in a new run."""
+        self._is_measuring = self._sampler is not None
+        self._states: dict[str, np.ndarray] = {}
+        self._pending: dict[str, PendingSample] = {}
+
+    # -- Steps -----------------------------------------------------------------------------------
+
+    def step(self, optimizer: Optimizer, vectors: Sequence[Array]) -> None:
+        """Step ``optimizer`` on the parameters' gradients, which this may scale in place.
+
+        ``vectors`` are the same gradient as a vector, followed by MoTEF's momentum.
+        """
+        changes = self._measure(optimizer, vectors) if self._is_measuring else self._changes
+        keeps_remainders = self._is_measuring and self._parameters.is_rounded
+        with (
+            without_momentum(optimizer, changes) as factors,
+            keeping_remainders(optimizer, factors) if keeps_remainders else nullcontext(),
+        ):
+            optimizer.step()
+
+    def _measure(self, optimizer: Optimizer, vectors: Sequence[Array]) -> StepChanges:
+        """Return the changes for this step, and start to read the sample for the next one."""
+        assert self._sampler is not None
+        own = [p for group in optimizer.param_groups for p in group["params"]]
+        key = str(next(self._indices[id(p)] for p in own if id(p) in self._indices))
+        if key not in self._states:
+            is_tracked = len(vectors) > 1
+            is_warm = is_tracked and is_trained(optimizer)
+            self._states[key] = make_meter_state(self._sampler.sample, is_warm)
+        meter = self._update_meter(key)
+        options = read_step_options(optimizer, self._tensors)
+        if options is not None:
+            self._pending[key] = _start_copy(options, self._sampler.read(vectors))
+        if (scale := meter.find_gradient_scale(options)) != 1:
+            for gradient in self._parameters.list_gradients(own):
+                gradient.mul_(scale)
+        return meter.adjust(self._changes, options)
+
+    def _update_meter(self, key: str) -> StepMeter:
+        """Return an optimiser's meter, after giving it the sample of its last step."""
+        assert self._changes.measurement is not None
+        assert self._sampler is not None
+        meter = StepMeter(self._changes.measurement, self._sampler.sample, self._states[key])
+        if (pending := self._pending.pop(key, None)) is not None:
+            if pending.event is not None:
+                pending.event.synchronize()
+            meter.add(to_numpy(pending.values), pending.options)
+        if self._warns and meter.alarm > self._logged_alarm:
+            self._logged_alarm = meter.alarm
+            log.warning("%s", meter.describe_alarm())
+        return meter
+
+    def read_metrics(self) -> dict[str, float]:
+        """Return the latest factor of the rate, if the method measures one."""
+        states = [state for state in self._states.values() if state[0]] or self._states.values()
+        return read_metrics({METER: state} for state in states)
+
+    # -- States ----------------------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        """Return the entry that the stepper's state gets. It is equal on all ranks of an island."""
+        if not self._is_measuring:
+            return {}
+        for key in list(self._pending):
+            self._update_meter(key)
+        return {METERS: {key: torch.tensor(one, device="cpu") for key, one in self._states.items()}}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a stepper's ``state``. One without meters keeps the fixed factor."""
+        self.reset()
+        if (measurement := self._changes.measurement) is None:
+            return
+        if METERS in state:
+            saved: dict[str, Tensor] = state[METERS]
+            self._states = {key: np.array(to_numpy(one), float) for key, one in saved.items()}
+        elif not measurement.is_required:
+            self._is_measuring = False
+            if self._warns and not self._has_logged_rule:
+                self._has_logged_rule = True
+                log.warning(
+                    "%s: this run began with rate=fixed, the rule of release 0.7, and continues "
+                    "by it. To measure the length of its steps from now on, pass rate=measured.",
+                    measurement.method,
+                )

@@ -1,0 +1,116 @@
+"""Finds out whether an optimiser's momentum is a sum of gradients, as in SGD, or their average.
+
+A sum with a momentum of b makes the steps 1 / (1 - b) times as long, so a method that turns it off
+has to raise the rate. For a class that we do not know, such as a script's own LARS, a second
+instance steps a small tensor on a constant gradient, once with momentum and once without.
+"""
+
+import inspect
+import logging
+import math
+from collections.abc import Mapping
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+__all__: list[str] = []
+
+log = logging.getLogger("offbeat")
+
+AVERAGING_FAMILIES = ("Adam", "Adafactor", "Lion", "Muon")  # some of which run only on GPUs
+PROBE_MOMENTUM = 0.5
+PROBE_STEPS = 12  # after which that momentum has reached its limit
+TOLERANCE = 0.05
+
+
+class MomentumKind(Enum):
+    """How a momentum enters the step."""
+
+    AVERAGE = "it leaves the length of a step as it is"
+    SUM = "it lengthens the whole step"
+    SUM_WITHOUT_DECAY = "it lengthens the step, but not the weight decay"
+    UNKNOWN = "the trial steps have failed, or fit none of these"
+
+
+_probed: dict[tuple[object, ...], MomentumKind] = {}
+
+
+def find_momentum_kind(
+    optimizer: "Optimizer", group: Mapping[str, Any], probes: bool = True
+) -> MomentumKind:
+    """Return the kind of a group's momentum. Unless it ``probes``, an unknown class averages."""
+    from torch.optim import SGD, RMSprop
+
+    cls = type(optimizer)
+    if isinstance(optimizer, SGD | RMSprop):
+        return MomentumKind.SUM
+    is_known = cls.__module__.startswith("torch.optim") or any(
+        family in base.__name__ for base in cls.__mro__ for family in AVERAGING_FAMILIES
+    )
+    if is_known or not probes or group.get("lr") is None:
+        return MomentumKind.AVERAGE
+    flags = sorted(name for name, value in group.items() if value is True)
+    key = (cls, *flags, group.get("dampening"), bool(group.get("weight_decay")))
+    if key not in _probed:
+        try:
+            _probed[key] = _probe(optimizer, group)
+        except Exception:  # in the class's own code; the run's notes report UNKNOWN
+            log.debug("trial steps of %s have failed", cls.__name__, exc_info=True)
+            _probed[key] = MomentumKind.UNKNOWN
+    return _probed[key]
+
+
+def _probe(optimizer: "Optimizer", group: Mapping[str, Any]) -> MomentumKind:
+    defaults = getattr(optimizer, "defaults", None) or group
+    names = (defaults.keys() & group.keys()) - {"params", "param_names", "initial_lr"}
+    options = {name: group[name] for name in names} | {"lr": 0.1}
+
+    def find_gain(gradient: float, weight_decay: float) -> float:
+        decay = {"weight_decay": weight_decay} if "weight_decay" in options else {}
+        with_momentum, without = (
+            _measure_step(type(optimizer), _set_momentum(options | decay, momentum), gradient)
+            for momentum in (PROBE_MOMENTUM, 0.0)
+        )
+        return with_momentum / without if without else math.nan
+
+    gain = find_gain(gradient=1.0, weight_decay=0.0)
+    if math.isclose(gain, 1, rel_tol=TOLERANCE):
+        is_dampened = math.isclose(options.get("dampening", 0), PROBE_MOMENTUM, abs_tol=TOLERANCE)
+        if not is_dampened:  # else a sum has this gain too
+            return MomentumKind.AVERAGE
+    gain_of_sum = (1 - options.get("dampening", 0)) / (1 - PROBE_MOMENTUM)
+    if not math.isclose(gain, gain_of_sum, rel_tol=TOLERANCE):
+        return MomentumKind.UNKNOWN
+    if options.get("weight_decay"):
+        gain_of_decay = find_gain(gradient=0.0, weight_decay=0.1)
+        if math.isclose(gain_of_decay, 1, rel_tol=TOLERANCE):
+            return MomentumKind.SUM_WITHOUT_DECAY
+    return MomentumKind.SUM
+
+
+def _set_momentum(options: Mapping[str, Any], momentum: float) -> dict[str, Any]:
+    if "betas" in options:
+        return {**options, "betas": (momentum, *options["betas"][1:])}
+    changes: dict[str, Any] = {key: momentum for key in ("momentum", "beta1") if key in options}
+    if not momentum and "nesterov" in options:
+        changes["nesterov"] = False
+    return {**options, **changes}
+
+
+def _measure_step(cls: type["Optimizer"], options: Mapping[str, Any], gradient: float) -> float:
+    """Return the length of a late step of a new optimiser, whose steps all start at one point."""
+    import torch
+
+    start = torch.linspace(0.5, 1.5, 16, dtype=torch.float64, device="cpu").view(4, 4)
+    weight = torch.nn.Parameter(start.clone())
+    accepted = inspect.signature(cls).parameters
+    arguments = {name: value for name, value in options.items() if name in accepted}
+    with torch.random.fork_rng(devices=[]):
+        optimizer = cls([{**options, "params": [weight]}], **arguments)
+        for _ in range(PROBE_STEPS):
+            weight.data.copy_(start)
+            weight.grad = gradient * start.cos()
+            optimizer.step()
+    return float((weight.detach() - start).norm())

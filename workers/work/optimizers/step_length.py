@@ -1,0 +1,346 @@
+"""Measures how long the steps of "motef-auto" and "shuffled-auto" should be.
+
+Under DistributedDataParallel, Adam divides by the root mean square of the *mean* gradient. Here it
+divides by that of whatever it is given, so its rate is multiplied by
+
+    factor = sqrt(average of |what it is given|^2 / average of D)
+
+D estimates the squared norm of the mean gradient, and the averages use Adam's second beta:
+
+    MoTEF     is given V, corrected for its start at zero.    D = |V|^2 + |g - M|^2 / n
+    AsGrad    is given one gradient at a time.                D = |the mean of n in a row|^2
+
+SGD needs no such factor. But delays and sparse graphs lower its largest stable rate, above which
+the gradients reverse their direction and grow. The rate is then limited, and the limit rises again
+slowly.
+
+All norms are estimated from a fixed sample of the entries, on the host. A step's factor follows
+from the steps before it, so that the sample can leave a GPU in the meantime.
+"""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import astuple, dataclass, fields
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.workers.work.optimizers.momentum import (
+    Measurement,
+    StepChanges,
+    divides_by_magnitude,
+    read_momentum,
+)
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+__all__: list[str] = []
+
+RATE_FACTOR = "rate_factor"  # the name of the metric
+METER = "step meter"  # the key of a meter's state. A state without it keeps the fixed factor.
+
+SAMPLED_ENTRIES = 4096
+MIN_ENTRIES = 16  # of each tensor, since a small one may have most of the norm
+GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
+DEFAULT_BETA = 0.999
+
+# The limit on the rate of SGD:
+REVERSAL_BETA = 0.7  # of the averages that show whether the gradients reverse
+MIN_REVERSAL = 0.6  # the part of an earlier gradient that a later one must point against
+NORM_BETA = 0.9  # of the average squared norm
+MIN_GROWTH = 1.5  # of a squared norm over that average
+CUT, MAX_CUT = 0.7, 0.25  # the limit, as a part of the rate at which they have reversed
+RECOVERY = 1.04  # of the limit, per step
+DIVERGED_GROWTH = 1e6  # of a squared norm over the largest of the first steps
+FIRST_STEPS = 3
+LIMITED, DIVERGED = 1, 2  # the levels of ``StepMeter.alarm``
+
+
+class EntrySample:
+    """A fixed choice among the entries of tensors with these ``sizes``, spread evenly over each.
+
+    Attributes:
+        by_tensor: The chosen positions within each tensor, in ascending order.
+        positions: The same positions in the vector of all tensors.
+    """
+
+    def __init__(self, sizes: Sequence[int]) -> None:
+        total = max(sum(sizes), 1)
+        self.by_tensor = [
+            _choose_positions(size, min(size, max(MIN_ENTRIES, size * SAMPLED_ENTRIES // total)))
+            for size in sizes
+        ]
+        self._counts = np.array([len(one) for one in self.by_tensor])
+        self._weights = np.sqrt(np.array(sizes) / np.maximum(self._counts, 1))
+        starts = np.cumsum([0, *sizes[:-1]])
+        self.positions = np.concatenate(self.by_tensor) + np.repeat(starts, self._counts)
+
+    def weigh(self, values: NDArray, is_measured: Sequence[bool]) -> NDArray:
+        """Scale sampled ``values [k, size]`` to the norm of the tensors that are measured."""
+        return values * np.repeat(self._weights * is_measured, self._counts)
+
+
+def _choose_positions(size: int, count: int) -> NDArray:
+    """Return one position in each of ``count`` equal ranges. The offsets avoid hitting a column."""
+    bounds = np.arange(count + 1) * size // max(count, 1)
+    offsets = np.arange(count) * GOLDEN_RATIO % 1 * np.diff(bounds)
+    return bounds[:-1] + offsets.astype(np.int64)
+
+
+def _dot(first: NDArray, second: NDArray) -> float:
+    """Add the products from left to right, so that all processors round alike."""
+    return float(np.cumsum(first * second)[-1])
+
+
+class StepOptions(NamedTuple):
+    """What a meter needs to know of the optimiser in one step.
+
+    Attributes:
+        is_measured: For each of the model's tensors, whether the factor applies to it.
+        beta: The weight of the past in the optimiser's second moment; None for SGD.
+        corrects_start: Whether the optimiser's own momentum would not have started at zero.
+        lr: The rate of SGD's first group, before it is limited.
+    """
+
+    is_measured: Sequence[bool]
+    beta: float | None
+    corrects_start: bool = False
+    lr: float = 0.0
+
+
+def read_step_options(optimizer: "Optimizer", parameters: Sequence[object]) -> StepOptions | None:
+    """Return the optimiser's options now, or None if its steps need no factor, as Lion's do not."""
+    from torch.optim import SGD
+
+    groups = [group for group in optimizer.param_groups if group.get("lr") is not None]
+    is_sgd = isinstance(optimizer, SGD)
+    groups = groups if is_sgd else list(filter(divides_by_magnitude, groups))
+    if not groups:
+        return None
+    measured = {id(p) for group in groups for p in group["params"]}
+    is_measured, first = [id(p) in measured for p in parameters], groups[0]
+    if is_sgd:
+        return StepOptions(is_measured, beta=None, lr=float(first["lr"]))
+    corrects_start = "betas" in first or not read_momentum(first)
+    return StepOptions(is_measured, _read_second_beta(first), corrects_start)
+
+
+def _read_second_beta(group: Mapping[str, Any]) -> float:
+    if "initial_accumulator_value" in group:  # Adagrad sums all squares
+        return 1.0
+    beta = group["betas"][1] if "betas" in group else group.get("alpha", group.get("rho"))
+    return float(beta) if beta is not None and 0 <= beta < 1 else DEFAULT_BETA
+
+
+@dataclass
+class Readings:
+    """The numbers at the start of a meter's state. Their order is part of the stored formats.
+
+    Attributes:
+        factor: The factor of the rate; 0 until it has been measured.
+        start_weight: The weight that MoTEF's start at zero still has in its momentum.
+        given: The average squared norm of what the optimiser is given.
+        implied: The average of D.
+        count: The gradients in AsGrad's incomplete mean.
+        squares: The sum of their squared norms.
+        steps: The gradients, or AsGrad's means, that SGD's limit has been derived from.
+        max_lr: That limit; 0 for none.
+        against_last: The average of minus a gradient's product with the last one.
+        against_earlier: The same with the last but one.
+        last_square: The average squared norm of the last gradient.
+        earlier_square: The same for the last but one.
+        usual_square: A slower average of the squared norms.
+        first_square: The largest squared norm of the first steps.
+        alarm: LIMITED or DIVERGED, once that has happened.
+        alarm_lr: The rate that SGD's steps had then.
+    """
+
+    factor: float = 0.0
+    start_weight: float = 1.0
+    given: float = 0.0
+    implied: float = 0.0
+    count: float = 0.0
+    squares: float = 0.0
+    steps: float = 0.0
+    max_lr: float = 0.0
+    against_last: float = 0.0
+    against_earlier: float = 0.0
+    last_square: float = 0.0
+    earlier_square: float = 0.0
+    usual_square: float = 0.0
+    first_square: float = 0.0
+    alarm: float = 0.0
+    alarm_lr: float = 0.0
+
+
+READINGS = len(fields(Readings))
+VECTORS = 3
+
+
+def make_meter_state(sample: EntrySample, is_trained: bool = False) -> NDArray:
+    """Return the state of a new meter.
+
+    If the optimiser ``is_trained`` already, its second moment does not start at zero. A corrected
+    V would then be far larger than the gradients that the moment remembers.
+    """
+    state = np.zeros(READINGS + VECTORS * len(sample.positions))
+    state[:READINGS] = astuple(Readings(start_weight=0.0 if is_trained else 1.0))
+    return state
+
+
+def read_metrics(states: Iterable[Mapping[str, Any]]) -> dict[str, float]:
+    """Return the mean factor of the meters in optimisers' ``states``, if they have any."""
+    factors = [state[METER][..., 0] for state in states if METER in state]
+    return {RATE_FACTOR: float(np.where(factors, factors, 1.0).mean())} if factors else {}
+
+
+class StepMeter:
+    """Measures the steps of one optimiser, and keeps all that it knows in the array ``state``."""
+
+    def __init__(self, measurement: Measurement, sample: EntrySample, state: NDArray) -> None:
+        self._measurement = measurement
+        self._sample = sample
+        self._state = state
+        self._readings = Readings(*state[:READINGS].tolist())
+        # MoTEF's last M or AsGrad's incomplete sum, and the last two gradients of SGD.
+        self._kept, self._last, self._earlier = state[READINGS:].reshape(VECTORS, -1)
+
+    # -- Before a step ---------------------------------------------------------------------------
+
+    def _find_momentum_weight(self) -> float:
+        """Return the total weight of the gradients in MoTEF's momentum, in the next step."""
+        lam = self._measurement.lam
+        return 1.0 if lam is None else 1 - self._readings.start_weight * (1 - lam)
+
+    def find_gradient_scale(self, options: StepOptions | None) -> float:
+        """Return the number by which to multiply the next step's gradient."""
+        corrects_start = options is not None and options.corrects_start
+        return 1 / self._find_momentum_weight() if corrects_start else 1.0
+
+    def adjust(self, changes: StepChanges, options: StepOptions | None) -> StepChanges:
+        """Return the changes for the next step, given those with the fixed factor."""
+        readings = self._readings
+        first = self._find_momentum_weight() * self.find_gradient_scale(options)
+        max_lr = readings.max_lr or None
+        factor = readings.factor or first
+        return changes._replace(rate_factor=factor, max_lr=max_lr, probes_momentum=True)
+
+    # -- After a step ----------------------------------------------------------------------------
+
+    def add(self, values: NDArray, options: StepOptions) -> None:
+        """Take in a step's sampled ``values``: the rows V and M, or AsGrad's gradient."""
+        readings, lam = self._readings, self._measurement.lam
+        with np.errstate(all="ignore"):
+            rows = self._sample.weigh(values, options.is_measured)
+            is_finite = all(math.isfinite(_dot(row, row)) for row in rows)
+            if is_finite and lam is None:
+                self._add_gradient(rows[0], options)
+            elif is_finite and lam is not None:
+                self._add_tracked(rows[0], rows[-1], lam, options)
+        if lam is not None:
+            readings.start_weight *= 1 - lam
+        self._state[:READINGS] = list(vars(readings).values())
+
+    def _add_tracked(self, v: NDArray, m: NDArray, lam: float, options: StepOptions) -> None:
+        noise = (m - self._kept) / lam  # g - M, with the M before that gradient
+        if options.beta is None:
+            self._limit_rate(self._kept + noise, options.lr)
+        else:
+            square = _dot(v, v)
+            given = square * self.find_gradient_scale(options) ** 2
+            signal = square / self._find_momentum_weight() ** 2
+            implied = signal + _dot(noise, noise) / self._measurement.nodes
+            self._update_factor(given, implied, options.beta)
+        self._kept[:] = m
+
+    def _add_gradient(self, gradient: NDArray, options: StepOptions) -> None:
+        readings = self._readings
+        self._kept += gradient
+        readings.squares += _dot(gradient, gradient)
+        readings.count += 1
+        if readings.count < self._measurement.nodes:
+            return
+        mean = self._kept / readings.count
+        if options.beta is None:
+            self._limit_rate(mean, options.lr)
+        else:
+            beta = math.prod([options.beta] * self._measurement.nodes)  # ``**`` depends on libm
+            given = readings.squares if beta == 1 else readings.squares / readings.count
+            self._update_factor(given, _dot(mean, mean), beta)
+        self._kept[:] = readings.count = readings.squares = 0.0
+
+    def _update_factor(self, given: float, implied: float, beta: float) -> None:
+        readings = self._readings
+        readings.given = beta * readings.given + given
+        readings.implied = beta * readings.implied + implied
+        if readings.given > 0 and readings.implied > 0:
+            # If AsGrad's gradients cancel, each still gets at most the optimiser's whole rate.
+            factor = math.sqrt(readings.given / readings.implied)
+            readings.factor = min(factor, self._measurement.nodes)
+
+    def _limit_rate(self, gradient: NDArray, lr: float) -> None:
+        """Lower SGD's limit if ``gradient`` has grown and points against one of the last two."""
+        readings, square = self._readings, _dot(gradient, gradient)
+        reversal = self._measure_reversal(gradient)
+        used_lr = min(lr, readings.max_lr or lr)
+        has_grown = square > MIN_GROWTH * readings.usual_square
+        if reversal > MIN_REVERSAL and has_grown and used_lr > 0:
+            readings.max_lr = used_lr * max(MAX_CUT, CUT * math.sqrt(MIN_REVERSAL / reversal))
+            readings.against_last = readings.against_earlier = 0.0
+            self._raise_alarm(LIMITED, used_lr)
+        else:  # far above the rate, the limit has no effect and must not overflow
+            readings.max_lr = min(RECOVERY * readings.max_lr, max(readings.max_lr, lr / MAX_CUT))
+        readings.factor = min(1.0, readings.max_lr / lr) if lr > 0 and readings.max_lr else 1.0
+        readings.steps += 1
+        weight = max(1 - NORM_BETA, 1 / readings.steps)
+        readings.usual_square += weight * (square - readings.usual_square)
+        if readings.steps <= FIRST_STEPS or not readings.first_square:
+            readings.first_square = max(readings.first_square, square)
+        elif square > DIVERGED_GROWTH * readings.first_square:
+            self._raise_alarm(DIVERGED, lr)
+
+    def _measure_reversal(self, gradient: NDArray) -> float:
+        """Return how far the recent gradients point against those one or two steps before them."""
+        readings, last, earlier, beta = self._readings, self._last, self._earlier, REVERSAL_BETA
+        reversal = 0.0
+        if readings.steps >= 2:
+            readings.against_last = beta * readings.against_last - _dot(gradient, last)
+            readings.against_earlier = beta * readings.against_earlier - _dot(gradient, earlier)
+            readings.last_square = beta * readings.last_square + _dot(last, last)
+            readings.earlier_square = beta * readings.earlier_square + _dot(earlier, earlier)
+        if readings.last_square > 0 and readings.earlier_square > 0:
+            reversal = max(
+                readings.against_last / readings.last_square,
+                readings.against_earlier / readings.earlier_square,
+            )
+        earlier[:] = last
+        last[:] = gradient
+        return reversal
+
+    # -- Messages --------------------------------------------------------------------------------
+
+    def _raise_alarm(self, level: int, lr: float) -> None:
+        if level > self._readings.alarm:
+            self._readings.alarm, self._readings.alarm_lr = level, lr
+
+    @property
+    def alarm(self) -> int:
+        """0, LIMITED once SGD's rate has been limited, or DIVERGED if that has not helped."""
+        return int(self._readings.alarm)
+
+    def describe_alarm(self) -> str:
+        """Return the warning for the current ``alarm``."""
+        method, lr = self._measurement.method, self._readings.alarm_lr
+        if self.alarm == DIVERGED:
+            return (
+                f"{method}: SGD diverges at lr={lr:.3g}: its gradients have grown a thousandfold. "
+                f"Start again with lr={lr / 4:.2g} and a warm-up, or clip the gradients."
+            )
+        cause = "delays" if self._measurement.lam is None else "a sparse graph"
+        return (
+            f"{method}: at lr={lr:.3g}, SGD's gradients have begun to oscillate and grow, so its "
+            f"rate is now limited. With {cause}, the largest stable rate is below that of DDP. If "
+            f"the loss stays high, try lr={lr / 2:.2g}."
+        )
