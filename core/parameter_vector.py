@@ -117,6 +117,24 @@ class ParameterVector(ABC):
             gradients.append(gradient)
         return self._concatenate(gradients, out)
 
+    def correct_gradients(
+        self, correction: Tensor, total: Tensor, indices: Collection[int] | None = None
+    ) -> None:
+        """Add the gradient to the vector ``total``, and then ``correction`` to the gradient.
+
+        That applies to the parameters with these ``indices``, or to all. One without a gradient
+        keeps none, and a sparse gradient becomes dense.
+        """
+        pieces = zip(self.pair_with(correction), self.split(total), strict=True)
+        for index, ((parameter, term), so_far) in enumerate(pieces):
+            if parameter.grad is None or (indices is not None and index not in indices):
+                continue
+            if parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.to_dense()
+            gradient = get_local(parameter.grad.detach())
+            so_far.add_(gradient)
+            gradient.add_(term)
+
     def _concatenate(self, tensors: Sequence[Tensor | None], out: Tensor | None) -> Tensor:
         """Copy one tensor per parameter into a vector, without temporaries. None means zeros."""
         import torch

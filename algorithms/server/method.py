@@ -227,6 +227,8 @@ class Method(Algorithm):
 
     update_compressor: str | None = None
     """The spec string of a compressor with which the workers send, with error feedback."""
+    corrects_drift = False
+    """Whether a job gets a correction for its local gradients, and also sends their mean."""
 
     def __init__(self, schedule: Plan, rules: Sequence[Rule]) -> None:
         self.schedule = completed(schedule, Plan)  # type: ignore[type-abstract]

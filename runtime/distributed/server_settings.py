@@ -4,7 +4,7 @@ import math
 from copy import deepcopy
 from typing import TYPE_CHECKING, TypeGuard, cast
 
-from torch.optim import LBFGS, Optimizer
+from torch.optim import LBFGS, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.compression.contract import made
@@ -17,7 +17,11 @@ from offbeat.runtime.experiment.momentum import (
     fit_momentum,
     fit_outer_momentum,
 )
-from offbeat.runtime.experiment.training import ASGRAD_METHODS, adapt_to_optimizer
+from offbeat.runtime.experiment.training import (
+    ASGRAD_METHODS,
+    DRIFT_NEEDS_GRADIENT,
+    adapt_to_optimizer,
+)
 
 if TYPE_CHECKING:
     from offbeat.algorithms.server.local_sgd import Windows
@@ -54,6 +58,8 @@ def fit_server_method(
             f"optimizer: {name} needs a torch optimiser that steps on one gradient. Pass one, "
             "such as AdamW."
         )
+    if given.corrects_drift and isinstance(optimizer, LBFGS | SparseAdam):
+        raise ConfigError(DRIFT_NEEDS_GRADIENT)
     if is_asgrad and local_steps > 1:
         raise ConfigError(
             f"local_steps: {name} sends every gradient. Leave local_steps out, or use "

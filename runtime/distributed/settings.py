@@ -33,6 +33,7 @@ from offbeat.runtime.experiment.training import (
     NESTEROV_METHODS,
     STEPPED_BY_METHOD,
     adapt_to_optimizer,
+    corrects_drift,
     count_warmup_rounds,
     find_optimizer_use,
     has_gradient_rounds,
@@ -107,6 +108,11 @@ class Setup(NamedTuple):
     def has_job_queues(self) -> bool:
         """Whether the method is of AsGrad, whose ranks may have several jobs or none."""
         return self.server_method is not None and self.has_late_gradients
+
+    @property
+    def corrects_drift(self) -> bool:
+        """Whether the method is delayed Nesterov with control variates."""
+        return corrects_drift(self.server_method)
 
     @property
     def shuffles_jobs(self) -> bool:
@@ -231,7 +237,9 @@ def make_setup(
         if topology is not None:
             notes.append(f"{name} sends its updates to all ranks, so the topology has no effect.")
             topology = None
-        if options.balance == "micro-batches" and has_dylu(server_method):
+        if options.balance == "micro-batches" and corrects_drift(server_method):
+            server_method.fit_to_balance()
+        elif options.balance == "micro-batches" and has_dylu(server_method):
             notes.append(f"balance: {name} gives slow ranks fewer local steps, with whole batches.")
             options = options._replace(balance=None)
     method, note = make_method(given, optimizer, local_steps)
@@ -290,7 +298,8 @@ def _check_balance(setup: Setup, balance: object) -> None:
             f'balance must be "micro-batches" or None, not {balance!r}. Set their number with '
             "optimizer.batches(loader, accumulate=...)."
         )
-    if not (setup.averages_gradients or setup.has_late_gradients or setup.is_gossip):
+    averages = setup.averages_gradients or setup.has_late_gradients
+    if not (averages or setup.is_gossip or setup.corrects_drift):
         raise ConfigError(
             f"balance: {setup.settings['algorithm']} does not average the ranks' gradients, so it "
             'has no step to divide among them. Leave balance out, or use "allreduce", '

@@ -23,6 +23,7 @@ from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.settings import BOUNDS, EARLY_STOPPING
 from offbeat.runtime.experiment.training import (
     can_divide_steps,
+    corrects_drift,
     is_gradient_or_clip,
     keeps_whole_batches,
 )
@@ -610,11 +611,11 @@ def find_division_errors(experiment: ExperimentFields, count: int) -> Messages:
     """Yield an error if a step cannot be divided into ``count`` micro-batches per worker."""
     if not can_divide_steps(experiment.algorithm) or experiment.asynchronous:
         yield (
-            "balance: micro-batches divides the step of allreduce, async-allreduce, AsGrad or "
-            f"synchronous gossip, and {get_method_name(experiment.algorithm)} has none. Use one of "
-            'those, or "batch".'
+            "balance: micro-batches divides the step of allreduce, async-allreduce, AsGrad, "
+            "delayed-nesterov-auto(correct_drift=true) or synchronous gossip, and "
+            f'{get_method_name(experiment.algorithm)} has none. Use one of those, or "batch".'
         )
-    if not is_gradient_or_clip(experiment.given_work):
+    if not (is_gradient_or_clip(experiment.given_work) or corrects_drift(experiment.algorithm)):
         yield (
             "balance: micro-batches divides one gradient, but these workers do other work. Leave "
             'work out, or use balance="batch".'

@@ -48,6 +48,7 @@ from offbeat.workers.work.configured import (
     select_gradient_work,
 )
 from offbeat.workers.work.contract import Work, as_work, gradient
+from offbeat.workers.work.steps import LocalSteps
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
@@ -293,11 +294,28 @@ class Experiment(ExperimentFields):
             work = configure_work(gradient(), self.task, of_gradients)
         else:
             self._note_scaled_clip()
-            work = configure_work(self._add_compressor(self.work), self.task, applied)
+            given = self._add_compressor(self._add_drift_correction(self.work))
+            work = configure_work(given, self.task, applied)
+            is_dense = getattr(innermost(work), "steps_on_dense_gradient", True)
+            if training.corrects_drift(self.algorithm) and not is_dense:
+                raise ConfigError(training.DRIFT_NEEDS_GRADIENT)
         if work is not self.work:
             work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
             self._set("work", work)
         checks.raise_first(checks.find_deadline_errors(self))
+
+    def _add_drift_correction(self, work: Work) -> Work:
+        """Return ``work`` with the workers' side of ``correct_drift``, if the method has that."""
+        if not training.corrects_drift(self.algorithm):
+            return work
+        from offbeat.workers.work.corrected import DriftCorrected
+
+        if type(work) is not LocalSteps or work.epochs is not None:
+            raise ConfigError(
+                'correct_drift: it needs work="local-steps(steps=...)". Use that or leave work '
+                "out, and compress with the method's option, as in compressor=int4."
+            )
+        return DriftCorrected(work)
 
     def _add_compressor(self, work: Work) -> Work:
         """Return ``work`` with the compressor that is an option of the method, if it has one."""
@@ -314,6 +332,9 @@ class Experiment(ExperimentFields):
         if not momentum.derives_outer_momentum(self.algorithm):
             return
         method = deepcopy(self.algorithm)  # another run may have the same object
+        rules = self.balance_rules
+        if training.corrects_drift(method) and rules and rules.micro_batches is not None:
+            method.fit_to_balance()
         rule: Any = innermost(self.work)
         inner = (
             rule.build_optimizer()

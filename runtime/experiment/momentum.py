@@ -79,10 +79,16 @@ def fit_outer_momentum(method: "AutoDelayed", optimizer: str, workers: int, step
     """Set it in place for an ``optimizer`` of that class, and return a note on all settings."""
     assert method.spec is not None
     momentum = method.fit_momentum(workers, is_sgd=optimizer.endswith("SGD"))
+    data = (
+        "It corrects each gradient for the drift of its worker's data."
+        if method.corrects_drift
+        else "It needs shuffled data: if the workers have different data, set correct_drift=true, "
+        'or use "shuffled-auto".'
+    )
     return (
         f"{method.spec.name}: up to {steps} local steps of {optimizer} at its own rate, DyLU, and "
         f"outer lr={method.spec.options['lr']:g} and momentum={momentum:g} for {workers} workers. "
-        'It needs shuffled data: if the workers have different data, use "shuffled-auto".'
+        f"{data}"
     )
 
 

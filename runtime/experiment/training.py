@@ -23,12 +23,17 @@ if TYPE_CHECKING:
     from offbeat.algorithms.gossip.allreduce import AllReduceSGD
     from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
+    from offbeat.algorithms.server.nesterov_auto import CorrectedDelayed
 
 Rule = TypeVar("Rule", Stop, Evaluate)
 STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
 # The server methods that DistributedOptimizer runs:
 ASGRAD_METHODS = ("shuffled-auto", "shuffled", "pure", "random")
 NESTEROV_METHODS = ("delayed-nesterov-auto", "delayed-nesterov", "dylu")
+DRIFT_NEEDS_GRADIENT = (
+    "correct_drift: the optimiser must step on one dense gradient, which LBFGS and SparseAdam do "
+    "not. Use another, such as AdamW, or leave correct_drift out."
+)
 
 
 def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
@@ -114,10 +119,15 @@ def keeps_whole_batches(task: Task, method: Algorithm | Gossip) -> bool:
     return isinstance(method, Gossip) and has_shuffled_data(task)
 
 
+def corrects_drift(method: object) -> TypeGuard["CorrectedDelayed"]:
+    """Return whether the method is "delayed-nesterov-auto(correct_drift=true)"."""
+    return bool(getattr(method, "corrects_drift", False))
+
+
 def can_divide_steps(method: Algorithm | Gossip) -> bool:
     """Return whether ``method`` takes balance="micro-batches": its nodes keep one pace."""
     if not (isinstance(method, Gossip) and method.synchronous):
-        return get_method_name(method) in ASGRAD_METHODS
+        return get_method_name(method) in ASGRAD_METHODS or corrects_drift(method)
     return bool(method.channels) or method.optimizer_use == "mean"
 
 

@@ -3,7 +3,8 @@
 With shuffled data, it does not matter who computes a micro-batch. So every node computes its usual
 batch, which gives the iterates of a run without the rule, and only the clock follows the division.
 A node with its own data computes its share of micro-batches, and keeps its full weight. So does
-every worker of AsGrad.
+every worker of AsGrad. A local step cannot accumulate, so it computes at most a whole batch, in the
+time of its whole share.
 """
 
 from bisect import bisect_right
@@ -15,7 +16,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.state import Stateful
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.training import keeps_whole_batches
+from offbeat.runtime.experiment.training import corrects_drift, keeps_whole_batches
 from offbeat.workers.fleet.balance import CHANGE_JOBS, Balance, BalancedClock, Balancer, BatchPlan
 from offbeat.workers.fleet.division import divide_step, find_step_s
 from offbeat.workers.fleet.speeds import Clock
@@ -45,6 +46,7 @@ class StepDivider(Stateful):
         self._count = rules.micro_batches.count
         self._batch = experiment.resizable_batch
         self._is_shuffled = keeps_whole_batches(experiment.task, experiment.algorithm)
+        self._has_local_steps = corrects_drift(experiment.algorithm)
         self.speeds = Balancer(Balance(None, None), n, 1, change_jobs=CHANGE_JOBS)
         self.clock = BalancedClock(clock, n, self._count, experiment.fleet.fixed_cost or 0.0)
         self.record: Callable[[Mapping[str, object]], None] = lambda event: None
@@ -75,6 +77,8 @@ class StepDivider(Stateful):
         """Return what to compute in the job that a node starts."""
         sizes, step_s = self._plan_step()
         count, size = self.division[worker], sizes.item(worker)
+        if self._has_local_steps:
+            size = min(size, self._batch)
         events = self._replayed.get(worker, [])
         if index := bisect_right(events, number, key=lambda event: event["job"]):
             count, size = events[index - 1]["micro_batches"], events[index - 1]["samples"]
@@ -87,15 +91,16 @@ class StepDivider(Stateful):
     def _describe_job(self, worker: int) -> BatchPlan:
         if self._is_shuffled:
             return BatchPlan(self._batch, self._batch)
-        return BatchPlan(self.sizes.item(worker), self._batch // self._count)
+        size = self.sizes.item(worker)
+        return BatchPlan(size, size if self._has_local_steps else self._batch // self._count)
 
     def finish_job(
         self, worker: int, number: int, seconds: float, samples: int, steps: int
     ) -> BatchPlan:
         """Record that a job took ``seconds`` of the run's time, and return what it computed."""
         count, size = self.counts.item(worker), self.sizes.item(worker)
-        self.speeds.observe(worker, seconds, count)
-        self.samples[worker] += size
+        self.speeds.observe(worker, seconds, count, steps)
+        self.samples[worker] += size * steps
         self._plan = None
         if self.recorded.get(worker) != [count, size]:
             self.recorded[worker] = [count, size]

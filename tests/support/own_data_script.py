@@ -59,6 +59,29 @@ def train_with_norm(method, steps, slow_s=0.0, **options):
     return {"own": own, "averaged": averaged, "closed": model[0].running_mean.item()}
 
 
+def train_quadratic(method, steps, **options):
+    """Return the minimiser of the sum of the ranks' losses (rank + 1) (x - rank)^2 / 2.
+
+    Local steps without a correction end nearer to the plain mean of the ranks' minimisers.
+    """
+    rank, model = offbeat.get_rank(), nn.Linear(8, 1, bias=False)
+    scales = torch.linspace(0.3, 1, 8)  # so that quantisation rounds
+    nn.init.zeros_(model.weight)
+    inner = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = offbeat.DistributedOptimizer(model, inner, method, local_steps=4, **options)
+
+    def closure():
+        optimizer.zero_grad()
+        ((rank + 1) * (model.weight - rank * scales).square().sum() / 2).backward()
+
+    first = optimizer.run_step
+    for _ in range(first, steps):
+        for _ in optimizer.batches(lambda: None):
+            optimizer.step(closure)
+    optimizer.close()
+    return {"first": first, "final": (model.weight[0] / scales).tolist()}
+
+
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     for stage, settings in enumerate(json.loads(sys.argv[-1])):

@@ -140,22 +140,27 @@ def apply_delayed_nesterov(state, t, updates, lr, beta, buffer, c):
     return torch.stack([x, m, total])
 
 
-def replay_nesterov(ends, lr=0.7, beta=0.9, buffer=None, c=0.0, has_meetings=False):
+def replay_nesterov(ends, lr=0.7, beta=0.9, buffer=None, c=0.0, has_meetings=False, corrects=False):
     """Updates that arrive together have no order, so it takes the mean over their rotations."""
     workers, own = [make_model() for _ in ends], [iter(end["own"]) for end in ends]
     state, t = torch.zeros(3, 2, WIDTH, dtype=torch.float64), 0
     history, starts = {0: state[0]}, [0] * len(ends)
+    controls = torch.zeros(len(ends), 2, WIDTH, dtype=torch.float64)
+    common = {0: controls.mean(0)}
     for _, group in groupby(ends[0]["arrivals"], lambda one: one[3]):
         updates, window = [], list(group)
         for node, start, _, _, steps, _ in window:
             assert start >= starts[node] if has_meetings else start == starts[node]
             model, adamw = workers[node]
             model.weight.data.copy_(history[start])
+            gradients = []
             for _ in range(steps):
                 step, numbers = next(own[node])
                 adamw.param_groups[0]["lr"] = LR * DECAY**step
-                model.weight.grad = compute_gradient(model.weight.data, node, numbers)
+                gradients.append(compute_gradient(model.weight.data, node, numbers))
+                model.weight.grad = gradients[-1] + corrects * (common[start] - controls[node])
                 adamw.step()
+            controls[node] = (controls[node] + torch.stack(gradients).mean(0)) / 2
             updates.append(history[start] - model.weight.data)
             starts[node] = t + len(window)
         orders = [updates[k:] + updates[:k] for k in range(len(updates))]
@@ -164,7 +169,7 @@ def replay_nesterov(ends, lr=0.7, beta=0.9, buffer=None, c=0.0, has_meetings=Fal
             0
         )
         t += len(updates)
-        history[t] = state[0]
+        history[t], common[t] = state[0], controls.mean(0)
     assert not any(map(list, own))
     return state[0].flatten()
 

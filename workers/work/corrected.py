@@ -14,10 +14,12 @@ from offbeat.algorithms.server.tamuna import owned
 from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.deadline import check_deadline
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
-from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
+from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
 from offbeat.workers.tasks.contract import ON_DEVICE, Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Corrected, WorkerState, get_update_size
+from offbeat.workers.work.contract import WORK, Corrected, WorkerState, get_update_size, updated
+from offbeat.workers.work.steps import CORRECTION, GRADIENT_SUM
+from offbeat.workers.work.wrapper import WorkWrapper
 
 __all__ = [
     "Corrected",
@@ -167,6 +169,39 @@ class ScaffoldSteps(Corrected):
         control_change = delta * per_row(scale, x) - kept["common"]
         kept["control"] = kept["control"] + control_change
         return losses, lib.concatenate([delta, control_change], axis=1)
+
+
+class DriftCorrected(WorkWrapper):
+    """Local steps of any optimiser on g + correction, which the server sends with each job.
+
+    The update ``[2 d]`` is x - y, followed by the mean of g + correction. Unlike g, that vanishes
+    at the optimum, and so does the error of compressing it.
+    """
+
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        return {CORRECTION: (d,)}
+
+    def update_size(self, d: int) -> int:
+        return 2 * d
+
+    def update(
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
+    ) -> tuple[NDArray, NDArray]:
+        correction = np.array(to_numpy(kept[CORRECTION]))
+        state = kept | {CORRECTION: correction, GRADIENT_SUM: np.zeros_like(correction)}
+        losses, delta = updated(self.work, task, x, worker, draw, steps, state)
+        total = state.pop(GRADIENT_SUM)
+        kept |= {name: rows for name, rows in state.items() if name != CORRECTION}
+        gradient = total / per_row(steps, total) + correction
+        if is_tensor(delta):
+            gradient = as_declared(to_device(gradient, delta.device))
+        return losses, get_namespace(delta).concatenate([delta, gradient], axis=1)
 
 
 @WORK.register("scaffold")

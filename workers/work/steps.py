@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import as_declared
 from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ConfigError
-from offbeat.core.missing_gradients import preserve_unused
+from offbeat.core.missing_gradients import add_weight_decay, preserve_unused
 from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt
 from offbeat.core.tensors import concatenate, get_namespace, is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress, find_progress
@@ -28,6 +28,8 @@ from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 __all__ = ["LocalSteps", "local_steps"]
 
 DEFAULT_STEPS = 50
+# If a job's state has these rows, each step adds its gradient to the second, and the first to it.
+CORRECTION, GRADIENT_SUM = "correction", "correction.gradients"
 
 
 class LocalSteps(Work):
@@ -196,10 +198,14 @@ class LocalSteps(Work):
             )
             return losses, to_numpy(updates)
         state = self._blank(len(x), x[0]) if self.fresh else kept
+        drift = {name: kept[name] for name in (CORRECTION, GRADIENT_SUM) if GRADIENT_SUM in kept}
+        state = state | drift
         y = get_namespace(x).asarray(x, copy=True)
         host_moments: list[str] = []  # moved to the device for this job, and then copied back
         if is_tensor(x):
-            host_moments = [name for name in self.inner.moments if not is_tensor(state[name])]
+            host_moments = [
+                name for name in (*self.inner.moments, *drift) if not is_tensor(state[name])
+            ]
             state = state | {name: to_device(state[name], y.device) for name in host_moments}
         step_losses: list[NDArray] = []  # read only at the end, to avoid waiting for a GPU
         active = len(x)
@@ -247,6 +253,10 @@ class LocalSteps(Work):
                 g *= (self.clip / lengths).clip(max=1)[:, None]
             elif lengths.max() > self.clip:
                 g *= column([min(1.0, self.clip / s) if s else 1.0 for s in lengths.tolist()], g)
+        optional = getattr(task, "optional_parts", ())  # a user's task need not have it
+        if GRADIENT_SUM in state:
+            state[GRADIENT_SUM] += g
+            g = add_weight_decay(g, state[CORRECTION], optional)  # which skips unused parameters
         t: list[int] = []
         if "steps" in state:
             state["steps"] += 1
@@ -256,7 +266,7 @@ class LocalSteps(Work):
         if not custom_inner.is_builtin(self.inner):
             instances = state.get(custom_inner.INSTANCE)
             custom_inner.step_custom(self.inner, task, y, g, rate, t, moments, instances)
-        elif optional := getattr(task, "optional_parts", ()):  # a user's task need not have it
+        elif optional:
             dense_moments = [moment for moment in moments if moment.shape == y.shape]
             with preserve_unused([y, *dense_moments], g, optional):
                 self.inner.rows(task, y, g, rate, t, *moments)

@@ -48,7 +48,7 @@ from offbeat.workers.work.optimizers.step_length import (
 )
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.optimizers.torch_state import SharedOptimizer, StateLayout
-from offbeat.workers.work.steps import LocalSteps
+from offbeat.workers.work.steps import CORRECTION, GRADIENT_SUM, LocalSteps
 
 __all__: list[str] = []
 
@@ -148,6 +148,11 @@ class TorchSteps(LocalSteps):
     def device(self) -> torch.device:
         """Where the optimiser steps."""
         return self._model.device
+
+    @property
+    def steps_on_dense_gradient(self) -> bool:
+        """Whether a step of the optimiser takes one dense gradient."""
+        return not (self.needs_closure or self._is_sparse_only)
 
     def build_optimizer(self) -> Optimizer:
         """Return a new optimiser, whose options show those of the run."""
@@ -411,14 +416,27 @@ class TorchSteps(LocalSteps):
             backward = partial(self._backward, task, model, seeded, jobs[job], samples[job])
             # Products round by address, so a job cannot train in just any row of a batch.
             y = updates[0].copy_(start[0]) if len(x) == 1 else _copy_vector(start[job])
+            correct = None
+            if GRADIENT_SUM in kept:
+                gradient_sum = torch.zeros_like(y)
+                correction = self._load(kept[CORRECTION][job])
+                correct = partial(model.correct_gradients, correction, gradient_sum)
             with model.loaded(y, buffers[job], channels_last):
                 with self._use_optimizer(model, state, job) as optimizer:
                     draws = jobs[job][1]
                     loss = self._train(
-                        model, optimizer, backward, draws, schedules[job], deadline_s
+                        model,
+                        optimizer,
+                        backward,
+                        draws,
+                        schedules[job],
+                        deadline_s,
+                        correct=correct,
                     )
                 _collect_parameters(model, y)
                 buffers_after = model.read_buffers()
+            if correct is not None:
+                kept[GRADIENT_SUM][job] = to_numpy(gradient_sum)
             torch.sub(start[job], y, out=updates[job])
             return loss, buffers_after
 
@@ -610,6 +628,7 @@ class TorchSteps(LocalSteps):
         schedule: ScheduledRates | None,
         deadline_s: float | None = None,
         changes: StepChanges | None = None,
+        correct: Callable[[], None] | None = None,
     ) -> float:
         """Take a job's steps on the loaded model, and return their mean loss."""
         parameters = model.parameters()
@@ -617,7 +636,7 @@ class TorchSteps(LocalSteps):
         for step, draw in enumerate(draws.tolist()):
             check_deadline(deadline_s)
             self._set_rates(optimizer, draw, schedule)
-            closure = partial(self._differentiate, optimizer, parameters, backward, step)
+            closure = partial(self._differentiate, optimizer, parameters, backward, step, correct)
             losses.append(self._step_optimizer(optimizer, closure, changes))
         return torch.stack(losses).detach().cpu().double().mean().item()
 
@@ -638,8 +657,9 @@ class TorchSteps(LocalSteps):
         parameters: list[Tensor],
         backward: Callable[[int], Tensor],
         step: int,
+        correct: Callable[[], None] | None,
     ) -> Tensor:
-        """Set the gradients for a step, and return the loss."""
+        """Set the gradients for a step, ``correct`` them after clipping, and return the loss."""
         _clear_gradients(optimizer, parameters)
         loss = backward(step)
         for parameter in parameters:
@@ -648,6 +668,8 @@ class TorchSteps(LocalSteps):
                 parameter.grad = grad.to_dense()
         if self.clip is not None:
             nn.utils.clip_grad_norm_(parameters, self.clip)
+        if correct is not None:
+            correct()
         if self._weight_decay:
             for parameter in parameters:
                 if parameter.grad is not None:

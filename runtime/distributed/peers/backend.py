@@ -101,7 +101,7 @@ class PeerBackend:
         if setup.has_job_queues:
             return AsGradStepper(setup, connection, optimizers, position, connect, divider)
         if setup.server_method is not None:
-            return DelayedNesterovStepper(setup, connection, optimizers, position, connect)
+            return DelayedNesterovStepper(setup, connection, optimizers, position, connect, divider)
         if setup.has_late_gradients:
             return AsyncAllReduceStepper(setup, connection, optimizers, position, connect, divider)
         if setup.averages_gradients:

@@ -81,6 +81,7 @@ class PeerExchange:
         self._mailbox = member.mailbox
         self._snapshots = member.healer.snapshots
         place = launch.index, len(launch.names), launch.min_replicas, member.position
+        self._workers: frozenset[int] = frozenset()  # those that could train after the last round
         layouts = member.updates.layouts, zeros.dtype, member.updates.choose_layout
         self._rounds = QuorumRounds(member, *place, secrets.randbits(62), *layouts, is_checkpoint)
         self._woken = woken or threading.Event()
@@ -291,6 +292,9 @@ class PeerExchange:
         finished = self._member.take_round(now_s)
         if finished.mean is not None or finished.messages:
             journal.note(MeanArrived, key)
+        before, self._workers = self._workers, finished.active - finished.unavailable
+        if self._workers != before and self._member.updates.restarts_with_workers:
+            self._rounds.clear_errors()
         if self._member.has_lost_all_models and not self._member.ledger.has_ended:
             self._rounds.end_view()
         return finished

@@ -126,7 +126,12 @@ class MachineProcesses:
         parameters = self._parameters
         device = parameters.device if to_device else torch.device("cpu")
         if self.is_sharded:
-            return self._scatter_shards(whole, device)
+            dim = len(self.zeros)  # a round may carry several vectors of the model's size
+            vectors = (
+                None if whole is None else whole[at : at + dim] for at in range(0, size, dim)
+            )
+            parts = [self._scatter_shards(one, device) for one in vectors]
+            return parts[0] if len(parts) == 1 else torch.cat(parts)
         if whole is None:
             vector = torch.empty(size, dtype=parameters.dtype, device=device)
         elif is_tensor(whole) and whole.is_cuda:

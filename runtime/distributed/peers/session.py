@@ -109,7 +109,8 @@ class PeerSession:
         self.island = island = MachineProcesses(setup.parameters, connection.island_transport)
         self.state = MachineState(launch, setup, island, optimizers, position, method)
         self.script = self.state.script
-        limit = choose_queue_limit(island.zeros.nbytes // setup.fragments, queues=1)
+        mean_bytes = island.zeros.nbytes // setup.fragments * (2 if setup.corrects_drift else 1)
+        limit = choose_queue_limit(mean_bytes, queues=1)
         self.mailbox = RoundMailbox(limit, ended_s=clock.read_s())
         self._emulation = find_emulation(launch)
         if self._emulation is not None:

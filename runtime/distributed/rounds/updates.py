@@ -33,11 +33,14 @@ class Updates(ABC, Generic[DetailT]):
         report_lengths: The valid lengths of a note's ``report``, unless the report is empty.
         late: The number of this replica's gradients that have joined a later step.
         dropped: The number of this replica's gradients that were too old to be used.
+        restarts_with_workers: Whether the replicas sum up some of the means, and restart that sum
+            when the workers change. Earlier rounding errors must then not be sent any more.
     """
 
     layouts: list[Layout]
     report_lengths: set[int]
     late = dropped = 0
+    restarts_with_workers = False
 
     def choose_layout(self, number: int) -> int:
         """Return the index of the layout of the round with this ``number``."""

@@ -18,6 +18,8 @@ The formats differ as follows:
   ``offbeat launch``, and the server methods.
 - Format 6 adds the meters of "motef-auto" and "shuffled-auto". A state without them continues with
   the fixed factor.
+  It may also have the control variates of ``correct_drift``, and the lengths of the epochs under
+  ``offbeat launch``. A state without those lengths continues with each machine's own.
 """
 
 import json

@@ -13,11 +13,15 @@ replica that misses a window keeps its old start, and so sends a stale update.
 - A call that all ranks make, such as ``averaged``, ends their jobs early. So it shows the server's
   model, including all local steps.
 - In a loop in which all ranks take every step, DyLU is off, and each window has all ranks.
+
+With ``correct_drift``, a round also carries the changes of the control variates in ``drift.py``.
 """
 
 import math
 from collections.abc import Collection
+from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -33,6 +37,7 @@ from offbeat.runtime.distributed.model.fragments import SLICE_ENTRIES
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
+from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, Speed
 from offbeat.runtime.distributed.rounds.server_updates import (
     NO_JOB,
     JobPayload,
@@ -44,9 +49,14 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import EditDetector
+from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper
+from offbeat.runtime.distributed.steppers.drift import DriftCorrection
+from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.replicated_server import Job, ReplicatedServer
+from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.step_timer import make_step_timer
+from offbeat.runtime.experiment.training import corrects_drift
 from offbeat.runtime.gossip.node.buckets import Layout
 
 VECTORS = "x", "m", "total"
@@ -117,6 +127,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         optimizers: OptimizerSet,
         position: RunPosition,
         open_rounds: RoundsOpener,
+        divider: MicroBatchDivider | None,
     ) -> None:
         super().__init__(setup, connection, optimizers)
         self._position = position
@@ -125,8 +136,15 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)
         self.arrivals = self._server.arrivals
         self._outer = OuterModel(setup, rounds.replicas)
-        layout = Layout(setup.method.compressor, list(map(math.prod, self._processes.shapes)))
-        self._updates = WindowUpdates(layout, setup.local_steps)
+        self.divider = divider
+        self._full_weight = FullWeight(setup.parameters, divider)
+        self._drift: DriftCorrection | None = None
+        if corrects_drift(method := setup.server_method):
+            self._drift = DriftCorrection(setup.parameters, method.control_blend)
+        self._has_dropped_controls = False  # whether those of a loaded state did not fit
+        sizes = list(map(math.prod, self._processes.shapes)) * (2 if setup.corrects_drift else 1)
+        self._updates = WindowUpdates(Layout(setup.method.compressor, sizes), setup.local_steps)
+        self._updates.restarts_with_workers = setup.corrects_drift
         rounds.use_updates(self._updates)
         self._detector = EditDetector(setup.parameters)
         self._reports: dict[int, JobReport] = {}  # each worker's latest report
@@ -152,6 +170,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._seconds = 0.0
         self._must_write = True
         self._updates.grace_s = self._server.find_window_s()
+        if self._drift is not None:
+            self._drift.begin_job()
 
     def finish_means(self) -> None:
         if self._must_write and self._start is not None:
@@ -208,7 +228,50 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._detector.begin_step()
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
-        return self._step_locally(wrapper, number, closure)
+        if self._drift is None:
+            return self._step_locally(wrapper, number, closure)
+        optimizer = self._optimizers.in_use[number]
+        indices = self._optimizers.find_indices(optimizer)
+        if closure is not None:
+            return optimizer.step(partial(self._evaluate_corrected, closure, indices))
+        self._finish_share(indices)
+        if not unscale_gradients(wrapper, self._parameters):
+            return None
+        self._drift.correct_gradients(indices)
+        return optimizer.step()
+
+    def _evaluate_corrected(self, closure: Closure, indices: set[int]) -> Any:
+        assert self._drift is not None
+        loss = closure()
+        self._finish_share(indices)
+        self._drift.correct_gradients(indices)
+        return loss
+
+    def _finish_share(self, indices: set[int]) -> None:
+        """With ``balance``, time the step's micro-batches, and make the gradient their mean."""
+        if self.divider is not None:
+            self.divider.end_work()
+            self._full_weight.prepare_step(indices)
+
+    def divide_step(self, accumulate: int) -> list[int]:
+        """Divide the step, using this rank's latest speed even if no round has carried it yet."""
+        assert self.divider is not None
+        if speeds := self._server.speeds:
+            self.divider.set_speeds(speeds | {self.rounds.index: self._find_speed()})
+        return super().divide_step(accumulate)
+
+    def _find_speed(self) -> Speed:
+        if self.divider is None:
+            return UNKNOWN_SPEED
+        seconds, error = self._processes.find_maxima(*self.divider.own_speed)
+        return seconds, error
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self._full_weight.accumulating()
+
+    def weigh_gradient(self, weight: float) -> None:
+        if self.divider is not None:
+            self.divider.keep_gradient()
 
     def end_step(self) -> None:
         self._steps += 1
@@ -254,7 +317,11 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
             processes=processes.weight,
             seconds=seconds,
         )
-        payload = JobPayload(np.asarray(processes.collect(update.numpy())), report)
+        values = np.asarray(processes.collect(update.numpy()))
+        if self._drift is not None:
+            change = np.asarray(processes.collect(self._drift.end_job().numpy()))
+            values = values if processes.rank else np.concatenate([values, change])
+        payload = JobPayload(values, report, self._find_speed())
         source = UpdateSource(update.numpy(), x.split(parameters.sizes), local_steps=steps)
         handover = Handover(payload, edits={}, frozen=sorted(self._optimizers.frozen))
         return self.rounds.hand_over(handover, source)
@@ -272,7 +339,12 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
     def apply_mean(self, mean: Tensor | None, detail: ServerDetail) -> None:
         """Apply a grace window's updates to the server, and start a new job if one is assigned."""
         server, outer, job = self._server, self._outer, self._job
+        drift, restarts = self._drift, server.restarts
         if mean is not None:
+            if drift is not None:
+                mean, change = mean.view(2, len(outer.x))
+                has_own = any(result.replica == self.rounds.index for result in detail.results)
+                drift.add_round(change, detail.members / server.n, has_own)
             frozen = {index for result in detail.results for index in result.frozen}
             outer.clear_momentum(frozen, mean)
             is_in_place = self._start is not outer.x
@@ -280,6 +352,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         for result in detail.results:
             server.add_result(result)
         server.end_round(detail)
+        if drift is not None and server.restarts != restarts:
+            drift.restart(drops_sent=False)
         self._updates.grace_s = server.find_window_s()
         reports = self._reports | {result.replica: result.report for result in detail.results}
         self._reports = {node: reports[node] for node in detail.workers if node in reports}
@@ -325,7 +399,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
 
     def close(self) -> None:
         self.rounds.close()
-        del self._outer, self._start
+        self._full_weight.close()
+        del self._outer, self._start, self._drift
 
     # -- States ----------------------------------------------------------------------------------
 
@@ -335,6 +410,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         state |= {"jobs": self._server.state(), "t": outer.t, "has_met": self._has_met}
         state["start"] = None if start is None or start is outer.x else start.clone()
         state["job"] = [self._start_step, self._steps, self._seconds]
+        if self._drift is not None:
+            state["drift"] = self._drift.state() | {"place": self._place}
         return {"server": state | {"detector": self._detector.state()}}
 
     def restore(self, state: Entry) -> None:
@@ -345,6 +422,16 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         if saved["start"] is not None:
             self._start = saved["start"].to("cpu", copy=True)
         self._detector.restore(saved["detector"])
+        if self._drift is not None:
+            # They add up only if each replica gets its own back. Otherwise all start from zero.
+            fits = saved["drift"]["place"] == self._place and not state.get("is_alone")
+            self._has_dropped_controls = not all(self._connection.ranks.gather_with_islands(fits))
+            if not self._has_dropped_controls:
+                self._drift.restore(saved["drift"])
+
+    @property
+    def _place(self) -> list[int]:
+        return [self.rounds.index, self.rounds.replicas]
 
     def _load_server(self, saved: dict[str, Any]) -> None:
         outer = self._outer
@@ -352,6 +439,11 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         if not self._server.restore(saved["jobs"]):  # the buffer's length follows the replicas
             outer.t, outer.total = 0, outer.total.zero_()
         self._is_swapped = False
+        self._restart_with_zero_controls()
+
+    def _restart_with_zero_controls(self) -> None:
+        if self._drift is not None:
+            self._drift.restart(drops_sent=True)
         self._restart_job()
 
     def read_shared(self) -> dict[str, Any]:
@@ -362,7 +454,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
     def load_shared(self, state: dict[str, Any] | None) -> None:
         if state is None:
             self._leave_meeting()
-            self._restart_job()
+            self._restart_with_zero_controls()
         else:
             scatter, size = self._processes.scatter_vector, len(state["x"])
             self._load_server(state | {key: scatter(np.array(state[key]), size) for key in VECTORS})

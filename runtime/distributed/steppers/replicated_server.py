@@ -96,6 +96,11 @@ class ReplicatedServer:
     # -- What a stepper uses ---------------------------------------------------------------------
 
     @property
+    def restarts(self) -> int:
+        """How often the workers have changed."""
+        return self._restarts
+
+    @property
     def own_jobs(self) -> list[Job]:
         """This replica's queue, with the jobs whose updates are on their way."""
         return self._queues.get(self._me, [])

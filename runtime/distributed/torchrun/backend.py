@@ -80,7 +80,7 @@ class StoreBackend:
         if setup.has_job_queues:
             return StoreAsGradStepper(setup, connection, optimizers, position, rounds, divider)
         if setup.server_method is not None:
-            return StoreNesterovStepper(setup, connection, optimizers, position, rounds)
+            return StoreNesterovStepper(setup, connection, optimizers, position, rounds, divider)
         if setup.has_late_gradients:
             return StoreGradientStepper(setup, connection, optimizers, position, rounds, divider)
         if setup.averages_gradients:

@@ -87,8 +87,8 @@ class StoreNesterovStepper(DelayedNesterovStepper):
         return super().state() | {"errors": self.rounds.copy_errors()}
 
     def restore(self, state: Entry) -> None:
-        self.rounds.restore_errors(state.get("errors"))
         super().restore(state)
+        self.rounds.restore_errors(None if self._has_dropped_controls else state.get("errors"))
 
 
 class StoreDiLoCoStepper(AsyncDiLoCoStepper):

@@ -381,7 +381,7 @@ class QuorumRounds:
         if not self._participant.has_model:  # else a snapshot has arrived since it has voted
             self.position = self._participant.restore_spare()
             self._pending = None
-            self._clear_errors()
+            self.clear_errors()
 
     def _enter_view(self) -> None:
         self._is_checkpoint = False
@@ -393,7 +393,8 @@ class QuorumRounds:
             for transfer in self._transfers:
                 transfer.set_members(self.members, self._me)
 
-    def _clear_errors(self) -> None:
+    def clear_errors(self) -> None:
+        """Between two rounds, forget the rounding errors that this node has yet to send."""
         for transfer in self._transfers:
             transfer.clear_errors()
 
@@ -486,7 +487,7 @@ class QuorumRounds:
     def _finish_round(self, summary: Summary, delivery: Delivery) -> None:
         notes = {node: label.note for node, label in summary.labels.items()}
         if self._me in self._participant.find_rejected(notes):
-            self._clear_errors()  # its rounding errors are as wrong as its values
+            self.clear_errors()  # its rounding errors are as wrong as its values
         self.position = summary.position
         self._last = summary, delivery.pieces
         self._pending = self._attempt = None

@@ -5,9 +5,14 @@ import json
 import own_data_script
 import pytest
 import torch
+from devices import DEVICES, simulate_named_device  # noqa: F401
 from fleets import launch_fleet
+from torch.utils.data import TensorDataset
 
+import offbeat
 from offbeat.runtime.distributed.model.buffer_age import BufferAge, weigh_by_age
+from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.distributed.steppers.drift import DriftCorrection
 
 WIDE = pytest.mark.wide
 
@@ -118,3 +123,115 @@ def test_a_slow_rank_counts_fully_in_a_long_run_unless_it_has_stalled(slow_steps
         for step in steps:
             age.add_batches(1, step)
     assert weigh_by_age([fast.mean_step, slow.mean_step])[1] == pytest.approx(weight, abs=0.01)
+
+
+# -- The correction of drift ---------------------------------------------------------------------
+
+CORRECTED = "delayed-nesterov-auto(correct_drift=true)"
+CORRECTED_INT4 = "delayed-nesterov-auto(correct_drift=true, compressor=int4)"
+
+
+@WIDE
+@pytest.mark.parametrize(("back_s", "optimum"), [(4, 8 / 6), (1000, 2 / 3)])
+def test_corrected_steps_reach_the_optimum_of_the_live_machines(back_s, optimum, tmp_path):
+    stage = {"name": "train_quadratic", "method": CORRECTED_INT4, "steps": 160}
+    (ends,) = launch(tmp_path, write_fleet(tmp_path, 3, [(2, 1.03, back_s)]), [stage])
+    assert len(ends) == 2 or ends[2]["first"] > 10
+    assert ends[0]["final"] == pytest.approx([optimum] * 8, abs=1e-4)
+
+
+def simulate_quadratic(method, fleet, **settings):
+    """Return the result on the problem of ``train_quadratic``, with three workers."""
+    model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    inputs = [torch.full((8, 1), (rank + 1) ** 0.5, dtype=torch.float64) for rank in range(3)]
+    sets = [TensorDataset(x, rank * x) for rank, x in enumerate(inputs)]
+    task = offbeat.TorchTask(model, torch.nn.functional.mse_loss, sets, batch=8)
+    defaults = {"optimizer": {"name": "SGD", "lr": 0.05}, "stop": {"steps": 240}}
+    return offbeat.run(task, method, fleet, **defaults | settings)
+
+
+def read_weight(result):
+    return result.model().weight.item()
+
+
+@WIDE
+@pytest.mark.parametrize(
+    ("method", "fleet", "settings", "optimum"),
+    [
+        (CORRECTED, "3 1.0 stragglers=1x4", {}, 8 / 6),
+        (CORRECTED_INT4, "3 1.0 stragglers=1x4", {"balance": "micro-batches"}, 8 / 6),
+        (CORRECTED, 3, {"optimizer": None, "work": "local-steps(sgd(0.05), steps=8)"}, 8 / 6),
+        (
+            CORRECTED,
+            {"workers": 3, "on_outage": "lose", "outages": [{"worker": 2, "from_s": 20}]},
+            {},
+            2 / 3,
+        ),
+    ],
+)
+def test_simulated_corrected_steps_reach_the_optimum(method, fleet, settings, optimum):
+    assert read_weight(simulate_quadratic(method, fleet, **settings)) == pytest.approx(optimum)
+
+
+def test_with_balance_a_simulated_slow_worker_takes_all_local_steps():
+    settings = {"balance": "micro-batches", "stop": {"steps": 45}}
+    divided = simulate_quadratic(CORRECTED, "3 1.0 stragglers=1x4", **settings)
+    fast, _, slow = divided.facts["worker_samples"]
+    assert slow / fast == pytest.approx(1 / 4, abs=0.05)  # one micro-batch, and a whole batch
+
+
+def test_the_simulator_equals_a_plain_loop_also_after_a_resume(tmp_path):
+    weights = [torch.zeros(1, dtype=torch.float64, requires_grad=True) for _ in range(3)]
+    optimizers = [torch.optim.AdamW([weight], 0.05) for weight in weights]
+    x = momentum = 0.0
+    controls = torch.zeros(3, dtype=torch.float64)
+    for steps in 1, 8, 8, 8:  # the first job measures the speeds
+        corrections = controls.mean() - controls
+        for rank, (weight, optimizer) in enumerate(zip(weights, optimizers, strict=True)):
+            weight.data.fill_(x)
+            controls[rank] /= 2
+            for _ in range(steps):
+                gradient = 2 * (rank + 1) * (weight.detach() - rank)
+                controls[rank] += gradient.item() / steps / 2
+                weight.grad = gradient + corrections[rank]
+                optimizer.step()
+        update = x - sum(weight.item() for weight in weights) / 3
+        momentum = 0.17 * momentum + update
+        x -= update + 0.17 * momentum
+    adamw = {"optimizer": {"name": "AdamW", "lr": 0.05}}
+    whole = simulate_quadratic(CORRECTED, 3, stop={"steps": 12}, **adamw)
+    assert read_weight(whole) == pytest.approx(x, abs=1e-12)
+    task = simulate_quadratic(
+        CORRECTED, 3, stop={"steps": 7}, folder=tmp_path, **adamw
+    ).experiment.task
+    assert read_weight(
+        offbeat.resume(tmp_path, task=task, overrides=["stop.steps=12"])
+    ) == read_weight(whole)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"optimizer": {"name": "SparseAdam"}}, "one dense gradient"),
+        ({"work": "compressed(int4, local-steps(steps=8))"}, "compress with the method's option"),
+    ],
+)
+def test_work_that_cannot_be_corrected_is_refused(settings, message):
+    with pytest.raises(offbeat.ConfigError, match=message):
+        simulate_quadratic(CORRECTED, 3, **settings)
+
+
+@pytest.mark.parametrize("name", DEVICES)
+def test_gradients_on_a_device_are_corrected_unless_they_are_missing(name):
+    model = torch.nn.Linear(2, 1).to(name)
+    drift = DriftCorrection(LoopParameters(model), blend=0.5)
+    corrected = []
+    for _ in range(2):
+        model.weight.grad = torch.full_like(model.weight, 4)
+        drift.correct_gradients({0, 1})
+        corrected += model.weight.grad.tolist()
+        drift.add_round(drift.end_job(), factor=0.25, has_own=True)  # three others send zeros
+        drift.begin_job()
+    assert corrected == [[4, 4], [4 + 0.5 - 2] * 2]
+    assert model.bias.grad is None

@@ -22,7 +22,11 @@ from offbeat.runtime.report.machines import tabulate_machines
 WIDE = pytest.mark.wide
 BOTH = ["shuffled-auto", "delayed-nesterov-auto"]
 SHARED_MOMENTUM = "delayed-nesterov(lr=0.5, momentum=0.6, buffer=3, c=0.2, grace_s=0.01)"
+CORRECTED = "delayed-nesterov-auto(correct_drift=true)"
+CORRECTED_INT4, CORRECTED_INT8 = (f"{CORRECTED[:-1]}, compressor=int{bits})" for bits in (4, 8))
 RULES = {
+    CORRECTED: {"lr": 1.0, "beta": 0.21, "corrects": True},
+    CORRECTED_INT8: {"lr": 1.0, "beta": 0.21, "corrects": True},
     SHARED_MOMENTUM: {"lr": 0.5, "beta": 0.6, "buffer": 3, "c": 0.2},
     "delayed-nesterov-auto": {"lr": 1.0, "beta": 0.21},
 }
@@ -39,17 +43,20 @@ STAGES = [
         {"method": SHARED_MOMENTUM, "local_steps": 3, "meets_every": 5},
         {"method": "dylu(seconds=[1, 1, 1, 4], grace_s=0.05)", "local_steps": 4},
         {"method": "dylu(compressor=int8)", "local_steps": 4},
+        {"method": CORRECTED, "local_steps": 3, "meets_every": 5},
+        {"method": CORRECTED_INT8, "local_steps": 3},
+        {"method": CORRECTED, "local_steps": 4, "balance": "micro-batches"},
         {"method": "delayed-nesterov-auto", "balance": "micro-batches"},
     )
 ]
 
 
-def check_recursion(ends, stage):
+def check_recursion(ends, stage, **rule):
     method, has_meetings = stage["method"], "meets_every" in stage
     for key in "final", "arrivals", "evaluated":
         assert [end[key] for end in ends] == [ends[0][key]] * len(ends), stage
     if method.startswith("d"):
-        expected = replay_nesterov(ends, **RULES.get(method, {}), has_meetings=has_meetings)
+        expected = replay_nesterov(ends, **RULES.get(method, {}) | rule, has_meetings=has_meetings)
     else:
         expected = replay_asgrad(ends, method, has_meetings)
     error = np.linalg.norm(ends[0]["final"] - expected.numpy()) / expected.norm().item()
@@ -88,12 +95,14 @@ def test_a_run_under_launch_equals_the_recursion_on_its_order_of_arrivals(tmp_pa
     results = launch(tmp_path, "4 10ms stragglers=1x4", STAGES)
     for ends, stage in zip(results, STAGES, strict=True):
         check_recursion(ends, stage)
-    shuffled, pure, _, _, balanced, _, plain, *_, preset = (ends[-1] for ends in results)
+    shuffled, pure, _, _, balanced, _, plain, *_, corrected, preset = (ends[-1] for ends in results)
     assert shuffled["update_shares"][-1] > 0.2 > 0.12 > pure["update_shares"][-1]
     assert len(balanced["own"][-1][1]) == 1
     assert balanced["staleness"][-1] < shuffled["staleness"][-1] / 1.5  # its jobs do not queue
     assert plain["staleness"][-1] > 2 * plain["staleness"][0]
     assert max(one[4] for one in preset["arrivals"] if one[0] == 3) <= 2
+    assert len(corrected["own"][-1][1]) == 1  # with fewer micro-batches, it takes all local steps
+    assert max(one[4] for one in corrected["arrivals"] if one[0] == 3) == 4
     table = tabulate_machines(tmp_path / "run", 0)[0]
     staleness = [row[table["columns"].index(("mean staleness", 1))] for row in table["rows"]]
     assert staleness[-1] > staleness[0] > 0
@@ -107,6 +116,14 @@ def test_a_machine_of_two_processes_is_one_worker(tmp_path):
     results = launch(tmp_path, "2 10ms stragglers=1x4", stages, "--nproc-per-node", 2)
     for ends, stage in zip(results, stages, strict=True):
         check_recursion(ends[::2], stage)
+
+
+@WIDE
+def test_a_machine_of_two_processes_corrects_its_drift(tmp_path):
+    stage = {"steps": 24, "method": CORRECTED, "local_steps": 3}
+    stages = [stage | {"wrap": "ddp", "balance": "micro-batches"}, stage | {"wrap": "fsdp"}]
+    for ends in launch(tmp_path, "2 10ms stragglers=1x4", stages, "--nproc-per-node", 2):
+        check_recursion(ends[::2], stage, beta=0.11)
 
 
 @WIDE
@@ -223,7 +240,9 @@ def resume_plain_loop(rank, method):
     return ends
 
 
-@pytest.mark.parametrize("method", [*BOTH, *(f"{name}(compressor=int4)" for name in BOTH)])
+@pytest.mark.parametrize(
+    "method", [*BOTH, *(f"{name}(compressor=int4)" for name in BOTH), CORRECTED_INT4]
+)
 def test_a_resumed_plain_loop_equals_one_without_a_break(method, pool):
     for whole, resumed in pool.run(resume_plain_loop, method):
         assert resumed == whole
@@ -283,7 +302,7 @@ def resume_on_two_ranks(rank, method):
     return script.finish()
 
 
-@pytest.mark.parametrize("method", [f"{name}(compressor=int8)" for name in BOTH])
+@pytest.mark.parametrize("method", [*(f"{name}(compressor=int8)" for name in BOTH), CORRECTED_INT8])
 def test_a_checkpoint_loads_on_fewer_ranks(method, pool):
     ends = pool.run(resume_on_two_ranks, method)
     assert ends[0] == ends[1] != ends[2] == ends[3]
