@@ -25,7 +25,8 @@ def test_case(name):
 
 def test_what_the_tests_have_imported_does_not_prevent_forks():
     """If a library sets a variable that a fork cannot take over, all tests silently get slower."""
-    run_forked([sys.executable, "-c", "import sys; assert 'torch' in sys.modules"], check=True)
+    command = [sys.executable, "-c", "import sys; print('torch' in sys.modules)"]
+    assert run_forked(command, capture_output=True, text=True).stdout == "True\n"
 
 
 def test_each_worker_takes_the_longest_file_of_its_kind():
