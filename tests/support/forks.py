@@ -37,7 +37,7 @@ TRAINERS = tuple(  # a value of ``preload``
 # A command that changes one of these needs a new interpreter. child_site reads the last.
 START_VARIABLES = (*INTERPRETER_VARIABLES, *LIBRARY_VARIABLES, "DEVICE_COUNTS_", "HF_")
 ENVIRONMENT = dict(os.environ)
-POPEN = subprocess.Popen
+TORCHRUN_HANDLER = "torch.distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler"
 
 
 @cache
@@ -49,7 +49,7 @@ def get_server(preload=()):
     return server, path
 
 
-class ForkedPopen(POPEN):
+class ForkedPopen(subprocess.Popen):
     """A ``Popen`` for ``python -m MODULE``, ``python -c CODE`` or ``python SCRIPT``.
 
     The process is the server's child, in the server's process group unless it starts a session.
@@ -106,7 +106,8 @@ def run_forked(command, preload=(), **options):
 def main():
     """In a fork, do what ``python`` does with the words in ``sys.argv``."""
     words = sys.argv[2:] if sys.argv[1] == "-u" else sys.argv[1:]
-    subprocess.Popen = ForkedPopen if words[:2] == ["-m", "torch.distributed.run"] else POPEN
+    if words[:2] == ["-m", "torch.distributed.run"]:
+        vars(sys.modules[TORCHRUN_HANDLER])["Popen"] = ForkedPopen  # so that it forks its ranks
     sys.orig_argv = [sys.executable, *words]
     if words[0] == "-m":
         sys.path.insert(0, os.getcwd())
