@@ -424,4 +424,4 @@ def test_the_report_has_the_graph_and_the_rates_of_the_latest_start(pool, tmp_pa
     settings = dict(collect_data([tmp_path])["configuration"])
     assert settings["learning_rate"] == "first_step = [0.2, 0.5], initial_lr = [0.4, 1.0]"
     assert settings["graph"] == "corridor"
-    assert "0.23" in settings["derived"]
+    assert "lam=0.1 in place of AdamW's momentum, and a measured factor" in settings["derived"]
