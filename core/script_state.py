@@ -10,7 +10,7 @@ import platform
 import re
 import sys
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module, invalidate_caches
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TypeVar
@@ -66,7 +66,7 @@ class Restored(NamedTuple):
     value: Any
     warnings: list[str]
     doubts: str
-    replaced: list[str]
+    replaced: Sequence[str] = ()
 
 
 class ScriptState:
@@ -130,7 +130,7 @@ class ScriptState:
         reader = PieceReader(self._pieces, unpickler_class)
         is_remote = platform.node() != self._host
         if not is_remote and os.getpid() == self._pid:
-            return Restored(reader.read(0), [], "", [])
+            return Restored(reader.read(0), [], "")
         self._restore_process(is_remote)
         has_other_devices = is_moved or is_remote or os.environ.get(VISIBLE_GPUS) != self._gpus
         restorer = ModuleRestorer(

@@ -38,7 +38,7 @@ from offbeat.workers.tasks.torch.samples import drawn, generators
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
-from offbeat.workers.work.optimizers.momentum import StepChanges, without_momentum
+from offbeat.workers.work.optimizers.momentum import StepChanges
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
@@ -354,7 +354,7 @@ class TorchSteps(LocalSteps):
         else:
             loss = closure()
             changes = changes or self._changes
-            with nullcontext() if self._has_momentum else without_momentum(optimizer, changes):
+            with nullcontext() if self._has_momentum else changes.apply_to(optimizer):
                 optimizer.step()
         return loss
 

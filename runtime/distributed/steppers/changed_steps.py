@@ -26,7 +26,7 @@ from offbeat.runtime.distributed.model.optimizer_set import is_trained
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
 from offbeat.runtime.distributed.steppers.rounded_weights import keeping_remainders
-from offbeat.workers.work.optimizers.momentum import StepChanges, without_momentum
+from offbeat.workers.work.optimizers.momentum import StepChanges
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
@@ -143,7 +143,7 @@ class ChangedSteps:
         changes = self._measure(optimizer, vectors) if self._is_measuring else self._changes
         keeps_remainders = self._is_measuring and self._parameters.is_rounded
         with (
-            without_momentum(optimizer, changes) as factors,
+            changes.apply_to(optimizer) as factors,
             keeping_remainders(optimizer, factors) if keeps_remainders else nullcontext(),
         ):
             optimizer.step()

@@ -1,7 +1,7 @@
 """Reads the momentum of a torch optimiser, and turns it off for a method that has its own."""
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from offbeat.workers.work.optimizers.momentum_probe import MomentumKind, find_momentum_kind
@@ -48,6 +48,16 @@ class StepChanges(NamedTuple):
     max_lr: float | None = None
     probes_momentum: bool = False
 
+    def apply_to(self, optimizer: "Optimizer") -> AbstractContextManager[list[float]]:
+        """Return the block of ``without_momentum`` with these changes."""
+        return without_momentum(
+            optimizer,
+            self.rate_factor,
+            self.parts,
+            max_lr=self.max_lr,
+            probes_momentum=self.probes_momentum,
+        )
+
 
 def read_momentum(options: Mapping[str, Any]) -> float:
     """Return the momentum, or Adam's beta1, in the options of a parameter group."""
@@ -92,7 +102,7 @@ def divides_by_magnitude(group: Mapping[str, Any]) -> bool:
 
 
 def find_stale_factor(
-    optimizer: "Optimizer", group: Mapping[str, Any], parts: int, probes: bool
+    optimizer: "Optimizer", group: Mapping[str, Any], parts: int, probes: bool = False
 ) -> float:
     """Return the factor of a group's rate if its step becomes so many ``parts`` without momentum.
 
@@ -112,32 +122,41 @@ def find_limit_factor(optimizer: "Optimizer", max_lr: float | None) -> float:
 
 
 @contextmanager
-def without_momentum(optimizer: "Optimizer", step: StepChanges) -> Iterator[list[float]]:
+def without_momentum(
+    optimizer: "Optimizer",
+    rate_factor: float = 1.0,
+    parts: int = 1,
+    *,
+    max_lr: float | None = None,
+    probes_momentum: bool = False,
+) -> Iterator[list[float]]:
     """Within the block, the optimiser takes its gradients to be moving averages already.
+
+    ``StepChanges`` describes the arguments.
 
     Yields:
         For each group, the factor by which the method scales the optimiser's own step.
     """
     has_decoupled_decay = any(name in type(optimizer).__name__ for name in ("AdamW", "Adafactor"))
-    limit = find_limit_factor(optimizer, step.max_lr)
+    limit = find_limit_factor(optimizer, max_lr)
     originals, factors = [], []
     for group in optimizer.param_groups:
-        changes, factor = _list_changes(optimizer, group, step.probes_momentum), 1.0
+        changes, factor = _list_changes(optimizer, group, probes_momentum), 1.0
         has_rate = group.get("lr") is not None
-        if has_rate and step.parts > 1:
-            stale = find_stale_factor(optimizer, group, step.parts, step.probes_momentum)
+        if has_rate and parts > 1:
+            stale = find_stale_factor(optimizer, group, parts, probes_momentum)
             changes["lr"] = stale * group["lr"]
             if "weight_decay" in changes:  # ``parts`` steps decay as much as one did
-                changes["weight_decay"] = group["weight_decay"] / (stale * step.parts)
+                changes["weight_decay"] = group["weight_decay"] / (stale * parts)
         if has_rate:
-            factor = step.rate_factor if divides_by_magnitude(group) else limit
+            factor = rate_factor if divides_by_magnitude(group) else limit
         if factor != 1:
             changes["lr"] = factor * changes.get("lr", group["lr"])
             is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)
             if (is_decoupled or "weight_decay" in changes) and group.get("weight_decay"):
                 decay = changes.get("weight_decay", group["weight_decay"])
                 changes["weight_decay"] = decay / factor
-        factors.append(factor / step.parts if has_rate else 1.0)
+        factors.append(factor / parts if has_rate else 1.0)
         originals.append((group, {key: group[key] for key in changes}))
         group.update(changes)
     try:
