@@ -43,7 +43,7 @@ launchers: $(VENV)/.trainers  ## lost machines, and the trainers under both laun
 PROGRESS := build/progress
 
 all: $(VENV)/.trainers  ## those three suites and the wide tests: every method, engine, kind of fault and claim
-	$(SUITE) -n 6 -m "ci or not soak" --progress=$(PROGRESS)/tests $(TESTS)
+	$(SUITE) -n 5 -m "ci or not soak" --progress=$(PROGRESS)/tests $(TESTS)
 	$(MAKE) rounding ROUNDING_PROGRESS=$(PROGRESS)
 	rm -r $(PROGRESS)
 

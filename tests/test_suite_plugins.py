@@ -39,7 +39,8 @@ def test_each_worker_takes_the_longest_file_of_its_kind():
     assert durations["waits"] == (61, 6)
     assert choose_file(["computes", "waits"], durations, is_for_waiting=True) == "waits"
     assert choose_file(["waits", "new"], durations, is_for_waiting=False) == "new"
-    assert choose_file(["computes", "new"], durations, is_for_waiting=True) == "computes"
+    assert choose_file(["computes", "new"], durations, is_for_waiting=True) is None
+    assert choose_file(["waits"], durations, is_for_waiting=False) == "waits"
 
 
 def test_the_longest_files_are_collected_first(request):

@@ -6,6 +6,7 @@ other processes. ``--store-durations`` updates ``tests/suites/durations.json`` f
 """
 
 import json
+import math
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -14,17 +15,19 @@ from typing import NamedTuple
 import psutil
 import pytest
 
+from offbeat.core.system import count_usable_cores
+
 STORED = Path(__file__).parents[1] / "suites" / "durations.json"
 ALL = "all"  # the name of a run without --suite
 WAITING_LOAD = 0.35  # of a core, below which a file mostly waits
-COMPUTING_WORKERS = 3  # on two cores, since even the other files wait at times
+COMPUTING_WORKERS = count_usable_cores() + 1  # since even the other files wait at times
 
 
 class Duration(NamedTuple):
     """The seconds of a file, and the processor seconds of all processes that it has used."""
 
-    seconds: float = 0.0
-    processor_s: float = 0.0
+    seconds: float = math.inf  # a file that has not been measured may be the longest
+    processor_s: float = math.inf
 
     @property
     def mostly_waits(self):
@@ -62,11 +65,11 @@ def get_file(nodeid):
 
 
 def choose_file(files, durations, is_for_waiting):
-    """Return a worker's next file. Without one of its kind, it takes the first of the ``files``."""
+    """Return the first file of a worker's kind. Only a computing worker takes the other kind."""
     of_its_kind = (
         file for file in files if durations.get(file, Duration()).mostly_waits == is_for_waiting
     )
-    return next(of_its_kind, next(iter(files)))
+    return next(of_its_kind, None if is_for_waiting else next(iter(files)))
 
 
 def measure_processor_s():
@@ -105,9 +108,11 @@ def pytest_xdist_make_scheduler(config, log):
     class Scheduler(LoadFileScheduling):
         def _assign_work_unit(self, node):
             is_for_waiting = self.nodes.index(node) >= COMPUTING_WORKERS
-            file = choose_file(self.workqueue, durations, is_for_waiting)
-            self.workqueue.move_to_end(file, last=False)
-            super()._assign_work_unit(node)
+            if (file := choose_file(self.workqueue, durations, is_for_waiting)) is None:
+                node.shutdown()  # it would only take the cores from the others
+            else:
+                self.workqueue.move_to_end(file, last=False)
+                super()._assign_work_unit(node)
 
     return Scheduler(config, log) if config.getoption("dist") == "loadfile" else None
 
