@@ -1,12 +1,13 @@
 """The arithmetic of a round's buckets, which counts only once the round has ended.
 
 A view may end in the middle of a round. The next view sends the round again, so the rounding errors
-and the scales of the first attempt must leave no trace.
+and the scales of the first attempt must leave no trace. But if another member has finished the
+round, this node adopts that result, and needs the rounding errors of its own part in it.
 """
 
 import copy
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +21,16 @@ from offbeat.runtime.gossip.node.buckets import (
     upload_bytes,
 )
 
+if TYPE_CHECKING:
+    from offbeat.algorithms.compression.partition import PartReducer
+
+
+class AveragedPart(NamedTuple):
+    """The bytes of a bucket's ``mean`` that this node has sent, and its ``reducer`` after that."""
+
+    mean: NDArray
+    reducer: "PartReducer"
+
 
 class LayoutCodec:
     """One node's state for the rounds that have this ``layout``, between two of them.
@@ -27,6 +38,8 @@ class LayoutCodec:
     Attributes:
         buckets: Those of the layout.
         reducers: The rounding errors and the scales of each.
+        place: The number of the part that this node owns.
+        averaged: By bucket, what the latest attempt at the current round has averaged.
     """
 
     def __init__(self, layout: Layout, dtype: np.dtype) -> None:
@@ -38,6 +51,8 @@ class LayoutCodec:
         self.reducers = [
             PartReducer(layout.make_partition(one.sizes, dtype, 1), 0) for one in self.buckets
         ]
+        self.place = 0
+        self.averaged: dict[int, AveragedPart] = {}
         self.memory = MeanMemory(layout, dtype)
         self.outgoing = [StagingBuffer() for _ in self.buckets]
         self.incoming = [StagingBuffer() for _ in self.buckets]
@@ -48,6 +63,7 @@ class LayoutCodec:
             reducer.change_nodes(self.layout.make_partition(one.sizes, self.dtype, members), place)
             for reducer, one in zip(self.reducers, self.buckets, strict=True)
         ]
+        self.place, self.averaged = place, {}
 
     def copy_empty(self) -> "LayoutCodec":
         """Return one with the same buffers, but without errors and scales."""
@@ -55,16 +71,18 @@ class LayoutCodec:
 
         other = copy.copy(self)
         other.reducers = [PartReducer(one.partition, 0) for one in self.reducers]
+        other.place, other.averaged = 0, {}
         return other
 
     def clear_errors(self) -> None:
         """Forget what this node has yet to send."""
         for reducer in self.reducers:
             reducer.clear_errors()
+        self.averaged = {}
 
 
 class RoundCodec:
-    """One attempt at a round. It changes the ``codec`` only in ``commit``.
+    """One attempt at a round. It changes the reducers of the ``codec`` only in ``commit``.
 
     Attributes:
         partitions: Those of the buckets.
@@ -87,7 +105,26 @@ class RoundCodec:
 
     def average(self, bucket: int, parts: Sequence[NDArray | None]) -> NDArray:
         """Return the bytes of the mean of this node's part, given each member's bytes or None."""
-        return self._reducers[bucket].average_parts(parts)
+        reducer = self._reducers[bucket]
+        mean = reducer.average_parts(parts)
+        if not reducer.partition.format.is_exact:
+            self._codec.averaged[bucket] = AveragedPart(mean, reducer.copy())
+        return mean
+
+    def adopt(self, bucket: int, values: WeightedSum | None, mean: NDArray) -> None:
+        """Decode a bucket of another member's ``mean``, which has this node's ``values``.
+
+        The rounding errors become those that the node would have had after finishing the round.
+        """
+        codec, reducer = self._codec, self._reducers[bucket]
+        own, averaged = mean[reducer.partition.parts[codec.place]], codec.averaged.get(bucket)
+        if averaged is not None and np.array_equal(averaged.mean, own):
+            self._reducers[bucket] = averaged.reducer.copy()
+        else:  # another view has come in between; the mean has the owner's last error already
+            self._reducers[bucket] = reducer.change_nodes(reducer.partition, codec.place)
+            if values is not None:
+                self.encode(bucket, values)
+        self.decode(bucket, [mean])
 
     def decode(self, bucket: int, pieces: Sequence[NDArray]) -> None:
         """Write a bucket of the mean, given its bytes in consecutive ``pieces``."""
@@ -108,4 +145,4 @@ class RoundCodec:
 
     def commit(self) -> None:
         """Continue from this attempt, whose round has ended."""
-        self._codec.reducers = self._reducers
+        self._codec.reducers, self._codec.averaged = self._reducers, {}

@@ -53,12 +53,10 @@ class MeanTransfer(ValueTransfer):
         assert not isinstance(values, dict)
         codec = RoundCodec(self._codec)
         lengths = [partition.nbytes for partition in codec.partitions]
-        mean = None if data is None else view_bytes(data, sum(lengths))
-        for bucket, end in enumerate(accumulate(lengths)):
-            if values is not None:  # for the rounding errors that they have left
-                codec.encode(bucket, values)
-            if mean is not None:
-                codec.decode(bucket, [mean[end - lengths[bucket] : end]])
+        if data is not None:  # else the round had no values, or only rejected ones
+            mean = view_bytes(data, sum(lengths))
+            for bucket, end in enumerate(accumulate(lengths)):
+                codec.adopt(bucket, values, mean[end - lengths[bucket] : end])
         codec.commit()
         return Delivery(codec.mean, codec.pieces)
 

@@ -413,9 +413,9 @@ class QuorumRounds:
         elif items := inbox.pop((STATE, 0, 0), None):
             with blaming(source):
                 self._adopt_state(decode_item(items[0], SharedHead), items[1])
+            self._owners = ()  # the new transfers know no members
         else:
             return
-        self._owners = ()  # its parts of the rounds that it has missed had other owners
         self._enter_view()
 
     def _adopt_result(self, summary: Summary, item: Item) -> None:

@@ -526,3 +526,34 @@ def test_an_invalid_message_is_a_peer_error(message):
     rounds.set_link(1, True)
     with pytest.raises(PeerError):
         rounds.receive(1, *message)
+
+
+def train_with_repeated_views(seed, rate):
+    """Return the model after 12 rounds of fixed updates, and how often a result was adopted."""
+    cluster = Cluster(seed, 3, quorum=3, compressor=Integers(4, 4))
+    start = cluster.nodes[0].rounds.position
+    for node in cluster.nodes.values():
+        node.rounds.position = node.model_position = start
+        node.x, node.start = np.zeros(11), 0.0
+
+    def contribute(node):
+        if (number := node.rounds.position.rounds) < 12:
+            update = 11 * (3 * number + node.me + 1)  # none is rejected
+            node.rounds.contribute(make_values(update), b"%d" % update)
+
+    nodes = list(cluster.nodes.values())
+    with patch.object(Node, "contribute", contribute):
+        while min(len(node.history) for node in nodes) < 12:
+            cluster.run(1)
+            if cluster.random.random() < rate:
+                cluster.random.choice(nodes).rounds.end_view()
+    return nodes[0].x.tolist(), cluster.counts["result"]
+
+
+def test_views_that_end_in_mid_round_leave_no_trace_in_the_rounding():
+    expected, _ = train_with_repeated_views(0, rate=0.0)
+    models, adopted = zip(
+        *(train_with_repeated_views(seed, 0.02) for seed in range(36, 46)), strict=True
+    )
+    assert sum(adopted) >= 10
+    assert all(model == expected for model in models)
