@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import HEADER
+from offbeat.core.fast_paths import use_fast_path
 from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip import round_blocks

@@ -18,10 +18,10 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server import Algorithm, Server
 from offbeat.core.errors import Diverged
+from offbeat.core.fast_paths import use_fast_path
 from offbeat.core.state import MovedArrays, dump_state, load_state, move_arrays
 from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import is_finite, to_numpy
-from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedServer
 from offbeat.runtime.compute.jobs import Job, Joined, Left, Timer, TraceNote
 from offbeat.runtime.experiment.engines import LoopHooks

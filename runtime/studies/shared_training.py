@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError, OffbeatError
+from offbeat.core.fast_paths import use_fast_path
 from offbeat.runtime.api import api
-from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.experiment.components import make_fleet, make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.sizes import check_run_memory

@@ -22,8 +22,8 @@ from offbeat.algorithms.server.method import (
     has_plain_schedule,
 )
 from offbeat.core.errors import ConfigError, OffbeatError
+from offbeat.core.fast_paths import use_fast_path
 from offbeat.runtime.api import api
-from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.experiment.components import make_fleet, make_part
 from offbeat.runtime.studies.cell import CellJob, build_experiment, summarize_result
 from offbeat.runtime.studies.lines import Table, encode_line, start_line

@@ -17,9 +17,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.capabilities import find_custom_parts, get_declared
+from offbeat.core.fast_paths import use_fast_path
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment

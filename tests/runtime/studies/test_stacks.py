@@ -2,7 +2,7 @@
 
 import pytest
 
-from offbeat.runtime.compute.fast_paths import reference_path
+from offbeat.core.fast_paths import reference_path
 from offbeat.runtime.studies import cell
 from offbeat.runtime.studies.lines import decode_line, encode_line
 from offbeat.runtime.studies.runner import run_study

@@ -5,7 +5,7 @@ import pytest
 from canonical import METHODS
 
 import offbeat
-from offbeat.runtime.compute.fast_paths import REFERENCE_PATH_VARIABLE
+from offbeat.core.fast_paths import REFERENCE_PATH_VARIABLE
 from offbeat.runtime.gossip.vectorized import planned
 from offbeat.runtime.gossip.vectorized.waves import ExchangeWaves
 

@@ -7,7 +7,7 @@ from safetensors import safe_open
 import offbeat
 from offbeat import Diverged
 from offbeat.algorithms.server.method import Clip, Finisher, Method, Schedule, StepSize
-from offbeat.runtime.compute.fast_paths import REFERENCE_PATH_VARIABLE
+from offbeat.core.fast_paths import REFERENCE_PATH_VARIABLE
 from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks
 
 TASK = "logistic(batch=4)"

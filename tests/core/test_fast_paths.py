@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import offbeat
-from offbeat.runtime.compute.fast_paths import REFERENCE_PATH_VARIABLE, reference_path
+from offbeat.core.fast_paths import REFERENCE_PATH_VARIABLE, reference_path
 
 RUNS = {
     "vectorised arrivals": {"algorithm": "pure(lr=0.01)"},
