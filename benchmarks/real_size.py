@@ -132,6 +132,7 @@ def describe_run(run: Run, timing: Timing, ddp: Timing) -> Record:
         "ranks": RANKS,
         "parameters": run.parameters,
         "compute_s": run.step_s,
+        "optimizer": run.optimizer,
         "micro_batches": case.micro_batches,
         "bytes_per_s": run.bandwidth,
         "stragglers": case.stragglers,
@@ -182,6 +183,7 @@ def main() -> None:
         readme={"action": "store_true", "help": "run the cells of the README's table"},
         parameters={"type": float, "default": PARAMETERS, "help": "the links scale with it"},
         seconds={"type": float, "default": STEP_S, "help": "of computing per step"},
+        optimizer={"choices": ["SGD", "AdamW"], "default": "SGD", "help": "of all contenders"},
         steps={"type": int, "default": TIMED_STEPS, "help": "how many are timed"},
         picture={"type": Path, "help": "draw the chart into this file"},
         results={
@@ -201,16 +203,20 @@ def main() -> None:
         names = args.contenders or QUICK_FIELDS[case] + ([] if args.quick else FURTHER_FIELDS[case])
         names = list_headliners(case) if args.readme else names
         runs = [plan_run(name, case, *sizes) for name in dict.fromkeys([DDP, *names])]
-        race_case(runs, args.results)
+        race_case([run._replace(optimizer=args.optimizer) for run in runs], args.results)
 
     lines = args.results.read_text().splitlines() if args.results.exists() else []
     size = plan_run(DDP, "equal", *sizes).parameters, args.seconds
-    records = map(json.loads, lines)
+    records = [
+        one for one in map(json.loads, lines) if one.get("optimizer", "SGD") == args.optimizer
+    ]
     table = tabulate_records(
         [one for one in records if (one["parameters"], one["compute_s"]) == size]
     )
     if not table:
-        raise SystemExit(f"{args.results} has no runs with these --parameters and --seconds.")
+        raise SystemExit(
+            f"{args.results} has no runs with this --parameters, --seconds and --optimizer."
+        )
     print_tables(table)
     if args.picture:
         draw_speeds(table, size[0], args.picture)

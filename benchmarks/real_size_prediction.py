@@ -35,7 +35,8 @@ def group_runs(paths: list[Path]) -> list[list[Record]]:
     groups: dict[tuple[object, ...], list[Record]] = {}
     for path in paths:
         for record in map(json.loads, path.read_text().splitlines()):
-            if not (record["hook"] or record.get("site_share")):
+            has_sgd = record.get("optimizer", "SGD") == "SGD"
+            if has_sgd and not (record["hook"] or record.get("site_share")):
                 key = tuple(
                     record[name] for name in ("case", "contender", "parameters", "compute_s")
                 )

@@ -83,6 +83,7 @@ class Run(NamedTuple):
         steps: The steps that are timed.
         min_parameters: The model has the smallest square layers that reach this size.
         step_s: How long a fast rank computes in a step of DDP.
+        optimizer: Its class in ``torch.optim``.
     """
 
     contender: str
@@ -90,6 +91,7 @@ class Run(NamedTuple):
     steps: int
     min_parameters: int = PARAMETERS
     step_s: float = STEP_S
+    optimizer: str = "SGD"
 
     @property
     def width(self) -> int:

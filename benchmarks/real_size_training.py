@@ -107,7 +107,7 @@ class Trainer:
         contender = CONTENDERS[run.contender]
         self.accumulate = CASES[run.case].micro_batches
         self.model: nn.Module = SleepingModel(run.width)
-        self.optimizer: Any = torch.optim.SGD(self.model.parameters(), lr=1e-3)
+        self.optimizer: Any = getattr(torch.optim, run.optimizer)(self.model.parameters(), lr=1e-3)
         self.marks: list[Mark] = []
         self.loader = None
         if contender.hook:
