@@ -17,6 +17,11 @@ REFERENCE_PATH_VARIABLE = "OFFBEAT_REFERENCE_PATH"
 log = logging.getLogger("offbeat.fast_paths")
 
 
+def is_reference_path_forced() -> bool:
+    """Return whether the environment disables all fast paths."""
+    return os.environ.get(REFERENCE_PATH_VARIABLE, "") not in ("", "0")
+
+
 def use_fast_path(name: str, obstacle: str | None) -> bool:
     """Decide whether a fast path is used, and log the decision.
 
@@ -27,7 +32,7 @@ def use_fast_path(name: str, obstacle: str | None) -> bool:
     Returns:
         True if there is no obstacle and the reference path is not forced.
     """
-    if os.environ.get(REFERENCE_PATH_VARIABLE, "") not in ("", "0"):
+    if is_reference_path_forced():
         obstacle = f"{REFERENCE_PATH_VARIABLE} is set"
     if obstacle is None:
         log.debug("%s: enabled", name)

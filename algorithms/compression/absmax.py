@@ -31,6 +31,13 @@ from offbeat.algorithms.compression.arrays import (
     view_as,
 )
 from offbeat.algorithms.compression.coding import BitReader, packed_size
+from offbeat.algorithms.compression.compiled import (
+    MAX_BLOCK,
+    NO_FLOATS,
+    Kernels,
+    find_kernels,
+    load_kernels,
+)
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
     HEADER,
@@ -39,6 +46,7 @@ from offbeat.algorithms.compression.contract import (
     Coded,
     Compressor,
     Message,
+    NotFinite,
     Random,
     codec,
     header,
@@ -88,6 +96,10 @@ def _iter_blocks(x: Array, block: int) -> Iterator[tuple[slice, slice, slice, in
             yield rows, slice(whole * block, d), slice(whole, whole + 1), d % block
 
 
+def _suits_kernels(block: int) -> bool:
+    return block % 2 == 0 and block <= MAX_BLOCK
+
+
 def _count_bytes(d: int, dtype: np.dtype, bits: int, block: int) -> int:
     """Return the size in bytes of the spans for ``d`` entries."""
     return int(-(-d // block) * dtype.itemsize + packed_size(d, bits))
@@ -114,8 +126,29 @@ class Steps(Coded):
 
     def _rows(self, out: NDArray | None = None) -> NDArray:
         out = np.empty((self.n, self.d), self.dtype) if out is None else out
-        self._multiply_out(self.steps, self.most, out)
+        if not self._decode_compiled(out, None):
+            self._multiply_out(self.steps, self.most, out)
         return out
+
+    def _add_rows(self, rows: Array, scale: float) -> None:
+        if not self._decode_compiled(rows, scale):
+            super()._add_rows(rows, scale)
+
+    def _get_codes(self) -> tuple[NDArray, int]:
+        """Return the bytes of each row's levels, and how many levels a byte has."""
+        return self.steps, 1
+
+    def _decode_compiled(self, out: Any, scale: float | None) -> bool:
+        """Write the values to ``out [n, d]`` or add ``scale`` times them, if a loop suits that."""
+        kernels = find_kernels("levels", out[0], self.most) if _suits_kernels(self.block) else None
+        if kernels is None:
+            return False
+        codes, per_byte = self._get_codes()
+        layout = self.block, STEPS[self.bits], per_byte
+        for row_codes, most, row in zip(codes, self.most, out, strict=True):
+            row_bytes = np.ascontiguousarray(row_codes).view(np.uint8)
+            kernels.decode(row_bytes, most, *layout, row, scale or 0.0, scale is not None)
+        return True
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         most = to_device(self.most, device)
@@ -143,7 +176,7 @@ class Steps(Coded):
         head = _HEAD.pack(self.bits, self.block)
         return [b"".join((head, *self._encode_spans(row))) for row in range(self.n)]
 
-    def _encode_spans(self, row: int) -> Iterator[bytes]:
+    def _encode_spans(self, row: int) -> Iterator[bytes | memoryview]:
         """Yield the encoded spans of a row."""
         for entries, blocks in _iter_spans(self.d, self.block):
             yield self.most[row, blocks].astype(self.dtype.newbyteorder("<"), copy=False).tobytes()
@@ -152,7 +185,7 @@ class Steps(Coded):
                 low = steps[::2] & 15
                 low[: len(steps) // 2] |= steps[1::2] << 4
                 steps = low
-            yield steps.tobytes()
+            yield np.ascontiguousarray(steps).data
 
     @classmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
@@ -179,6 +212,9 @@ class Nibbles(Steps):
         """The levels ``[1, d]``."""
         return _unpack_nibbles(self._codes)[None, : self.d] >> 4
 
+    def _get_codes(self) -> tuple[NDArray, int]:
+        return self._codes[None], 2
+
     def _iter_values(self, like: Any) -> Iterator[tuple[slice, Any]]:
         """Yield the entries and the values of one piece after another, where ``like [1, d]`` is."""
         codes, most = (
@@ -197,8 +233,9 @@ class Nibbles(Steps):
         return is_finite(self.most)
 
     def _write_rows(self, out: Any) -> Any:
-        for entries, values in self._iter_values(out):
-            out[0, entries] = values
+        if not self._decode_compiled(out, None):
+            for entries, values in self._iter_values(out):
+                out[0, entries] = values
         return out
 
     def _rows(self, out: NDArray | None = None) -> NDArray:
@@ -208,13 +245,14 @@ class Nibbles(Steps):
         return self._write_rows(to_device(self.most[:, :0], device).new_empty(1, self.d))
 
     def _add_rows(self, rows: Array, scale: float) -> None:
-        for entries, values in self._iter_values(rows):
-            add_values(rows[0, entries], values, scale)
+        if not self._decode_compiled(rows, scale):
+            for entries, values in self._iter_values(rows):
+                add_values(rows[0, entries], values, scale)
 
-    def _encode_spans(self, row: int) -> Iterator[bytes]:
+    def _encode_spans(self, row: int) -> Iterator[bytes | memoryview]:
         for entries, blocks in _iter_spans(self.d, self.block):
             yield self.most[0, blocks].astype(self.dtype.newbyteorder("<"), copy=False).tobytes()
-            yield self._codes[_find_bytes(entries)].tobytes()
+            yield self._codes[_find_bytes(entries)].view(np.uint8).data
 
 
 def _find_bytes(entries: slice) -> slice:
@@ -278,17 +316,60 @@ class Absmax(Compressor):
         """Return 1 / (1 + (B - 1) / 4 s^2)."""
         return 1 / (1 + (min(self.block, d) - 1) / (4 * STEPS[self.bits] ** 2))
 
+    def _prepare(self, d: int, dtype: np.dtype) -> None:
+        if _suits_kernels(self.block):
+            load_kernels("levels", d, dtype)
+
+    def _checks_finiteness(self) -> bool:
+        return is_offbeat_class(type(self))
+
     def _compress(self, x: Array, rng: object = None) -> Steps:
+        message = self._quantise(x, None)
+        if message is None or not message.is_finite():
+            raise NotFinite
+        return message
+
+    def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
+        if is_offbeat_class(type(self)) and x.ndim == 1 and x.shape == h.shape:
+            with np.errstate(all="ignore"):
+                message = self._quantise(x[None], h[None])
+            if message is not None and message.is_finite():  # else ``compress`` explains it
+                message.lead = ()
+                return message
+        return super()._compress_difference(x, h, rng)
+
+    def _quantise(self, x: Any, h: Any) -> Steps | None:
+        """Quantise ``x [n, d]`` or ``x - h``. The result is finite, and not None, if they are."""
+        vectors = [x[0]] if h is None else [x[0], h[0]]
+        if _suits_kernels(self.block) and (kernels := find_kernels("levels", *vectors)):
+            return self._quantise_compiled(kernels, x, h)
+        if len(x) == 1 and self._stays_packed(x[0]):
+            return self._compress_to_nibbles(x[0], None if h is None else h[0])
+        return self._compress_to_steps(x if h is None else x - h)
+
+    def _quantise_compiled(self, kernels: Kernels, x: NDArray, h: NDArray | None) -> Steps | None:
         n, d = x.shape
-        if n == 1 and self._stays_packed(x[0]):
-            return self._compress_to_nibbles(x[0], None)
+        per_byte = 2 if n == 1 and self.bits == 4 else 1
+        codes = np.empty((n, -(-d // per_byte)), np.int8)
+        most = np.empty((n, -(-d // self.block)), x.dtype)
+        layout = self.block, STEPS[self.bits], per_byte
+        for row in range(n):
+            minus = NO_FLOATS if h is None else h[row]
+            if not kernels.encode(x[row], minus, *layout, codes[row].view(np.uint8), most[row]):
+                return None
+        if per_byte == 2:
+            return Nibbles(d, codes[0], most[0], self.block)
+        return Steps(codes, most, self.bits, self.block)
+
+    def _compress_to_steps(self, x: Array) -> Steps:
+        n, d = x.shape
         lib = get_namespace(x)
         steps = allocate_like(x, (n, d), np.int8)
         most = allocate_like(x, (n, -(-d // self.block)), dtype_of(x))
         for rows, entries, blocks, width in _iter_blocks(x, self.block):
             part = x[rows, entries]
             part = part.reshape(len(part), -1, width)
-            m = lib.maximum(lib.amax(part, -1), -lib.amin(part, -1))
+            m = abs(lib.maximum(lib.amax(part, -1), -lib.amin(part, -1)))  # never -0
             most[rows, blocks] = m
             scaled = part / lib.where(m != 0, m, 1)[..., None]
             scaled *= STEPS[self.bits]
@@ -297,15 +378,6 @@ class Absmax(Compressor):
 
     def _stays_packed(self, x: Array) -> bool:
         return self.bits == 4 and not self.block % 2 and (is_tensor(x) or len(x) > SPAN)
-
-    def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
-        if self._stays_packed(x) and is_offbeat_class(type(self)):
-            with np.errstate(all="ignore"):
-                message = self._compress_to_nibbles(x, h)
-            message.lead = ()
-            if message.is_finite():  # else ``compress`` explains it
-                return message
-        return super()._compress_difference(x, h, rng)
 
     def _compress_to_nibbles(self, x: Any, h: Any) -> Nibbles:
         """Compress ``x [d]``, or its difference from ``h``, in pieces that stay in the cache."""
@@ -320,15 +392,11 @@ class Absmax(Compressor):
                 part = lib.subtract(part, h[entries], out=scratch[1, :length])
             scaled = lib.abs(part, out=scratch[0, :length]).reshape(-1, width)
             part = part.reshape(-1, width)
-            if is_tensor(x):
-                m = scaled.amax(1)
-            else:  # as integers they have the same order, and NumPy compares those faster
-                bits = scaled.reshape(-1).view(f"i{x.itemsize}")
-                m = np.maximum.reduceat(bits, np.arange(0, len(bits), width)).view(x.dtype)
+            m = lib.amax(scaled, 1)
             most[blocks] = m
             lib.divide(part, lib.where(m != 0, m, 1)[:, None], out=scaled)
             scaled *= STEPS[4]
-            (lib.round if is_tensor(x) else np.rint)(scaled, out=scaled)
+            lib.round(scaled, out=scaled)
             levels = cast(scaled, np.int8).reshape(-1)
             if len(levels) % 2:
                 levels = lib.concatenate([levels, 0 * levels[:1]])
@@ -355,10 +423,11 @@ class Rounding(Message):
         nbytes = _count_bytes(x.size, x.dtype, compressor.bits, compressor.block)
         self._frame = np.empty(HEADER + _HEAD.size + nbytes, np.uint8).data
         self._filled = 0
+        compressor._prepare(x.size, x.dtype)  # a span alone would be too short to load the loops
         self._remaining_parts = self._encode_spans(compressor, x)
 
     @staticmethod
-    def _encode_spans(compressor: Absmax, x: NDArray) -> Iterator[bytes]:
+    def _encode_spans(compressor: Absmax, x: NDArray) -> Iterator[bytes | memoryview]:
         yield Steps.head(x.dtype, x.size) + _HEAD.pack(compressor.bits, compressor.block)
         for entries, _ in _iter_spans(x.size, compressor.block):
             yield from compressor._compress(x[None, entries])._encode_spans(0)
@@ -403,6 +472,7 @@ class Reading:
         bits, block = _read_settings(source)
         source.take(_count_bytes(d, dtype, bits, block))
         source.end()
+        Absmax(bits, block)._prepare(d, dtype)
         self._frame = frame
         self._settings = (dtype, bits, block)
         self._offset = HEADER + _HEAD.size

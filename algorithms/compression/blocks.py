@@ -6,12 +6,14 @@ For scaled signs, alpha is 1 / B regardless of d.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import cast
 
 import numpy as np
 
 from offbeat.algorithms.compression.arrays import CHUNK
 from offbeat.algorithms.compression.coding import BitReader
+from offbeat.algorithms.compression.compiled import BLOCK, load_kernels
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
     HEADER,
@@ -21,6 +23,7 @@ from offbeat.algorithms.compression.contract import (
     Compressor,
     Joined,
     Message,
+    NotFinite,
     Random,
     Stack,
     codec,
@@ -28,6 +31,7 @@ from offbeat.algorithms.compression.contract import (
     made,
     nest,
 )
+from offbeat.algorithms.compression.sign import Sign, compress_blocks_compiled
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
@@ -80,6 +84,13 @@ class Blocks(Joined, Coded):
         return cls(parts)
 
 
+def _join_blocks(pieces: Sequence[Message]) -> Blocks:
+    """Return the message of a vector, given the ``Blocks`` of its consecutive pieces."""
+    message = Blocks([part for piece in pieces for part in cast(Blocks, piece).parts])
+    message.lead = ()
+    return message
+
+
 class Blockwise(Compressor):
     """Applies ``inner`` separately to each block of ``size`` entries."""
 
@@ -118,17 +129,26 @@ class Blockwise(Compressor):
         rows: list[Message] = [self._compress_row(row, rng) for row in x]
         return rows[0] if len(rows) == 1 else Stack(rows)
 
+    def _has_kernels(self) -> bool:
+        is_scaled_sign = type(self.inner) is Sign and self.inner.scaled
+        return type(self) is Blockwise and is_scaled_sign and self.size == BLOCK
+
+    def _prepare(self, d: int, dtype: np.dtype) -> None:
+        if self._has_kernels():
+            load_kernels("signs", d, dtype)
+
     def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
+        if self._has_kernels():
+            with suppress(NotFinite):  # ``compress`` explains it below
+                if signs := compress_blocks_compiled(x, h):
+                    end = signs.n * BLOCK
+                    rest = [self.compress(x[end:] - h[end:])] if end < len(x) else []
+                    return _join_blocks([Blocks([signs]), *rest])
         step = max(CHUNK // self.size, 1) * self.size
         if self.draws or is_tensor(x) or len(x) <= step or type(self) is not Blockwise:
             return super()._compress_difference(x, h, rng)
-        parts: list[Message] = []
-        for start in range(0, len(x), step):  # so that the difference stays in the cache
-            piece = self.compress(x[start : start + step] - h[start : start + step])
-            parts += cast(Blocks, piece).parts
-        message = Blocks(parts)
-        message.lead = ()
-        return message
+        pieces = (slice(start, start + step) for start in range(0, len(x), step))
+        return _join_blocks([self.compress(x[one] - h[one]) for one in pieces])  # in the cache
 
     def _compress_row(self, x: Array, rng: np.random.Generator) -> Blocks:
         whole = len(x) - len(x) % self.size

@@ -518,6 +518,10 @@ class Compressor(ABC):
         """Compress ``x - h``, both ``[d]``. A subclass may do so without storing that vector."""
         return self.compress(x - h, rng)
 
+    def _prepare(self, d: int, dtype: np.dtype) -> None:
+        """Load the compiled loops for rows of ``d`` entries on the host, before the first step."""
+        return None
+
     def _checks_finiteness(self) -> bool:
         """Return whether ``_compress`` raises ``NotFinite`` itself, which saves a pass over x.
 

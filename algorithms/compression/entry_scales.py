@@ -34,7 +34,6 @@ from offbeat.algorithms.compression.row_formats import (
     borrow_bits,
     clip_integers,
     find_row_maxima,
-    spread_rows,
 )
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
@@ -92,9 +91,14 @@ def _is_update_round(number: int) -> bool:
     return number < EAGER_ROUNDS or number % UPDATE_PERIOD == 0
 
 
+def has_stale_errors(scales: EntryScales | None) -> bool:
+    """Return whether the last mean has updated the ``scales``, so that entries may have gained."""
+    return scales is not None and _is_update_round(scales.rounds - 1)
+
+
 def drop_stale_errors(errors: Any, scales: EntryScales | None, scratch: Any) -> Any:
     """Return ``errors`` without those of entries that have just gained, perhaps in ``scratch``."""
-    if scales is None or not _is_update_round(scales.rounds - 1):
+    if scales is None or not has_stale_errors(scales):
         return errors
     is_kept = scales.entries >= READY
     if not is_tensor(is_kept) and is_kept.all():
@@ -200,7 +204,7 @@ class ScaledRows(IntegerRows):
     def _spread_steps(self, rows: Any, steps: Any, boosts: Any, scratch: Any) -> Any:
         """Return the bits of each entry's step, given those of the blocks' ``steps``."""
         if boosts is None:
-            return spread_rows(steps, scratch)
+            return steps[:, None]
         lib, cuts = get_namespace(rows), self._read_cuts(rows)
         bits = borrow_bits(scratch)
         bits[...] = lib.maximum(boosts, cast(cuts, np.uint8)[:, None])

@@ -16,9 +16,11 @@ decode the same bytes, so their results are bitwise identical. Four rules are ad
 """
 
 import copy
+import functools
+import operator
 import typing
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -26,11 +28,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import DEVICE_CHUNK, allocate_like, cast, view_as
+from offbeat.algorithms.compression.compiled import (
+    BLOCK,
+    NO_BYTES,
+    Kernels,
+    find_kernels,
+    load_kernels,
+)
 from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.algorithms.compression.entry_scales import (
     EntryScales,
     ScaledRows,
     drop_stale_errors,
+    has_stale_errors,
     is_update,
     parse_scales,
 )
@@ -71,16 +81,6 @@ def _choose_format(
     return BFloat16Rows(dtype) if isinstance(compressor, BF16) else RowFormat(dtype)
 
 
-def _allocate_scratch(like: Array, shape: tuple[int, int], dtype: np.dtype) -> Any:
-    """Like ``allocate_like``, but a large array starts at a cache line, which NumPy's need not."""
-    if is_tensor(like) or shape[0] * shape[1] < MIN_LOOPED_ENTRIES:
-        return allocate_like(like, shape, dtype)
-    nbytes = shape[0] * shape[1] * dtype.itemsize
-    memory = np.empty(nbytes + 64, np.uint8)
-    start = -memory.ctypes.data % 64
-    return memory[start : start + nbytes].view(dtype).reshape(shape)
-
-
 def _scale_into(target: Any, values: Any, factor: float) -> None:
     if factor == 1:
         target[...] = values
@@ -90,10 +90,10 @@ def _scale_into(target: Any, values: Any, factor: float) -> None:
         target[...] = values * factor
 
 
-def _drop_spike_errors(errors: Any, values: Any, out: Any, scratch: Any) -> Any:
+def _drop_spike_errors(errors: Any, values: Any, out: Any) -> Any:
     """Return ``errors`` without the blocks in which they exceed ``values``, perhaps in ``out``."""
-    largest = measure_rows(values, scratch)
-    is_kept = (measure_rows(errors, scratch) <= largest) | (largest == 0)
+    largest = measure_rows(values)
+    is_kept = (measure_rows(errors) <= largest) | (largest == 0)
     if not is_tensor(is_kept) and is_kept.all():
         return errors
     return get_namespace(errors).multiply(errors, is_kept[:, None], out=out)
@@ -101,6 +101,11 @@ def _drop_spike_errors(errors: Any, values: Any, out: Any, scratch: Any) -> Any:
 
 def _select_piece(scales: EntryScales | None, piece: slice) -> EntryScales | None:
     return None if scales is None else scales.select_blocks(piece)
+
+
+def _flatten_entries(scales: EntryScales | None, piece: slice) -> NDArray:
+    """Return the entries of some blocks' scales as the compiled loops take them."""
+    return NO_BYTES if scales is None else np.ascontiguousarray(scales.entries[piece]).reshape(-1)
 
 
 def _move_beside(data: Any, like: Array) -> Any:
@@ -184,6 +189,11 @@ class Partition:
             return padded[: self.d]
         return get_namespace(padded).concatenate([padded[place] for _, place in self._runs])
 
+    def list_runs(self) -> list[tuple[slice, slice]]:
+        """Return each run of the vector's entries that has no padding within, and its blocks."""
+        block = self.format.block
+        return [(run, slice(at.start // block, -(-at.stop // block))) for run, at in self._runs]
+
     def list_segments(self, blocks: slice) -> list[tuple[slice, slice]]:
         """Return each run of the vector's entries in ``blocks``, and its place among theirs."""
         first, last = blocks.start * self.format.block, blocks.stop * self.format.block
@@ -224,6 +234,16 @@ class PartReducer(Stateful):
         part = slice(0, partition.nbytes) if node is None else partition.parts[node]
         row_bytes = self._format.nbytes
         self._own_blocks = slice(part.start // row_bytes, part.stop // row_bytes)
+        self._has_kernels = isinstance(self._format, IntegerRows) and self._format.block == BLOCK
+        self._load_kernels(partition.d)  # before the first step
+
+    def _load_kernels(self, entries: int) -> Kernels | None:
+        return load_kernels("rows", entries, self._format.dtype) if self._has_kernels else None
+
+    def _find_kernels(self, vector: Array) -> Kernels | None:
+        """Return the compiled loops, if they suit the format and this vector."""
+        is_possible = self._has_kernels and self._format.dtype == np.float32
+        return find_kernels("rows", vector) if is_possible else None
 
     def copy(self) -> "PartReducer":
         """Return a reducer with this state. Nothing that either does changes the other."""
@@ -272,6 +292,9 @@ class PartReducer(Stateful):
         """
         if values.ndim == 1 and not self._format.is_exact:
             count = self.partition.block_count
+            if kernels := self._find_kernels(values):
+                runs = ((values[run], blocks) for run, blocks in self.partition.list_runs())
+                return self._encode_compiled(kernels, runs, factor, count, "sender")
             return self._encode_pieces(self._read_vector(values, factor), values, count, "sender")
         if factor != 1:
             values = values * factor
@@ -329,12 +352,36 @@ class PartReducer(Stateful):
         if out is None:
             out = allocate_like(rows, (self.partition.d,), self._format.dtype)
         rows = _move_beside(rows, out)
-        pieces = self._list_pieces(rows, len(rows))
+        scales = self._place_scales(rows)
+        if kernels := self._find_kernels(out):
+            for run, blocks in self.partition.list_runs():
+                self._decode_compiled(kernels, rows, scales, blocks, out[run], adds=False)
+        else:
+            self._decode_pieces(rows, scales, out)
+        if isinstance(self._format, ScaledRows):
+            pieces = self._list_pieces(rows, len(rows))
+            self._scales = self._format.advance_scales(scales, rows, pieces)
+        return typing.cast(Array, out)
+
+    def _decode_compiled(
+        self,
+        kernels: Kernels,
+        rows: Any,
+        scales: EntryScales | None,
+        blocks: slice,
+        out: NDArray,
+        adds: bool,
+    ) -> None:
+        """Write or add the values of some ``blocks`` of the ``rows`` to ``out``."""
+        is_scaled = self.partition.scales_entries
+        data, entries = np.ascontiguousarray(rows[blocks]), _flatten_entries(scales, blocks)
+        kernels.decode(data, is_scaled, entries, is_scaled and is_update(scales), out, adds)
+
+    def _decode_pieces(self, rows: Any, scales: EntryScales | None, out: Any) -> None:
         scratch = self._allocate_piece(rows, len(rows))
         is_contiguous = out.is_contiguous() if is_tensor(out) else out.flags.c_contiguous
         can_write = is_contiguous and out.dtype == scratch.dtype
-        scales = self._place_scales(rows)
-        for piece in pieces:
+        for piece in self._list_pieces(rows, len(rows)):
             blocks = scratch[: piece.stop - piece.start]
             segments = self.partition.list_segments(piece)
             entries, place = segments[0]
@@ -343,9 +390,6 @@ class PartReducer(Stateful):
             self._format.decode(rows[piece], blocks, _select_piece(scales, piece))
             for entries, place in segments:
                 out[entries] = blocks.reshape(-1)[place]
-        if isinstance(self._format, ScaledRows):
-            self._scales = self._format.advance_scales(scales, rows, pieces)
-        return typing.cast(Array, out)
 
     def average_all(self, values: Array) -> Array:
         """Return what all nodes receive for their ``values [n, d]``."""
@@ -363,7 +407,7 @@ class PartReducer(Stateful):
     def _allocate_piece(self, like: Array, count: int) -> Any:
         """Return scratch memory for the longest of those pieces."""
         shape = min(count, self._count_piece_blocks(like)), self._format.block
-        return _allocate_scratch(like, shape, self._format.dtype)
+        return allocate_like(like, shape, self._format.dtype)
 
     def _read_vector(self, values: Any, factor: float) -> ReadPiece:
         """Return a function that reads blocks of ``factor * values``, with their padding."""
@@ -388,6 +432,9 @@ class PartReducer(Stateful):
         dtype, is_exact = self._format.dtype, self._format.is_exact
         like = np.empty(0, np.uint8)
         scales = self._find_scales("owner", like, count)
+        if present and (kernels := self._load_kernels(count * BLOCK)):
+            sums = self._add_compiled(kernels, present, scales, count)
+            return self._encode_compiled(kernels, sums, 1 / len(by_node), count, "owner", present)
 
         def read_piece(piece: slice, total: NDArray, spare: NDArray) -> NDArray:
             partial: Any = 0.0
@@ -410,9 +457,49 @@ class PartReducer(Stateful):
             read_piece(piece, mean[piece], like)
         return mean.reshape(-1).view(np.uint8)
 
+    def _add_compiled(
+        self, kernels: Kernels, by_node: Sequence[NDArray], scales: EntryScales | None, count: int
+    ) -> Iterator[tuple[NDArray, slice]]:
+        """Yield the sum of the nodes' values and its blocks, for one piece after another."""
+        scratch = self._allocate_piece(NO_BYTES, count)
+        for piece in self._list_pieces(NO_BYTES, count):
+            total = scratch[: piece.stop - piece.start].reshape(-1)
+            for index, rows in enumerate(by_node):
+                self._decode_compiled(kernels, rows, scales, piece, total, adds=index > 0)
+            yield total, piece
+
+    def _encode_compiled(
+        self,
+        kernels: Kernels,
+        pieces: Iterable[tuple[Any, slice]],
+        factor: float,
+        count: int,
+        role: str,
+        received: Sequence[NDArray] = (),
+    ) -> NDArray:
+        """Like ``_encode_pieces``, for ``factor`` times the values of some blocks after another."""
+        rows = np.empty((count, self._format.nbytes), np.uint8)
+        old, new = self._open_error(role, rows, count)
+        scales = self._find_scales(role, rows, count)
+        is_scaled = self.partition.scales_entries
+        marks_zeros = is_scaled and is_update(scales)
+        rules = marks_zeros, has_stale_errors(scales), self.partition.may_be_clipped
+        for values, blocks in pieces:
+            active = rows[:0]
+            if marks_zeros and received:
+                active = functools.reduce(operator.or_, (theirs[blocks] for theirs in received))
+            errors = old[blocks].reshape(-1), new[blocks].reshape(-1)
+            scaling = is_scaled, _flatten_entries(scales, blocks), np.ascontiguousarray(active)
+            kernels.encode(values, factor, *errors, rows[blocks], *scaling, *rules)
+        self._keep_error(role, new, rows)
+        return rows.reshape(-1)
+
     def _encode_blocks(self, blocks: Array, role: str, received: Any = None) -> Array:
         if self._format.is_exact:
             return view_as(blocks.reshape(-1), np.uint8)
+        if received is None and (kernels := self._find_kernels(blocks)):
+            whole = blocks.reshape(-1), slice(0, len(blocks))
+            return self._encode_compiled(kernels, [whole], 1.0, len(blocks), role)
         return self._encode_pieces(
             lambda piece, *_: blocks[piece], blocks, len(blocks), role, received
         )
@@ -438,24 +525,28 @@ class PartReducer(Stateful):
             is_sent = values != 0
             carried = drop_stale_errors(old[piece], piece_scales, masked)
             if self.partition.may_be_clipped:
-                carried = _drop_spike_errors(carried, values, masked, spare)
+                carried = _drop_spike_errors(carried, values, masked)
             sent = owed = lib.add(carried, values, out=new[piece])
-            is_active = None
             if is_tensor(is_sent) or not is_sent.all():
                 sent = masked
                 sent[...] = is_sent
                 sent *= owed
-                if isinstance(self._format, ScaledRows) and is_update(scales):
-                    has_nodes = received is not None and len(received)
-                    is_active = self._format.find_active(received, piece) if has_nodes else is_sent
+            is_active = None
+            if isinstance(self._format, ScaledRows) and is_update(scales):
+                has_nodes = received is not None and len(received)
+                is_active = self._format.find_active(received, piece) if has_nodes else is_sent
             self._format.write_rows(sent, rows[piece], rounded, spare, piece_scales, is_active)
             owed -= rounded
-        self._errors[role] = new
+        self._keep_error(role, new, rows)
+        return rows.reshape(-1)
+
+    def _keep_error(self, role: str, error: Any, rows: Any) -> None:
+        """Store the ``error`` that the encoding of ``rows`` has left."""
+        self._errors[role] = error
         self._shared.discard(role)
         self._overflows.pop(role, None)
         if role == "owner" and not is_tensor(rows):
             self._follow_own_scales(rows)
-        return rows.reshape(-1)
 
     def _place_scales(self, like: Array) -> EntryScales | None:
         """Move the scales beside ``like``, which is needed only after they were loaded."""
@@ -502,7 +593,7 @@ class PartReducer(Stateful):
         shape, dtype = (count, self._format.block), self._format.dtype
         old, overflow = self._errors.get(role), self._overflows.get(role)
         if old is None or (overflow is not None and not is_tensor(like) and overflow):
-            new = _allocate_scratch(like, shape, dtype)
+            new = allocate_like(like, shape, dtype)
             new[...] = 0
             return new, new
         old = _move_beside(old, like)  # as after a restore
@@ -510,7 +601,7 @@ class PartReducer(Stateful):
             fill = old.masked_fill if role in self._shared else old.masked_fill_
             new = fill(overflow, 0)
             return new, new
-        return old, _allocate_scratch(like, shape, dtype) if role in self._shared else old
+        return old, allocate_like(like, shape, dtype) if role in self._shared else old
 
     def _clear_after_overflow(self, rows: Any) -> None:
         """Clear the errors if ``rows`` are not finite; for a device's rows, at their next use."""

@@ -36,33 +36,17 @@ def clip_integers(numbers: Any, low: int, high: int) -> Any:
 
 
 def find_row_maxima(blocks: Any) -> Any:
-    """Return the largest of each row of the contiguous integers ``blocks [m, block]``."""
-    if is_tensor(blocks):
-        return blocks.amax(1)
-    starts = np.arange(0, blocks.size, blocks.shape[1])
-    return np.maximum.reduceat(blocks.reshape(-1), starts)  # a third faster than max(1)
+    """Return the largest of each row of ``blocks [m, block]``."""
+    return blocks.amax(1) if is_tensor(blocks) else blocks.max(1)
 
 
-def measure_rows(blocks: Any, scratch: Any) -> Any:
-    """Return the largest magnitude in each row of ``blocks``. ``scratch`` is like them."""
+def measure_rows(blocks: Any) -> Any:
+    """Return the largest magnitude in each row of ``blocks``."""
     if blocks.shape[1] == 1:
         return abs(blocks[:, 0])
     if is_tensor(blocks):
         return get_namespace(blocks).linalg.vector_norm(blocks, np.inf, 1)
-    bits = np.abs(blocks, out=scratch).view(f"i{scratch.itemsize}")  # they have the same order
-    return find_row_maxima(bits).view(scratch.dtype)
-
-
-def spread_rows(numbers: Any, scratch: Any) -> Any:
-    """Return ``numbers [m]`` as an operand for ``[m, block]``, which may use such a ``scratch``.
-
-    NumPy is faster if it repeats them once than if it broadcasts twice along rows this short.
-    """
-    if is_tensor(numbers):
-        return numbers[:, None]
-    spread = borrow_bits(scratch)
-    spread[...] = numbers[:, None]
-    return spread
+    return find_row_maxima(abs(blocks))
 
 
 class RowFormat:
@@ -157,13 +141,13 @@ class IntegerRows(RowFormat):
     ) -> None:
         steps = self._choose_steps(self._find_magnitudes(blocks, rounded), 16)
         view_as(rows, np.int16)[:, -1] = steps >> 16
-        levels = self._round_levels(blocks, spread_rows(steps, scratch), rounded)
+        levels = self._round_levels(blocks, steps[:, None], rounded)
         if self.bits == 4:
             levels += 8
         self._write_codes(view_as(levels, np.uint8), rows)
 
     def decode(self, rows: Any, blocks: Any, scales: Any = None) -> None:
-        steps = view_as(spread_rows(self.read_steps(rows), blocks), np.float32)
+        steps = view_as(self.read_steps(rows)[:, None], np.float32)
         levels = view_as(self.read_codes(rows), np.int8)
         if self.bits == 4:
             levels -= 8

@@ -9,19 +9,21 @@ Seide et al., 1-bit SGD, Interspeech 2014; Bernstein et al., signSGD, ICML 2018
 A bit of 1 means non-negative. A message has ceil(d / 8) bytes plus the scale.
 """
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import add_values, allocate_like, iter_pieces
 from offbeat.algorithms.compression.coding import BitReader
+from offbeat.algorithms.compression.compiled import BLOCK, NO_FLOATS, find_kernels
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
     PURE,
     Coded,
     Compressor,
     Message,
+    NotFinite,
     codec,
     pieces,
 )
@@ -78,14 +80,26 @@ class Signs(Coded):
         self.scale = scale
 
     def _rows(self) -> NDArray:
-        table = _SIGNS.astype(self.dtype, copy=False)
         out = np.empty((self.n, self.d), self.dtype)
+        if self._decode_compiled(out, None):
+            return out
+        table = _SIGNS.astype(self.dtype, copy=False)
         for rows, columns in pieces(self.n, self.d):
             piece = out[rows, columns]
             bits = self.bits[rows, columns.start // 8 : (columns.stop + 7) // 8]
             signs = table.take(bits, axis=0).reshape(len(piece), -1)  # eight signs per lookup
             np.multiply(signs[:, : piece.shape[1]], self.scale[rows, None], out=piece)
         return out
+
+    def _decode_compiled(self, out: Any, scale: float | None) -> bool:
+        """Write the values to ``out [n, d]`` or add ``scale`` times them, if a loop suits that."""
+        kernels = find_kernels("signs", out, self.scale) if self.d == BLOCK else None
+        if kernels is None:
+            return False
+        words = np.require(self.bits.view(np.uint32), requirements="CA").reshape(-1)
+        weight = 1.0 if scale is None else scale
+        kernels.decode(words, self.scale, out.reshape(-1), weight, scale is not None)
+        return True
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         bits = to_device(self.bits, device)
@@ -97,6 +111,8 @@ class Signs(Coded):
     def _add_rows(self, rows: Array, scale: float) -> None:
         if is_tensor(rows):
             return super()._add_rows(rows, scale)
+        if self._decode_compiled(rows, scale):
+            return
         for some, columns in pieces(self.n, self.d):
             target = rows[some, columns]
             bits = self.bits[some, columns.start // 8 : (columns.stop + 7) // 8]
@@ -131,6 +147,21 @@ class Signs(Coded):
         return [cls(d, rows[:, size:], scale.astype(dtype, copy=False))]
 
 
+def compress_blocks_compiled(x: Any, h: Any = NO_FLOATS) -> Signs | None:
+    """Return the scaled signs of the whole blocks of ``x - h`` as rows, if a loop suits them.
+
+    Raises:
+        NotFinite: They are not finite.
+    """
+    if (kernels := find_kernels("signs", x, h)) is None:
+        return None
+    count = x.size // BLOCK
+    words, scales = np.empty(count * BLOCK // 32, np.uint32), np.empty(count, np.float32)
+    if not kernels.encode(x.reshape(-1)[: count * BLOCK], h[: count * BLOCK], words, scales):
+        raise NotFinite
+    return Signs(BLOCK, words.view(np.uint8).reshape(count, -1), scales)
+
+
 class Sign(Compressor):
     """Sends sign(x), multiplied by the row's mean magnitude if ``scaled``."""
 
@@ -145,10 +176,17 @@ class Sign(Compressor):
         """Return the worst case, 1 / d, if scaled. For a Gaussian vector, alpha is about 2 / pi."""
         return 1 / d if self.scaled else None
 
+    def _checks_finiteness(self) -> bool:
+        return type(self) is Sign and self.scaled
+
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         n, d = x.shape
+        if d == BLOCK and self._checks_finiteness() and (message := compress_blocks_compiled(x)):
+            return message
         bits = sign_bits_there(x) if is_tensor(x) else sign_bits(x)
         scale = self._scale(x) if self.scaled else np.ones(n)
+        if not is_finite(scale):
+            raise NotFinite
         return Signs(d, bits, scale.astype(dtype_of(x)))
 
     def _scale(self, x: Array) -> NDArray[np.float64]:

@@ -13,6 +13,7 @@ from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
+from offbeat.core.fast_paths import reference_path
 from offbeat.core.randomness import rng
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.experiment.fitting import fit_settings
@@ -119,7 +120,8 @@ def estimate_message_bytes(compressor: str, parameters: int) -> float:
 
     def nbytes(count: int) -> int:
         x = rng(0, "plan").standard_normal((1, count), np.float32)
-        return operator.compress(x, rng(0, "plan", 1)).nbytes
+        with reference_path():  # two messages do not repay loading the compiled loops
+            return operator.compress(x, rng(0, "plan", 1)).nbytes
 
     if parameters <= MEASURED_SIZES[1]:
         return nbytes(parameters)

@@ -92,6 +92,7 @@ class Compressed(Work):
         d = get_update_size(self, x.size)
         x = np.zeros(d, x.dtype)
         self.feedback.check(self.compressor, d)
+        self.compressor._prepare(d, x.dtype)
         if isinstance(self.compressor, WarmStarted) and self.compressor.warm_size:
             state = state | {WARM: np.zeros((n, self.compressor.warm_size), x.dtype)}
         if not self.feedback.needed(self.compressor, d):

@@ -460,6 +460,8 @@ class NodeChannels(MethodNode):
         seed = network.seed
         self._is_builtin = network.is_builtin
         self._is_elementwise = network.is_elementwise
+        if not is_tensor(x):
+            method.compressor._prepare(len(x), x.dtype)
 
         def make_end(name: str, channel: Channel) -> ChannelEnd:
             def compress(

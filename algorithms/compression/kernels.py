@@ -1,0 +1,356 @@
+"""The loops that numba compiles for long rows of float32 on the host. ``compiled`` loads them.
+
+Each gives the bits of the array code that its docstring names, because it has the same operations
+in the same order. It reads its vectors from memory once, and works on one block at a time.
+
+Compiled code checks no index. So every loop first checks the sizes of its arguments, and no index
+depends on their contents. numba widens arithmetic to 64 bits, and the casts to 32 undo that.
+"""
+
+import numpy as np
+from numba import boolean, float32, float64, int32, int64, njit, types, uint8, uint32
+from numpy.typing import NDArray
+
+__all__: list[str] = []
+
+# numba's cache notices only changes of this file, so it imports no constants.
+BLOCK = 128  # of the signs, and of an all-reduce's rows
+MAGNITUDE = 0x7FFFFFFF
+SMALLEST_NORMAL = 0x00800000
+INFINITY = 0x7F800000
+EXPONENT = 23
+MAX_BOOST = 22
+BOOST_MASK = 31
+READY = 32
+WRONG_SIZES = "a compiled loop was given arrays whose sizes do not fit"
+
+inlined = njit(inline="always")
+
+
+@inlined
+def _to_bits(value: float) -> int:
+    return np.float32(value).view(np.int32)  # type: ignore[return-value]
+
+
+@inlined
+def _from_bits(bits: int) -> float:
+    return np.int32(bits).view(np.float32)  # type: ignore[return-value]
+
+
+@inlined
+def _find_largest(values: NDArray) -> int:
+    """Return the bits of the largest magnitude. As integers, a NaN is beyond infinity."""
+    largest = int32(0)
+    for i in range(len(values)):
+        largest = max(largest, int32(_to_bits(values[i]) & MAGNITUDE))
+    return largest
+
+
+@inlined
+def _read_difference(x: NDArray, h: NDArray, out: NDArray) -> None:
+    """Write x - h to ``out``, and zeros after it. An empty ``h`` stands for zeros."""
+    if len(h):
+        for i in range(len(x)):
+            out[i] = x[i] - h[i]
+    else:
+        for i in range(len(x)):
+            out[i] = x[i]
+    for i in range(len(x), len(out)):
+        out[i] = 0
+
+
+@inlined
+def _pack_nibbles(pairs: NDArray, out: NDArray) -> None:
+    """Write the lower halves of each pair of bytes to one byte."""
+    for i in range(len(out)):
+        out[i] = pairs[i] & 15 | pairs[i] >> 4 & 240
+
+
+@inlined
+def _unpack_nibbles(packed: NDArray, pairs: NDArray) -> None:
+    for i in range(len(packed)):
+        pairs[i] = packed[i] & 15 | (packed[i] & 240) << 4
+
+
+# -- Absmax messages -----------------------------------------------------------------------------
+
+
+def encode_levels(
+    x: NDArray, h: NDArray, block: int, top: int, per_byte: int, codes: NDArray, most: NDArray
+) -> bool:
+    """Quantise x - h as ``Absmax`` does, and return False if it is not finite.
+
+    ``codes`` gets one or two levels ``per_byte``, of at most ``top``. ``most`` gets the scales.
+    """
+    if block < 2 or block % 2 or not 1 <= per_byte <= 2 or (len(h) and len(h) != len(x)):
+        raise ValueError(WRONG_SIZES)
+    if len(most) != -(-len(x) // block) or len(codes) != -(-len(x) // per_byte):
+        raise ValueError(WRONG_SIZES)
+    gap, levels = np.empty(block, np.float32), np.empty(block, np.uint8)
+    pairs, size = levels.view(np.uint16), block // per_byte
+    for b in range(len(most)):
+        _read_difference(x[b * block : (b + 1) * block], h[b * block : (b + 1) * block], gap)
+        largest = _find_largest(gap)
+        if largest >= INFINITY:
+            return False
+        most[b] = _from_bits(largest)
+        divisor = most[b] if largest else float32(1)
+        for i in range(block):
+            levels[i] = int32(np.rint(gap[i] / divisor * float32(top)))
+        out = codes[b * size : (b + 1) * size]
+        if per_byte == 2:
+            _pack_nibbles(pairs, out)
+        else:
+            for i in range(len(out)):
+                out[i] = levels[i]
+    return True
+
+
+def decode_levels(
+    codes: NDArray,
+    most: NDArray,
+    block: int,
+    top: int,
+    per_byte: int,
+    out: NDArray,
+    weight: float,
+    adds: bool,
+) -> None:
+    """Write the values of ``Steps`` to ``out``, or add ``weight`` times them if it ``adds``."""
+    if block < 2 or block % 2 or not 1 <= per_byte <= 2:
+        raise ValueError(WRONG_SIZES)
+    if len(most) != -(-len(out) // block) or len(codes) != -(-len(out) // per_byte):
+        raise ValueError(WRONG_SIZES)
+    levels = np.empty(block, np.int8)
+    pairs, size = levels.view(np.uint16), block // per_byte
+    divisor = float32(top if per_byte == 1 else 16 * top)
+    for b in range(len(most)):
+        packed, scale = codes[b * size : (b + 1) * size], most[b]
+        if per_byte == 2:  # 16 times a level needs no extension of its sign
+            for i in range(len(packed)):
+                pairs[i] = (packed[i] & 15) << 4 | (packed[i] & 240) << 8
+        else:
+            for i in range(len(packed)):
+                levels[i] = packed[i]
+        values = out[b * block : (b + 1) * block]
+        if adds:
+            for i in range(len(values)):
+                values[i] += float32(levels[i]) / divisor * scale * weight
+        else:
+            for i in range(len(values)):
+                values[i] = float32(levels[i]) / divisor * scale
+
+
+# -- Signs ---------------------------------------------------------------------------------------
+
+
+def encode_signs(x: NDArray, h: NDArray, words: NDArray, scales: NDArray) -> bool:
+    """Encode whole blocks of x - h as a scaled ``Sign`` does; return False if it is not finite."""
+    if len(x) != BLOCK * len(scales) or len(x) != 32 * len(words) or (len(h) and len(h) != len(x)):
+        raise ValueError(WRONG_SIZES)
+    gap, sums = np.empty(BLOCK, np.float32), np.empty(8, np.float64)
+    is_positive = np.empty(BLOCK, np.uint8)
+    octets, out = is_positive.view(np.uint64), words.view(np.uint8)
+    for b in range(len(scales)):
+        _read_difference(x[b * BLOCK : (b + 1) * BLOCK], h[b * BLOCK : (b + 1) * BLOCK], gap)
+        for lane in range(len(sums)):
+            sums[lane] = 0
+        for i in range(BLOCK // 8):  # in the order of NumPy's sum
+            for lane in range(len(sums)):
+                sums[lane] += float64(abs(gap[8 * i + lane]))
+        total = (sums[0] + sums[1]) + (sums[2] + sums[3])
+        total += (sums[4] + sums[5]) + (sums[6] + sums[7])
+        if not total < np.inf:
+            return False
+        scales[b] = total / BLOCK
+        for i in range(BLOCK):
+            is_positive[i] = gap[i] >= 0
+        for i in range(BLOCK // 8):  # the product has the eight bytes' lowest bits in its top byte
+            out[b * (BLOCK // 8) + i] = octets[i] * np.uint64(0x0102040810204080) >> np.uint64(56)
+    return True
+
+
+def decode_signs(words: NDArray, scales: NDArray, out: NDArray, weight: float, adds: bool) -> None:
+    """Write the values of ``Signs`` to ``out``, or add ``weight`` times them if it ``adds``."""
+    if len(out) != BLOCK * len(scales) or len(out) != 32 * len(words):
+        raise ValueError(WRONG_SIZES)
+    by_word = out.reshape(len(words), 32)
+    masks = (np.uint32(1) << np.arange(32, dtype=np.uint32)).astype(np.uint32)
+    for w in range(len(words)):
+        word, value = words[w], scales[w // (BLOCK // 32)] * weight
+        if adds:
+            for i in range(len(masks)):
+                by_word[w, i] += value if uint32(word & masks[i]) else -value
+        else:
+            for i in range(len(masks)):
+                by_word[w, i] = value if uint32(word & masks[i]) else -value
+
+
+# -- The rows of an all-reduce -------------------------------------------------------------------
+
+
+@inlined
+def _check_rows(rows: NDArray, size: int, entries: NDArray) -> None:
+    if rows.shape[1] != BLOCK + 2 and rows.shape[1] != BLOCK // 2 + 2:
+        raise ValueError(WRONG_SIZES)
+    if len(rows) != -(-size // BLOCK) or (len(entries) and len(entries) != BLOCK * len(rows)):
+        raise ValueError(WRONG_SIZES)
+
+
+@inlined
+def _spread_steps(step: int, cut_code: int, entries: NDArray, steps: NDArray) -> None:
+    """Write each entry's step, given the bits of the block's. Without ``entries``, it is that."""
+    if len(entries):
+        cut = int32(max(cut_code, 2 * cut_code - 8))
+        for i in range(len(entries)):
+            boost = int32(entries[i] & BOOST_MASK)
+            steps[i] = _from_bits(step - (max(boost, cut) - cut << EXPONENT))
+    else:
+        for i in range(len(steps)):
+            steps[i] = _from_bits(step)
+
+
+@inlined
+def _choose_cut_code(sent: NDArray, step: int, top: int, entries: NDArray) -> int:
+    cut = MAX_BOOST + 1 - (step >> EXPONENT)
+    if len(entries):
+        largest = int32(-MAX_BOOST << EXPONENT)
+        for i in range(len(entries)):
+            shift = int32(entries[i] & BOOST_MASK) - MAX_BOOST << EXPONENT
+            largest = max(largest, int32((_to_bits(sent[i]) & MAGNITUDE) + shift))
+        limit = _to_bits(_from_bits(step) * float32(top + 0.25))
+        cut = max(cut, MAX_BOOST - (int32(limit - largest) >> EXPONENT))
+    cut = MAX_BOOST if step >= INFINITY else min(max(cut, 0), MAX_BOOST)
+    return min(cut, cut + 9 >> 1)
+
+
+def encode_rows(
+    x: NDArray,
+    factor: float,
+    old_errors: NDArray,
+    new_errors: NDArray,
+    rows: NDArray,
+    is_scaled: bool,
+    entries: NDArray,
+    active: NDArray,
+    marks_zeros: bool,
+    drops_stale: bool,
+    drops_spikes: bool,
+) -> None:
+    """Encode ``factor * x`` plus the errors as ``PartReducer`` does, and write the new errors.
+
+    The ``rows`` are ``ScaledRows`` if ``is_scaled``, and otherwise ``IntegerRows``. ``entries`` are
+    those of the scales, or empty. If it ``marks_zeros``, the code 0 goes to the zeros of ``x``, or
+    to those of the ``active`` rows unless there are none. The two errors may be the same array.
+    """
+    _check_rows(rows, len(x), entries)
+    if len(old_errors) != BLOCK * len(rows) or len(new_errors) != len(old_errors):
+        raise ValueError(WRONG_SIZES)
+    if len(active) and active.shape != rows.shape:
+        raise ValueError(WRONG_SIZES)
+    size = rows.shape[1] - 2
+    top = 127 if size == BLOCK else 7
+    offset = uint8(top + 1 if is_scaled or top == 7 else 0)
+    dropped = 19 if is_scaled else 16  # bits of the step
+    values, owed = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32)
+    sent, steps = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32)
+    codes, marks = np.empty(BLOCK, np.uint8), np.empty(BLOCK, np.uint8)
+    code_pairs, mark_pairs = codes.view(np.uint16), marks.view(np.uint16)
+    for b in range(len(rows)):
+        start, stop = b * BLOCK, (b + 1) * BLOCK
+        given, old, own_entries = x[start:stop], old_errors[start:stop], entries[start:stop]
+        for i in range(len(given)):
+            values[i] = given[i] * factor
+        for i in range(len(given), BLOCK):
+            values[i] = 0
+        for i in range(len(old)):
+            owed[i] = old[i]
+        if drops_stale:
+            for i in range(len(own_entries)):
+                owed[i] *= float32(1 if own_entries[i] >= READY else 0)
+        if drops_spikes:
+            limit = _from_bits(_find_largest(values))
+            if not (_from_bits(_find_largest(owed)) <= limit or limit == 0):
+                for i in range(BLOCK):
+                    owed[i] *= float32(0)
+        for i in range(len(old)):
+            owed[i] += values[i]
+            sent[i] = owed[i] * (float32(1) if values[i] != 0 else float32(0))
+
+        step = _to_bits(_from_bits(_find_largest(sent)) * float32(1 / top)) & MAGNITUDE
+        step = min(max(step, SMALLEST_NORMAL), INFINITY) + (1 << dropped) - 1 & -(1 << dropped)
+        cut_code = _choose_cut_code(sent, step, top, own_entries) if is_scaled else 0
+        trailer = step >> 15 | 15 - cut_code if is_scaled else step >> 16
+        rows[b, size], rows[b, size + 1] = trailer & 255, trailer >> 8
+        _spread_steps(step, cut_code, own_entries, steps)
+
+        new = new_errors[start:stop]
+        for i in range(len(new)):
+            level = np.rint(sent[i] / steps[i])
+            new[i] = owed[i] - level * steps[i]
+            codes[i] = int32(level if level == level else float32(0)) + offset
+        if marks_zeros and not len(active):
+            for i in range(len(new)):
+                codes[i] = codes[i] if values[i] != 0 else uint8(0)
+        elif marks_zeros:
+            if size == BLOCK:
+                for i in range(size):
+                    marks[i] = active[b, i]
+            else:
+                _unpack_nibbles(active[b, :size], mark_pairs)
+            for i in range(len(new)):
+                codes[i] = codes[i] if marks[i] else uint8(0)
+        if size == BLOCK:
+            for i in range(size):
+                rows[b, i] = codes[i]
+        else:
+            _pack_nibbles(code_pairs, rows[b, :size])
+
+
+def decode_rows(
+    rows: NDArray, is_scaled: bool, entries: NDArray, marks_zeros: bool, out: NDArray, adds: bool
+) -> None:
+    """Write or add the values of the rows of ``encode_rows`` to ``out``, without their padding."""
+    _check_rows(rows, len(out), entries)
+    size = rows.shape[1] - 2
+    offset = uint8(8 if size != BLOCK else 128 if is_scaled else 0)
+    zero = offset if marks_zeros else uint8(0)  # what the code 0 stands for
+    steps, codes = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.uint8)
+    pairs = codes.view(np.uint16)
+    for b in range(len(rows)):
+        trailer = int64(rows[b, size]) | int64(rows[b, size + 1]) << 8
+        step = (trailer & 0xFFF0) << 15 if is_scaled else trailer << 16
+        _spread_steps(step, 15 - (trailer & 15), entries[b * BLOCK : (b + 1) * BLOCK], steps)
+        if size == BLOCK:
+            for i in range(size):
+                codes[i] = rows[b, i]
+        else:
+            _unpack_nibbles(rows[b, :size], pairs)
+        values = out[b * BLOCK : (b + 1) * BLOCK]
+        if adds:
+            for i in range(len(values)):
+                values[i] += steps[i] * float32(np.int8((codes[i] if codes[i] else zero) - offset))
+        else:
+            for i in range(len(values)):
+                values[i] = steps[i] * float32(np.int8((codes[i] if codes[i] else zero) - offset))
+
+
+def _given(dtype: types.Type, ndim: int = 1) -> types.Array:
+    """Return the type of a contiguous argument that is only read."""
+    return types.Array(dtype, ndim, "C", readonly=True)
+
+
+_FLOATS, _BYTES, _ROWS = _given(float32), _given(uint8), _given(uint8, 2)
+_OUT = float32[::1]
+
+SIGNATURES = {
+    encode_levels: (_FLOATS, _FLOATS, int64, int64, int64, uint8[::1], _OUT),
+    decode_levels: (_BYTES, _FLOATS, int64, int64, int64, _OUT, float32, boolean),
+    encode_signs: (_FLOATS, _FLOATS, uint32[::1], _OUT),
+    decode_signs: (_given(uint32), _FLOATS, _OUT, float32, boolean),
+    encode_rows: (
+        *(_FLOATS, float32, _FLOATS, _OUT, uint8[:, ::1], boolean, _BYTES, _ROWS),
+        *(boolean, boolean, boolean),
+    ),
+    decode_rows: (_ROWS, boolean, _BYTES, boolean, _OUT, boolean),
+}

@@ -1,0 +1,44 @@
+"""Compiles a loop with numba, which caches it beside its source or in the user's cache folder."""
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+from offbeat.core import system
+
+LOCK_TIMEOUT_S = 120
+POLL_S = 0.05
+
+log = logging.getLogger("offbeat.fast_paths")
+
+
+def compile_loop(loop: Callable[..., Any], signature: tuple[Any, ...]) -> Callable[..., Any]:
+    """Return ``loop`` as machine code for these argument types. It releases the GIL."""
+    import numba
+
+    options = {"nogil": True, "error_model": "numpy"}
+    if not numba.config.BOUNDSCHECK:  # the cache does not record whether a loop has those checks
+        try:
+            cached: Any = numba.njit(loop, cache=True, **options)
+            with _wait_for_lock(Path(cached.stats.cache_path, "numba.lock")):
+                cached.compile(signature)
+            cached.disable_compile()
+            return cached
+        except Exception as error:  # no folder is writable, the disk is full or a file is damaged
+            log.info("%s is compiled without numba's cache: %r", loop.__name__, error)
+    return numba.njit([signature], **options)(loop)
+
+
+def _wait_for_lock(path: Path) -> AbstractContextManager[object]:
+    """Let one process or thread compile while the others wait. Two could mix up numba's index."""
+    deadline_s = time.monotonic() + LOCK_TIMEOUT_S
+    while True:
+        try:
+            return system.lock_file(path)
+        except BlockingIOError:
+            if time.monotonic() > deadline_s:
+                raise
+            time.sleep(POLL_S)
