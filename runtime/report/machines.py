@@ -1,6 +1,6 @@
 """A training loop's machines, who left or joined, and the graphs of their gossip."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypedDict
 
@@ -9,12 +9,13 @@ import numpy as np
 from offbeat.runtime.api.scenes import Frame, GraphScene
 from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.report.recorded import read_evaluations
-from offbeat.runtime.run.loop_folder import ACTIVITIES, Event, read_events, read_machines
+from offbeat.runtime.run.loop_folder import ACTIVITIES, Event, Machine, read_events, read_machines
 from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
 from offbeat.runtime.studies.table import Row
 
 MAX_MARKS = 20  # in one picture; the table of events has the others
 MAX_FRAMES = 200  # of a graph that heals
+MAX_NEIGHBOURS = 3  # of one machine in the table of waits
 MAX_NAMED = 2  # machines in one label
 
 
@@ -66,7 +67,7 @@ def _make_mark(event: Event, machines: list[str], rows: list[Row]) -> MachineMar
 
 
 def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
-    """Return those of the two tables for which a run folder has rows."""
+    """Return those of the three tables for which a run folder has rows."""
     run = folder.resolve().name
     by_name = read_machines(folder)
     machines = MachineTable(
@@ -100,7 +101,26 @@ def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
             for one in events[-max_events:]
         ],
     )
-    return [table for table in (machines, changes) if table["rows"]]
+    tables = machines, _tabulate_waits(run, by_name), changes
+    return [table for table in tables if table["rows"]]
+
+
+def _tabulate_waits(run: str, machines: Mapping[str, Machine]) -> MachineTable:
+    """Return the neighbours for whose messages each gossip node has waited longest."""
+    rows: list[list[str | float]] = []
+    for name, machine in machines.items():
+        total_s = sum(machine.waited_for.values())
+        longest = sorted(machine.waited_for.items(), key=lambda pair: -pair[1])[:MAX_NEIGHBOURS]
+        rows += [
+            [name, neighbour, round(seconds, 2), round(100 * seconds / total_s, 1)]
+            for neighbour, seconds in longest
+            if seconds > 0
+        ]
+    return MachineTable(
+        title=f"Waits for neighbours in {run}",
+        columns=[("machine", 0), ("waited for", 0), ("seconds", 1), ("share of its waits %", 1)],
+        rows=rows,
+    )
 
 
 def describe_healing(folder: Path) -> GraphScene | None:

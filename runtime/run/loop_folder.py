@@ -40,6 +40,11 @@ class Machine(msgspec.Struct):
     staleness: int = 0  # the sum over them
     reported: dict[str, float] = {}  # the counters of its current process
     times_s: dict[Activity, float] | msgspec.UnsetType = msgspec.UNSET  # the sums of its timeline
+    waited_for: dict[str, float] = {}  # with gossip, the seconds of waiting for each neighbour
+
+    def add_wait(self, neighbour: str, seconds: float) -> None:
+        """Count the seconds in which the last missing message was that of a ``neighbour``."""
+        self.waited_for[neighbour] = self.waited_for.get(neighbour, 0.0) + seconds
 
     @property
     def is_training(self) -> bool:

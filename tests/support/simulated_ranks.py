@@ -62,6 +62,10 @@ class Simulation:
         self._schedule(max(seconds, 0), None)
         return self.now_s + max(seconds, 0)
 
+    def call_at(self, time_s, function):
+        """Call a function that does not wait, without a thread."""
+        heapq.heappush(self._queue, (time_s, next(self._order), function))
+
     def wait_until(self, condition):
         while not condition():
             self._waiting.append((condition, turn := threading.Semaphore(0)))
@@ -72,7 +76,9 @@ class Simulation:
         while self._queue and not self.is_over:
             self.now_s, _, turn = heapq.heappop(self._queue)
             assert self.now_s < LIMIT_S, "the ranks hang"
-            if turn is not None:
+            if callable(turn):
+                turn()
+            elif turn is not None:
                 turn.release()
                 self._turn.acquire()
             if self._errors:

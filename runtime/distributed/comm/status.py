@@ -55,6 +55,7 @@ class RankStatus(msgspec.Struct):
     updates: int = 0  # of this rank that have been applied
     staleness: int = 0  # the sum over them
     lacks_job: bool = False  # whether it has been waiting for one inside its step of the run
+    waited_for: dict[str, float] = {}  # with gossip, the seconds of waiting for each neighbour
 
 
 def _decode(value: bytes) -> RankStatus:

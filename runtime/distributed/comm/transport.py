@@ -20,6 +20,7 @@ import secrets
 import sys
 import threading
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeAlias, cast
@@ -41,6 +42,7 @@ log = logging.getLogger("offbeat")
 SLACK = 1 / 64  # of the capacity for compressed bytes, beyond the previous message
 MIN_SLACK_BYTES = 32
 LENGTH_BYTES = 8
+MIN_WAIT_S = 0.0005  # a request that ends sooner was complete already
 STAGED_ENTRIES = 2**20  # of a host vector that are on the GPU at a time
 WireItem: TypeAlias = Array | bytes | None  # a vector, a compressed frame, or nothing
 
@@ -173,6 +175,8 @@ class Transport:
         device: Where tensors must be for the group to send them.
         model_device: The model's device.
         waited_s: The time for which the host has waited for other ranks.
+        waited_for: The part of that time in which one neighbour's message was the last, by name.
+        last_awaited: That neighbour, for the latest exchange that had to wait.
         counts_stream_waits: Whether that includes a GPU's waiting, for which the host must stop.
         waiting: Since when it has been waiting and for which ranks, or None if it is not.
     """
@@ -196,6 +200,8 @@ class Transport:
         self._received_capacities: dict[Hashable, Size] = {}
         self.gather_capacity = 0  # the bytes per node of the next ``PendingGather``
         self.waited_s = 0.0
+        self.waited_for: defaultdict[str, float] = defaultdict(float)
+        self.last_awaited: str | None = None
         self.counts_stream_waits = False
         self.waiting: tuple[float, list[int]] | None = None
         _wire_devices.add(self.device)
@@ -498,9 +504,21 @@ class Transport:
         received = [one.tensor for one in exchange.operations if one.op is dist.irecv]
         coded = [tensor for tensor in received if not tensor.is_floating_point()]
         with self.waiting_for(self._list_partners(exchange), stops_host=bool(coded)):
-            for request in exchange.requests:
-                request.wait()
+            self._wait_for_requests(exchange)
             return dict(zip(coded, _read_bytes(coded), strict=True))
+
+    def _wait_for_requests(self, exchange: PostedTransfers) -> None:
+        began_s = ended_s = clock.read_s()
+        latest = None
+        for place, request in enumerate(exchange.requests):
+            request.wait()
+            before_s, ended_s = ended_s, clock.read_s()
+            if ended_s - before_s > MIN_WAIT_S:
+                latest = place
+        # NCCL has one request for the whole batch, and does not stop the host.
+        if latest is not None and len(exchange.requests) == len(exchange.operations):
+            self.last_awaited = f"rank {exchange.operations[latest].peer}"
+            self.waited_for[self.last_awaited] += ended_s - began_s
 
 
 def find_share(length: int, island: Transport | None) -> slice:

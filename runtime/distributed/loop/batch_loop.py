@@ -358,6 +358,7 @@ class BatchLoop:
         self._recorder.read_due_values(self.position.step)
         self._status.run_step = self.position.step
         self._status.seconds_waited = self._connection.transport.waited_s
+        self._status.waited_for = dict(self._connection.transport.waited_for)
         self._status.bytes_sent = int(self._connection.counts["bytes"])
         journal.note_status(self._status)
         self.team.publish(may_wait)

@@ -13,11 +13,7 @@ from offbeat.runtime.distributed.peers.dealer import LedgerDealer
 from offbeat.runtime.distributed.peers.diloco import PeerDiLoCoStepper
 from offbeat.runtime.distributed.peers.driven import make_pacer, open_journal
 from offbeat.runtime.distributed.peers.epochs import iterate_steps
-from offbeat.runtime.distributed.peers.gossip import (
-    PeerGradientGossipStepper,
-    PeerLocalStepGossipStepper,
-    check_smaller_graphs,
-)
+from offbeat.runtime.distributed.peers.gossip import MachineGossip, check_smaller_graphs
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.rounds import PeerRounds
@@ -33,6 +29,10 @@ from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduce
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.runtime.distributed.steppers.delayed_nesterov import DelayedNesterovStepper
+from offbeat.runtime.distributed.steppers.gossip import (
+    GradientGossipStepper,
+    LocalStepGossipStepper,
+)
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
 
 
@@ -110,10 +110,9 @@ class PeerBackend:
             rounds.use_updates(remote.connect(rounds, setup))
             return AllReduceStepper(setup, connection, optimizers, divider, remote)
         if setup.is_gossip:
-            kind = (
-                PeerGradientGossipStepper if setup.takes_gradients else PeerLocalStepGossipStepper
-            )
-            return kind(setup, connection, optimizers, optimizer, divider, position, connect)
+            kind = GradientGossipStepper if setup.takes_gradients else LocalStepGossipStepper
+            transport = MachineGossip(setup, position, divider, connect)
+            return kind(setup, connection, optimizers, optimizer, transport, divider)
         if setup.warmup_steps:
             remote = RoundAverager(parameters, optimizers, connection, position, None, True)
         return PeerDiLoCoStepper(setup, connection, optimizers, connect, remote)

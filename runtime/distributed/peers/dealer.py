@@ -20,13 +20,13 @@ from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.data.dealers import Dealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
-from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler
+from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler, merge_ranges
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.peers.epoch_lengths import EpochLengths
 from offbeat.runtime.distributed.peers.ledger import NEVER
 from offbeat.runtime.distributed.peers.loader_positions import keeping_place
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
-from offbeat.runtime.distributed.peers.member import TakenBatch
+from offbeat.runtime.distributed.peers.member import MAX_WANTED_BATCHES, TakenBatch
 from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.place import rank_was_read
 from offbeat.runtime.distributed.settings import Setup
@@ -93,7 +93,13 @@ class DealtFeed(SamplerFeed):
 
     def state(self) -> dict[str, Any]:
         self._update_plan()
-        return {"used": self.plan.find_used(self._session.applied.used.get(self.key, []))}
+        session = self._session
+        used = session.applied.used.get(self.key, [])
+        if session.updates.has_rare_rounds and session.has_started and not session.island.rank:
+            with session.mailbox.changed:
+                recent = session.member.predict_used(self.key, session.state.is_in_batch)
+            used = merge_ranges([*used, *recent])
+        return {"used": self.plan.find_used(used)}
 
 
 class Turn(NamedTuple):
@@ -290,7 +296,7 @@ class LedgerDealer:
                     f"batches(): the other machines have ended the run at step {last_step}. Take "
                     "the same steps on all, and leave early by optimizer.request_stop()."
                 )
-        if ledger.is_choosing_stop and not ledger.has_ended:
+        if (member.is_announcing_stop or ledger.is_choosing_stop) and not ledger.has_ended:
             return None
         round_steps, run_batches = session.method.estimate_pace()
         reserved = []
@@ -304,8 +310,8 @@ class LedgerDealer:
             if (divider := self._stepper.divider) is not None:
                 count = max(count, divider.taken)
             ahead = max(feed.fetches_ahead, count) if feed.fetches_ahead else 0
-            batches = count * LOOKAHEAD_ROUNDS * round_steps + ahead
-            member.requests.wants[feed.key] = batches * session.island.size
+            batches = (count * LOOKAHEAD_ROUNDS * round_steps + ahead) * session.island.size
+            member.requests.wants[feed.key] = min(batches, MAX_WANTED_BATCHES // MAX_LOADERS)
             self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
         is_due = self._is_due(run_batches) and not ledger.has_ended

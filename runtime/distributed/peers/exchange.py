@@ -18,11 +18,14 @@ from offbeat.core.errors import ComputeError, PeerError, Refused
 from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.peers.fetching import StateFetcher
+from offbeat.runtime.distributed.peers.graph_relay import GraphRelay
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.member import RunMember
 from offbeat.runtime.distributed.peers.stages import StageIsOver, StageLinks
 from offbeat.runtime.distributed.reporting.journal import MeanArrived, RoundEntered, journal
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
+from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
+from offbeat.runtime.distributed.rounds.graph_updates import GraphUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.gossip.messages import Envelope
@@ -84,6 +87,9 @@ class PeerExchange:
         self._workers: frozenset[int] = frozenset()  # those that could train after the last round
         layouts = member.updates.layouts, zeros.dtype, member.updates.choose_layout
         self._rounds = QuorumRounds(member, *place, secrets.randbits(62), *layouts, is_checkpoint)
+        self._relay = None
+        if isinstance(member.updates, GraphUpdates):
+            self._relay = GraphRelay(member, member.updates, self._rounds)
         self._woken = woken or threading.Event()
         self._began_s = member.mailbox.ended_s
         self._requested_s = math.inf
@@ -171,6 +177,8 @@ class PeerExchange:
         is_starting = now_s < self._began_s + START_TIMEOUTS * self._launch.timeout_s
         rounds.wait_for_all(is_starting and self.links.expects_all(now_s))
         self._advance_rounds(now_s)
+        if self._relay is not None:
+            self._relay.advance(self.links.send)
         is_requested = rounds.is_ready and rounds.is_requested
         self._requested_s = min(self._requested_s, now_s) if is_requested else math.inf
         with self._mailbox.changed:
@@ -204,6 +212,8 @@ class PeerExchange:
             why, has_crashed = decode_item(next(iter(message.items), None), tuple[str, bool])
             self._leavers.add(node)
             self._note_departure(node, why, has_crashed, now_s)
+        elif message.kind == GOSSIP and self._relay is not None:
+            self._relay.receive(message)
         elif message.kind in snapshots.KINDS:
             with self._mailbox.changed:
                 self._fetcher.receive(node, *fields, now_s)
@@ -222,6 +232,8 @@ class PeerExchange:
     def _change_link(self, event: LinkEvent, now_s: float) -> None:
         node, reasons = event.node, self._member.reasons
         self._rounds.set_link(node, event.is_up)
+        if self._relay is not None:
+            self._relay.forget(node)
         journal.note(RoundEntered, self._member.position.digest.hex())  # the round begins again
         with self._mailbox.changed:
             self._fetcher.set_link(node, event.is_up, now_s)
@@ -252,7 +264,8 @@ class PeerExchange:
 
     def _describe_wait(self) -> object:
         requests = self._member.requests
-        return requests.meeting, requests.needs, requests.posting, requests.is_closed
+        is_ending = requests.is_closed, self._member.is_announcing_stop
+        return requests.meeting, requests.needs, requests.posting, is_ending
 
     def find_forced_turn_s(self, now_s: float, deadline_s: float) -> float | None:
         rounds, member = self._rounds, self._member
@@ -280,6 +293,8 @@ class PeerExchange:
         values: RoundValues,
         note: RoundNote,
     ) -> None:
+        if self._relay is not None:  # a neighbour must get those messages before this round's
+            self._relay.flush(self.links.send)
         with self._mailbox.changed:
             whole_note = self._member.make_note(now_s, handovers, note)
             self._last_wait = self._describe_wait()

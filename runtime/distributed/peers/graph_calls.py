@@ -3,27 +3,27 @@
 import zlib
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from torch import Tensor
 
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.peers.rounds import PeerRounds
+from offbeat.runtime.distributed.rounds.graph_messages import NO_GRAPH
 from offbeat.runtime.distributed.rounds.graph_updates import (
+    STEP_CALLS,
     CallKind,
     CallResult,
     GraphCall,
     GraphUpdates,
 )
 from offbeat.runtime.distributed.rounds.mailbox import Handover
+from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, Speed
 from offbeat.runtime.distributed.state.run_position import RunPosition
-from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
-from offbeat.runtime.gossip.quorum.attempt import RoundValues
+from offbeat.runtime.distributed.steppers.gossip_transport import GraphOutdated
+from offbeat.runtime.gossip.node.buckets import WeightedSum
 
-
-class GraphOutdated(Exception):
-    """The members have changed, or this machine has left or has got another model."""
+T = TypeVar("T")
 
 
 class Answer(NamedTuple):
@@ -34,106 +34,153 @@ class Answer(NamedTuple):
 
 
 class JoinOffer(NamedTuple):
-    """What a machine sends in a JOIN: its model's checksum, and whether it was in no graph."""
+    """What a machine sends in a JOIN: its model's checksum, and whether that model counts."""
 
     checksum: int
-    is_new: bool
+    counts: bool
 
     def encode(self) -> int:
-        """Return both fields as a call's single number, whose sign is ``is_new``."""
+        """Return both fields as a call's single number, whose sign is ``counts``."""
         magnitude = 1 + self.checksum  # zero would have no sign
-        return -magnitude if self.is_new else magnitude
+        return magnitude if self.counts else -magnitude
 
     @staticmethod
-    def read_is_new(number: float) -> bool:
-        """Return the field ``is_new`` of an encoded offer."""
-        return number < 0
+    def read_counts(number: float) -> bool:
+        """Return the field ``counts`` of an encoded offer."""
+        return number > 0
 
 
 class GraphCalls:
-    """Makes one call at a time. All processes of the machine must make each.
+    """Makes a machine's calls, and its waits within a graph. All its processes must make each.
 
     Attributes:
         members: The machines of the graph that it has joined; empty while it joins the next.
+        graph: The number of that graph.
     """
 
-    def __init__(
-        self, rounds: PeerRounds, position: RunPosition, divider: MicroBatchDivider | None
-    ) -> None:
+    def __init__(self, rounds: PeerRounds, updates: GraphUpdates, position: RunPosition) -> None:
         self.rounds = rounds
+        self.updates = updates
         self._position = position
-        self._divider = divider
-        self._updates = GraphUpdates(Layout(None, rounds.processes.sizes), rounds.index)
-        rounds.use_updates(self._updates)
         self.members: list[int] = []
-        self._open: list[Answer] | None = None  # gets the answer to the call that is under way
+        self.graph = NO_GRAPH
+        self._open: dict[int, list[Answer]] = {}  # by kind, where the answer to a call goes
+
+    @property
+    def step(self) -> int:
+        """The script's step of the run."""
+        return self._position.step
 
     def start(
         self,
         kind: CallKind,
         number: float = 0.0,
-        make_values: Callable[[], RoundValues] | None = None,
-        on_result: Callable[[CallResult], None] | None = None,
+        speed: Speed = UNKNOWN_SPEED,
+        values: WeightedSum | None = None,
     ) -> Callable[[], Answer]:
-        """Begin a call after the last has ended, and return a function that waits for its end.
+        """Begin a call, and return a function that waits for its end.
 
-        Both raise GraphOutdated if the machine's model is replaced meanwhile, or it leaves.
+        Both raise GraphOutdated if the machine's model is replaced meanwhile, or it leaves. A call
+        that is part of a step also does so once the graph is outdated.
         """
-        if self._open is not None:
-            self._wait(self._open)
+        if (syncing := self._open.get(CallKind.SYNC)) is not None:  # a node has one call at a time
+            self._wait_for_sync(syncing)
         if not (self.members or kind is CallKind.JOIN):
             raise GraphOutdated
-        speed = (0.0, 0.0) if self._divider is None else self._divider.own_speed
-        self._open = []
-        self.rounds.hand_over(
-            Handover(GraphCall(kind, self._position.step, number, speed, make_values, on_result))
-        )
-        return partial(self._wait, self._open)
+        answers = self._open[kind] = []
+        self.rounds.hand_over(Handover(GraphCall(kind, self.step, number, speed, values)))
+        return partial(self._wait, kind, answers)
 
-    def _wait(self, answers: list[Answer]) -> Answer:
-        if self._open is answers:
-            self.rounds.wait_until(lambda: self._open is not answers)
+    def _wait_for_sync(self, answers: list[Answer]) -> None:
+        try:
+            self._wait(CallKind.SYNC, answers)
+        except GraphOutdated:  # the rounds drop it, and the next call decides for itself
+            self._open.pop(CallKind.SYNC, None)
+
+    def _wait(self, kind: CallKind, answers: list[Answer]) -> Answer:
+        if not answers and kind in STEP_CALLS:
+            self.wait_in_graph(lambda: bool(answers) or None)
+        elif not answers:
+            self.rounds.wait_until(lambda: self._open.get(kind) is not answers)
         if not answers:
-            self.members, self._open = [], None
+            self.members, self._open = [], {}
             raise GraphOutdated
         return answers[0]
 
+    def wait_in_graph(self, decide: Callable[[], T | None]) -> T:
+        """Return the first result of ``decide`` in the first process, or raise GraphOutdated."""
+
+        def decide_or_interrupt() -> list[T] | None:
+            if not self.members:
+                return []
+            if (value := decide()) is not None:
+                return [value]
+            return [] if self.updates.is_outdated else None
+
+        if not (values := self.rounds.wait_for(decide_or_interrupt)):
+            raise GraphOutdated
+        return values[0]
+
     def take_result(self, mean: Tensor | None, result: CallResult) -> None:
         """Note that a call has ended, which may be one of other machines."""
-        if self._open is not None and self.rounds.index in result.calls:
-            self._open.append(Answer(result, mean))
-            self._open = None
-            self.members = self.members or list(result.calls)  # at the end of a JOIN
-            if self._divider is not None:
-                self._divider.set_speeds({node: call.speed for node, call in result.calls.items()})
+        if self.rounds.index in result.calls and result.kind in self._open:
+            self._open.pop(result.kind).append(Answer(result, mean))
+            if result.kind == CallKind.JOIN:
+                self.members, self.graph = list(result.calls), result.number
 
     def reset(self) -> None:
         """Leave the graph, because the machine's model was replaced."""
-        self.members, self._open, self._updates.is_reset = [], None, True
+        self.members, self._open, self.updates.is_reset = [], {}, True
 
-    def join(self, model: Tensor) -> Tensor:
-        """Wait for all live machines, and return the mean ``model`` of those that have stayed."""
-        is_new = not self.members
-        offer = JoinOffer(self._compute_checksum(model), is_new)
-        self.members = []
-        result, _ = self.start(CallKind.JOIN, offer.encode())()
+    # -- From one graph to the next ----------------------------------------------------------------
+
+    def begin_step(self, has_node: bool) -> int | None:
+        """Return None if the script's step is in the graph, and else the step of the next JOIN."""
+
+        def decide() -> tuple[int | None] | None:
+            if not self.members:
+                return (self.step,)
+            if has_node and not self.updates.is_outdated:
+                self.updates.last_step = self.step
+                return (None,)
+            return None if self.updates.join_step is None else (self.updates.join_step,)
+
+        if (decision := self.rounds.wait_for(decide)) is None:
+            raise GraphOutdated
+        return decision[0]
+
+    def join(self, model: Tensor, is_sound: bool, speed: Speed) -> tuple[Tensor, CallResult]:
+        """Wait for all live machines, and return the mean model of those that have stayed."""
+        offer = JoinOffer(self._compute_checksum(model), is_sound and bool(self.members))
+        self.members, self._open = [], {}
+        with self.rounds.mailbox.changed:
+            self.updates.last_step = self.step
+            self.updates.messages.begin_graph(NO_GRAPH)  # which frees the last node
+        result, _ = self.start(CallKind.JOIN, offer.encode(), speed)()
         if result.has_equal_numbers:  # equal models, as at the start, are not sent
-            return model
-        are_all_new = all(JoinOffer.read_is_new(call.number) for call in result.calls.values())
-        return self._fetch_mean(model, counts=not is_new or are_all_new)
+            return model, result
+        has_stayers = any(JoinOffer.read_counts(call.number) for call in result.calls.values())
+        counts = offer.counts or (is_sound and not has_stayers)
+        return self._fetch_mean(CallKind.MEAN, model, counts), result
+
+    # -- Means -------------------------------------------------------------------------------------
 
     def average(self, vector: Tensor) -> Tensor:
-        """Return the mean of a ``vector`` of the model's shape, over the graph's live nodes."""
+        """In a meeting, return the mean of a model-sized ``vector`` over the graph's live nodes."""
         result, _ = self.start(CallKind.COMPARE, self._compute_checksum(vector))()
-        return vector if result.has_equal_numbers else self._fetch_mean(vector, counts=True)
+        return vector if result.has_equal_numbers else self._fetch_mean(CallKind.MEAN, vector, True)
+
+    def average_in_step(self, vector: Tensor) -> Tensor:
+        """Return that mean for a method's own all-reduce, which needs every node of the graph."""
+        return self._fetch_mean(CallKind.STEP_MEAN, vector, counts=True)
 
     def _compute_checksum(self, vector: Tensor) -> int:
         sums = self.rounds.processes.gather(compute_checksums([vector]))
         return zlib.crc32(repr(sums if self.rounds.processes.is_sharded else sums[:1]).encode())
 
-    def _fetch_mean(self, vector: Tensor, counts: bool) -> Tensor:
+    def _fetch_mean(self, kind: CallKind, vector: Tensor, counts: bool) -> Tensor:
         values = WeightedSum((self.rounds.processes.collect(vector.cpu().numpy()), 1.0))
-        _, mean = self.start(CallKind.MEAN, float(counts), (lambda: values) if counts else None)()
+        _, mean = self.start(kind, float(counts), values=values if counts else None)()
         if mean is None:  # all that count were lost in the meantime
             self.members = []
             raise GraphOutdated

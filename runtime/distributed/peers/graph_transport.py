@@ -1,11 +1,7 @@
-"""Carries a gossip node's messages in the rounds, each only to its receiver.
+"""Carries a gossip node's messages to its neighbours, and waits for nobody else."""
 
-What the node posts leaves as one call, when it first waits for it or at the end of its step.
-"""
-
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import cast
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from typing import NamedTuple, TypeVar, cast
 
 import msgspec
 import numpy as np
@@ -13,48 +9,54 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.core.array_types import ArrayT
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode
 from offbeat.runtime.distributed.comm.transport import WireItem
-from offbeat.runtime.distributed.peers.graph_calls import Answer, GraphCalls, GraphOutdated
-from offbeat.runtime.distributed.rounds.graph_updates import CallKind, CallResult
+from offbeat.runtime.distributed.peers.graph_calls import GraphCalls
+from offbeat.runtime.distributed.reporting.journal import MeanArrived, RoundEntered, journal
+from offbeat.runtime.distributed.rounds.graph_messages import NodeJob, OpenPost
+from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
-# A message has, for each post, the items as whether each is a plain vector, and its bytes.
+T = TypeVar("T")
+
+# An item of a message on a link: whether it is a plain vector, and its bytes.
 PackedItem = tuple[bool, memoryview] | None
 
 
-@dataclass
-class Bundle:
-    """The posts that travel in one call."""
+class Post(NamedTuple):
+    """One part of a round's messages. Its ``number`` is the same on all nodes."""
 
-    posts: list[Mapping[int, Sequence[WireItem]]] = field(default_factory=list)
-    wait: Callable[[], Answer] | None = None
-    arrived: Mapping[int, NDArray] | None = None  # as the round thread has seen them
-
-
-@dataclass
-class Post:
-    """One part of a round's messages, at this ``place`` in its bundle."""
-
-    outgoing: Mapping[int, Sequence[WireItem]]
+    number: int
     senders: Sequence[int]
-    bundle: Bundle
-    place: int
+    width: int
 
 
 class GraphTransport:
-    """The ``NodeTransport`` of the graph that ``calls`` has joined. It may raise GraphOutdated."""
+    """The ``NodeTransport`` of the graph that ``calls`` has joined. It may raise GraphOutdated.
 
-    def __init__(self, calls: GraphCalls, members: Sequence[int]) -> None:
+    Attributes:
+        index: This machine's node.
+    """
+
+    def __init__(self, calls: GraphCalls) -> None:
         self._calls = calls
-        self._members = members
+        self._rounds = calls.rounds
         self._processes = calls.rounds.processes
-        self.index = members.index(calls.rounds.index)
-        self._unsent = Bundle()
-        self._sent: Bundle | None = None
+        self._members, self._graph = calls.members, calls.graph
+        self._messages = calls.updates.messages
+        self._changed = calls.rounds.mailbox.changed
+        self.index = self._members.index(calls.rounds.index)
+        self._job_step: int | None = None  # the step of the run whose posts the thread makes
+        self._posts = 0
+        self._arrived: dict[int, dict[int, Item]] = {}  # by post, for the round thread
+        with self._changed:
+            self._messages.begin_graph(self._graph)
+
+    # -- Sending ---------------------------------------------------------------------------------
 
     def post(
         self,
@@ -63,8 +65,18 @@ class GraphTransport:
         senders: Sequence[int],
         width: int,
     ) -> Post:
-        self._unsent.posts.append(outgoing)
-        return Post(outgoing, senders, self._unsent, len(self._unsent.posts) - 1)
+        post, packed = Post(self._posts, senders, width), self._pack_messages(outgoing)
+        self._posts += 1
+        if self._processes.rank:
+            return post
+        journal.note(RoundEntered, self._name_post(self._rounds.index, post.number))
+        step = self._calls.step if self._job_step is None else self._job_step
+        expected = OpenPost(step, [self._members[node] for node in senders])
+        with self._changed:
+            if self._messages.graph == self._graph:
+                self._messages.post(post.number, expected, packed)
+        self._rounds.wake_thread()
+        return post
 
     def post_dense(
         self,
@@ -74,78 +86,72 @@ class GraphTransport:
     ) -> Post:
         return self.post(None, outgoing, senders, len(lengths))
 
-    def send_posts(self) -> None:
-        """Start the call that has all posts so far."""
-        bundle, self._unsent = self._unsent, Bundle()
-        messages = self._pack_messages(bundle)
-        bundle.wait = self._calls.start(CallKind.EXCHANGE, make_values=lambda: messages)
-        self._sent = bundle
-
-    def exchange_on_thread(self, node: OverlappingNode) -> None:
-        """Leave a ``node`` to the round thread, until ``wait_for_posts`` has returned."""
-        bundle = self._unsent
-
-        def encode_messages() -> dict[int, NDArray]:
-            node.send_queued()
-            self._unsent = Bundle()
-            return self._pack_messages(bundle)
-
-        def decode_messages(result: CallResult) -> None:
-            if not result.is_outdated:
-                bundle.arrived = result.messages
-                node.mix_ahead()
-
-        bundle.wait = self._calls.start(CallKind.EXCHANGE, 0.0, encode_messages, decode_messages)
-        self._sent = bundle
-
-    @property
-    def has_posts(self) -> bool:
-        """Whether ``send_posts`` would have any."""
-        return bool(self._unsent.posts)
-
-    def _pack_messages(self, bundle: Bundle) -> dict[int, NDArray]:
+    def _pack_messages(self, outgoing: Mapping[int, Sequence[WireItem]]) -> dict[int, NDArray]:
+        if self._processes.rank and not self._processes.is_sharded:
+            return {}  # the first process has the same
         packed: dict[tuple[int, ...], bytes] = {}  # most neighbours get the same items
         messages = {}
-        for node in {node for post in bundle.posts for node in post}:
-            posts = [post.get(node, ()) for post in bundle.posts]
-            key = *map(len, posts), *(id(item) for items in posts for item in items)
-            if key not in packed:
-                packed[key] = msgspec.msgpack.encode([list(map(_pack_item, one)) for one in posts])
+        for node, items in outgoing.items():
+            if (key := tuple(map(id, items))) not in packed:
+                packed[key] = msgspec.msgpack.encode(list(map(_pack_item, items)))
             messages[self._members[node]] = packed[key]
         if self._processes.is_sharded:
             shards = self._processes.gather(messages)
             messages = {to: msgspec.msgpack.encode([one[to] for one in shards]) for to in messages}
         return {to: np.frombuffer(data, np.uint8) for to, data in messages.items()}
 
-    def wait_for_posts(self) -> None:
-        """Wait for the messages that are under way."""
-        if self._sent is not None:
-            self._wait(self._sent)
+    def _name_post(self, machine: int, number: int) -> str:
+        """Return the key under which the timeline finds when a message has left."""
+        return f"{self._graph}/{machine}/{number}"
 
-    def _wait(self, bundle: Bundle) -> Mapping[int, NDArray]:
-        if bundle.wait is None:
-            self.send_posts()
-        assert bundle.wait is not None
-        result, _ = bundle.wait()
-        if self._sent is bundle:
-            self._sent = None
-        if result.is_outdated:
-            raise GraphOutdated
-        return result.messages
+    # -- Receiving -------------------------------------------------------------------------------
 
     def finish(self, exchange: Post) -> dict[int, list[Tensor | bytes | None]]:
-        messages, received = exchange.bundle.arrived, {}
+        messages = self._arrived.pop(exchange.number, None)
         if messages is None:
-            messages = self._wait(exchange.bundle)
+            messages = self._wait([exchange.number], lambda: self._take_post(exchange.number))
+        received = {}
         for node in exchange.senders:
-            data: object = messages.get(self._members[node])
+            data: object = messages[self._members[node]]
             if self._processes.is_sharded:
                 data = decode_item(data, list[memoryview])[self._processes.rank]
-            posts = decode_item(data, list[list[PackedItem]])
-            if len(posts) != len(exchange.bundle.posts):
-                raise PeerError(f"a neighbour's message has {len(posts)} parts")
-            received[node] = list(map(self._unpack_item, posts[exchange.place]))
+            items = decode_item(data, list[PackedItem])
+            if len(items) != exchange.width:
+                raise PeerError(f"a neighbour has sent {len(items)} items, not {exchange.width}")
+            received[node] = list(map(self._unpack_item, items))
         return received
+
+    def _take_post(self, number: int) -> dict[int, Item] | None:
+        if self._messages.list_missing([number]):
+            return None
+        messages = self._messages.take(number)
+        if self._processes.size == 1:
+            return messages
+        # The other processes get them pickled.
+        return {node: None if data is None else bytes(data) for node, data in messages.items()}
+
+    def _wait(self, numbers: Collection[int], decide: Callable[[], T | None]) -> T:
+        """Wait for these posts, and count the time for the neighbour whose message comes last."""
+        messages, began_s = self._messages, clock.read_s()
+
+        def decide_or_block() -> T | None:
+            messages.awaited = ()
+            if (value := decide()) is None:
+                messages.awaited = numbers
+                self._rounds.wake_thread()  # a neighbour may be waiting for a round
+            return value
+
+        try:
+            return self._calls.wait_in_graph(decide_or_block)
+        finally:
+            with self._changed:
+                missing = messages.list_missing(messages.awaited)
+                latest, messages.latest, messages.awaited = messages.latest, None, ()
+            if missing:
+                self._rounds.count_wait(missing[0], clock.read_s() - began_s)
+            elif latest is not None:
+                self._rounds.count_wait(latest[0], clock.read_s() - began_s)
+                journal.note(MeanArrived, self._name_post(*latest))
 
     def _unpack_item(self, item: PackedItem) -> Tensor | bytes | None:
         if item is None:
@@ -155,8 +161,33 @@ class GraphTransport:
             return bytes(data)
         return torch.from_numpy(np.frombuffer(data, self._processes.dtype).copy())
 
+    # -- On the round thread -----------------------------------------------------------------------
+
+    def start_job(self, node: OverlappingNode) -> Callable[[], None]:
+        """Leave a ``node`` to the round thread, and return a function that waits for it."""
+        messages = self._messages
+
+        def mix_messages() -> None:
+            with self._changed:
+                if messages.job is not job:  # the script has begun another graph
+                    return
+                self._arrived |= {k: messages.take(k) for k in list(messages.open_posts)}
+            node.mix_ahead()
+
+        def wait_for_job() -> None:
+            self._wait(messages.open_posts, lambda: messages.job is not job or None)
+            self._job_step = None
+
+        job, self._job_step = NodeJob(node.send_queued, mix_messages), self._calls.step
+        with self._changed:
+            messages.job = job
+        self._rounds.wake_thread()
+        return wait_for_job
+
+    # -- All nodes ---------------------------------------------------------------------------------
+
     def compute_mean(self, vector: ArrayT) -> ArrayT:
-        mean = self._calls.average(torch.as_tensor(vector).clone())
+        mean = self._calls.average_in_step(torch.as_tensor(vector).clone())
         return cast(ArrayT, mean if is_tensor(vector) else mean.numpy())
 
     def count_all_reduce(self, nbytes: int, messages: int = 0) -> dict[str, int]:

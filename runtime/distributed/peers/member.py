@@ -21,6 +21,7 @@ from offbeat.core import system
 from offbeat.core.errors import Diverged, PeerError
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.comm.status import RankStatus
+from offbeat.runtime.distributed.data.sampler import Ranges
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, unpack_rounds
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.ledger import (
@@ -218,6 +219,25 @@ class RunMember:
         reserved = self.ledger.reserved.get(sampler, {}).get(self._me, ())
         return [number for number in reserved if number not in taken]
 
+    def predict_used(self, sampler: str, is_in_batch: bool) -> Ranges:
+        """Return the sampler's batches that no round has counted, up to this script's step.
+
+        In lock step, each machine takes its reserved batches in order, at the rate that it wants
+        them. The batch in which the script ``is_in_batch`` is not among them.
+        """
+        batches = self.requests.batches[: len(self.requests.batches) - is_in_batch]
+        own = sum(len(one.numbers) for one in batches if one.sampler == sampler)
+        wants = {node: note.wants.get(sampler, 0) for node, note in self.notes.items()}
+        if not (own and wants.get(self._me)):
+            return []
+        reserved = self.ledger.reserved.get(sampler, {})
+        taken = (
+            number
+            for node, count in wants.items()
+            for number in reserved.get(node, [])[: own * count // wants[self._me]]
+        )
+        return [*self.ledger.used.get(sampler, ()), *((number, number + 1) for number in taken)]
+
     def hand_over(self, handover: Handover, label: HandoverLabel, is_partial: bool = False) -> None:
         """Add the result of the batches since the last call, unless their model has become void.
 
@@ -278,13 +298,19 @@ class RunMember:
         return None if posting is None or self.ledger.find_gathered(posting) else posting
 
     @property
+    def is_announcing_stop(self) -> bool:
+        """Whether the script has requested a stop, and its next step would begin no round."""
+        is_unknown = self.requests.wants_stop and not self.ledger.is_stopping
+        return is_unknown and self.updates.has_rare_rounds
+
+    @property
     def is_waiting(self) -> bool:
         """Whether the script needs a round although it has no update."""
         requests = self.requests
         sampler, count = requests.needs
         lacks_batches = count and len(self.list_reserved(sampler)) < count
         is_meeting = requests.meeting > self.ledger.met or self._find_open_posting()
-        is_ending = requests.is_closed or self.ledger.is_choosing_stop
+        is_ending = requests.is_closed or self.is_announcing_stop or self.ledger.is_choosing_stop
         # Only a round shows that the machines with the jobs are lost, or have left the step.
         is_idle = requests.lacks_job and requests.seen_s > self.mailbox.ended_s + JOB_POLL_S
         return bool(is_idle or lacks_batches or is_meeting or is_ending or self.updates.is_waiting)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import numpy as np
 
@@ -16,6 +17,8 @@ from offbeat.runtime.distributed.rounds.contract import UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate, Handover
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.run.loop_graphs import describe_graph
+
+T = TypeVar("T")
 
 LONG_SHARE = 0.1  # of the model's norm, from which on an update may be corrupt
 MAX_BAD_UPDATES = 5  # that are not finite, in a row, before the model counts as their cause
@@ -119,6 +122,26 @@ class PeerRounds:
         self._session.wait(
             lambda: is_done() or self._session.script.pending is not None or None, is_for_batch=True
         )
+
+    def wait_for(self, decide: Callable[[], T | None]) -> T | None:
+        """Return the first result of ``decide``; None if the machine leaves or loads a state."""
+        session = self._session
+
+        def decide_unless_pending() -> list[T] | None:
+            if session.script.pending is not None:
+                return []
+            return None if (value := decide()) is None else [value]
+
+        values = session.wait(decide_unless_pending, is_for_batch=True)
+        return values[0] if values else None
+
+    def wake_thread(self) -> None:
+        """In the first process, have the round thread look at the mailbox."""
+        self._session.exchange.wake()
+
+    def count_wait(self, machine: int, seconds: float) -> None:
+        """Record that the script has waited so long for a neighbour."""
+        self._session.waited_for[self._session.launch.names[machine]] += seconds
 
     def close(self) -> None:
         why = "its script has left the optimiser with an exception"

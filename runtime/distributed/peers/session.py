@@ -86,6 +86,7 @@ class PeerSession:
         terminated_s: When SIGTERM came; inf if it has not.
         is_over: Whether the machine has left.
         is_skipped: Whether that is because the others are in a later stage.
+        waited_for: With gossip, the seconds for which the script has waited for each neighbour.
         on_leave: Functions to call if it leaves without ``finish``, with whether the run has ended.
     """
 
@@ -120,6 +121,7 @@ class PeerSession:
         self.knows_rank = False  # whether the script has asked for it
         self.round_batches: float = launch.world_size  # of all machines, in the last step
         self.terminated_s = math.inf
+        self.waited_for = connection.transport.waited_for
         self.on_leave: list[Callable[[bool], None]] = []
         self._is_outside_loop = False
 
@@ -339,7 +341,8 @@ class PeerSession:
         ):
             return []
         # A script cannot go back, so it gets a later step, if this one can reach that without it.
-        step = NEVER if is_stuck or is_outside or self.is_lock_step else self.script.step
+        needs_peer = self.is_lock_step and not self.updates.has_rare_rounds
+        step = NEVER if is_stuck or is_outside or needs_peer else self.script.step
         due = [one for one in requests if one.request.step <= step]
         return [one for one in due if one.request.frozen == due[0].request.frozen]
 

@@ -87,6 +87,7 @@ class Counted(JournalEntry):
     step: int
     counters: Mapping[str, int]
     recent: Mapping[str, tuple[float, int]]  # the sum and the count of each recorded name
+    waited_for: Mapping[str, float] = {}  # with gossip, the seconds for each neighbour
 
 
 class Died(JournalEntry):
@@ -155,7 +156,7 @@ class Journal:
             counters = {name: getattr(status, name) for name in COUNTERS}
             counters["bytes"] = status.bytes_sent
             recent = {name: row[:2] for name, row in status.records.items()}
-            self.note(Counted, self._rank, status.run_step, counters, recent)
+            self.note(Counted, self._rank, status.run_step, counters, recent, status.waited_for)
 
     def wait_for_start(self) -> None:
         """Wait until the scripts of all machines have come here. The driver says who is missing."""

@@ -111,6 +111,8 @@ def merge_statuses(current: Sequence[RankStatus], earlier: Sequence[RankStatus] 
     merged = RankStatus(run_step=current[0].run_step)
     for field in "seconds_waited", "bytes_sent", "late", "dropped", *COUNTERS:
         setattr(merged, field, sum(getattr(one, field) for one in counted))
+    for name, seconds in (pair for one in counted for pair in one.waited_for.items()):
+        merged.waited_for[name] = merged.waited_for.get(name, 0.0) + seconds
     rows = [pair for one in current for pair in one.records.items()]
     rows += [(name, (0.0, 0, *row[2:])) for one in earlier for name, row in one.records.items()]
     for name, row in rows:

@@ -42,6 +42,7 @@ from offbeat.runtime.run.loop_folder import (
 from offbeat.runtime.run.records import AppendOnlyFile, read_lines
 from offbeat.runtime.run.trackers import TRACKERS
 
+WAITED_FOR = "waited for "  # with a neighbour's name, a key of ``Machine.reported``
 STATE_AFTER = {"left": "left", "joined": TRAINING, "paused": "paused", "resumed": TRAINING}
 RUN_FILE = "run-name.txt"
 RECORDS = (
@@ -221,9 +222,10 @@ class RunLog:
         if name not in self._announced:
             machine.state = TRAINING
         counters = {key: getattr(status, key) for key in (*COUNTERS, "seconds_waited")}
+        counters |= {WAITED_FOR + other: seconds for other, seconds in status.waited_for.items()}
         # Counters begin at 0 in every process.
         if any(value < machine.reported.get(key, 0) for key, value in counters.items()):
-            machine.reported |= dict.fromkeys(counters, 0)
+            machine.reported = {"bytes": machine.reported.get("bytes", 0)}
         if bytes_sent is not None:
             counters["bytes"] = int(bytes_sent)
             if bytes_sent < machine.reported.get("bytes", 0):
@@ -232,6 +234,8 @@ class RunLog:
         for key in COUNTERS:
             setattr(machine, key, getattr(machine, key) + int(growth[key]))
         machine.seconds_waited += growth["seconds_waited"]
+        for other in status.waited_for:
+            machine.add_wait(other, growth[WAITED_FOR + other])
         machine.bytes += int(growth.get("bytes", 0))
         machine.reported |= counters
 

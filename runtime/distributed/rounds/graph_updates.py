@@ -1,25 +1,37 @@
 """The rounds of gossip under ``offbeat launch``, where machines may join and leave.
 
-The nodes of the graph all make the same sequence of *calls*, which are like collectives. A call
-ends in the round in which the last node has made it, and its result shows whether the graph is
-outdated. If so, all nodes call JOIN in their next step, which also waits for the new machines, and
-begins a new graph.
+A step needs no round: its messages go straight to the neighbours (``graph_messages.py``), so the
+nodes are at different steps. For all else, the nodes make the same sequence of *calls*, which are
+like collectives. A call ends in the round in which the last node has made it. Once in many steps
+that is a SYNC, which counts and reserves batches while the scripts go on.
+
+A machine enters a round only when it needs one, or when it is blocked on a neighbour that has
+entered. So a round that one machine needs spreads along the edges, and costs nothing until then.
+
+The graph is *outdated* once a link has gone down, or a machine has left or come. Then:
+
+1. Each node stops waiting for its neighbours, and reports the last step that it has begun.
+2. All continue without messages up to the step after the latest of these.
+3. In that step they call JOIN, which also waits for the new machines, and begins a new graph.
+
+A machine that was cut off may be ahead of that step, and its script cannot go back. The JOIN then
+ends without it, and the nodes continue to that machine's step and call JOIN again.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
 
 import msgspec
-from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.rounds.graph_messages import NeighbourMessages
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
-from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote, Speed
+from offbeat.runtime.distributed.rounds.notes import FinishedRound, GraphNote, RoundNote, Speed
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import Layout
+from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 from offbeat.runtime.gossip.quorum.attempt import RoundValues
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
@@ -30,8 +42,13 @@ class CallKind(IntEnum):
     JOIN = 0  # begin a new graph, and compare the models' checksums
     COMPARE = 1  # compare the checksums of a vector
     MEAN = 2  # average a vector
-    EXCHANGE = 3  # send messages along the edges
-    GATHER = 4  # share only the numbers
+    GATHER = 3  # share only the numbers
+    STEP_MEAN = 4  # average a vector for a method's own all-reduce
+    SYNC = 5  # share the speeds, in the background
+
+
+# The calls that are part of a gossip step. An outdated graph takes no further step, and drops them.
+STEP_CALLS = CallKind.STEP_MEAN, CallKind.SYNC
 
 
 class GraphCall(NamedTuple):
@@ -42,17 +59,14 @@ class GraphCall(NamedTuple):
         step: The step of the run.
         number: A number that all nodes receive, such as a checksum.
         speed: With ``balance``, this node's speed.
-        make_values: Returns the messages by receiver, or the vector to average. It runs on the
-            round thread.
-        on_result: Receives the result on the round thread, before the script does.
+        values: The vector to average, if it has one.
     """
 
     kind: CallKind
     step: int
     number: float
     speed: Speed
-    make_values: Callable[[], RoundValues] | None
-    on_result: Callable[["CallResult"], None] | None = None
+    values: WeightedSum | None = None
 
 
 class CallNote(msgspec.Struct, array_like=True):
@@ -65,17 +79,16 @@ class CallNote(msgspec.Struct, array_like=True):
 
 
 class CallResult(NamedTuple):
-    """The result of a call that all nodes have made.
-
-    Attributes:
-        calls: Each node's call.
-        messages: The messages for this node, by sender.
-        is_outdated: Whether machines have joined or left since the graph was made.
-    """
+    """The ``calls`` of all nodes, which have ended in the round with this ``number``."""
 
     calls: dict[int, CallNote]
-    messages: dict[int, NDArray]
-    is_outdated: bool
+    number: int
+    is_outdated: bool  # whether the graph is, which a JOIN may just have begun
+
+    @property
+    def kind(self) -> int:
+        """The kind that all the calls have."""
+        return next(iter(self.calls.values())).kind
 
     @property
     def has_equal_numbers(self) -> bool:
@@ -89,80 +102,127 @@ class GraphState(msgspec.Struct, array_like=True):
     nodes: set[int] = set()  # the graph's nodes that still have their state
     size: int = 0  # the number of nodes with which the graph began
     calls: dict[int, CallNote] = {}  # the calls that have not ended, by node
-    is_averaging: bool = False  # whether the next call is a MEAN
+    is_outdated: bool = False
+    last_steps: dict[int, int] = {}  # that the nodes have begun in the outdated graph
+    join_step: int | None = None  # in which the next graph begins, once all have reported those
 
 
 class GraphUpdates(Updates[CallResult]):
     """Gossip's part on the round thread of machine ``me``, whose model has this ``layout``.
 
     Attributes:
+        messages: Those between this machine and its neighbours.
         is_reset: Whether this machine has lost its node and its pending call, and has yet to report
             that to the other machines.
+        last_step: The last step of the run that the script has begun in the graph. The script
+            leaves it unchanged once the graph ``is_outdated``.
+        copy_step: The earliest step of a peer's state that the script can use, while it needs one.
     """
 
-    def __init__(self, layout: Layout, me: int) -> None:
-        self.layouts = [Layout(None, (), is_addressed=True), layout]
-        self.report_lengths = {3}
-        self.is_reset = False
-        self._me = me
-        self._on_result: Callable[[CallResult], None] | None = None
-        self._state = GraphState()
-        self._clear_values()
+    has_rare_rounds = True
 
-    def _clear_values(self) -> None:
-        self._messages: dict[int, NDArray] = {}
-        self._sum: Any = None
+    def __init__(self, layout: Layout, me: int, messages: NeighbourMessages) -> None:
+        self.layouts = [layout]
+        self.report_lengths = {3}
+        self.messages = messages
+        self.is_reset = False
+        self.last_step = self.copy_step = 0
+        self._me = me
+        self._state = GraphState()
+        self._has_view_ended = False  # since this machine's JOIN
+        self._sum: Any = None  # of the vectors of the pending calls
         self._terms = 0.0
 
-    def choose_layout(self, number: int) -> int:
-        return 1 if self._state.is_averaging else 0  # the model's layout, or addressed messages
+    def note_view_end(self) -> None:
+        """Note that the members of the rounds are changing, so messages may have been lost."""
+        self._has_view_ended = True
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether this machine's graph takes no further step."""
+        return self._has_view_ended or self._state.is_outdated
+
+    @property
+    def join_step(self) -> int | None:
+        """The step in which the nodes of an outdated graph call JOIN; None until they know it."""
+        return self._state.join_step
 
     @property
     def is_waiting(self) -> bool:
-        return self._me in self._state.calls
+        state = self._state
+        if self._me in state.nodes and self.is_outdated and state.join_step is None:
+            return True
+        return self._me in state.calls and state.calls[self._me].kind != CallKind.SYNC
 
     def list_missing(self, replicas: Sequence[int]) -> list[int]:
-        return [node for node in replicas if node not in self._state.calls]
+        neighbours = self.messages.list_missing(self.messages.awaited)
+        return sorted(set(neighbours)) or [one for one in replicas if one not in self._state.calls]
+
+    def describe_block(self, entered: Collection[int]) -> GraphNote | None:
+        """Return a note if the script's wait for its neighbours needs a round.
+
+        Args:
+            entered: The machines that have entered the next round. Links keep their order, so the
+                messages that they have posted before that are here.
+        """
+        if self.is_outdated:
+            return None
+        messages = self.messages
+        awaited = [node for node in messages.list_missing(messages.awaited) if node in entered]
+        other_step = messages.find_other_step()
+        if not awaited and other_step is None:
+            return None
+        return GraphNote(awaited=awaited, step=self.last_step, other_step=other_step)
+
+    def count_sendable(self, handovers: Sequence[Handover], number: int) -> int:
+        # A round has one call. So all nodes count their batches up to the same step in a SYNC.
+        places = (place for place, one in enumerate(handovers, 1) if one.payload is not None)
+        return next(places, len(handovers))
 
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
     ) -> RoundValues:
-        if self.is_reset:
-            note.is_reset, self.is_reset = True, False
-        calls: list[GraphCall] = [handover.payload for handover in handovers if handover.payload]
-        if not calls:
+        payload = handovers[-1].payload if handovers else None
+        is_joining = isinstance(payload, GraphCall) and payload.kind is CallKind.JOIN
+        note.graph = payload if isinstance(payload, GraphNote) else GraphNote()
+        note.graph.is_reset, self.is_reset = self.is_reset, False
+        note.graph.copy_step = self.copy_step
+        if is_joining or self._me not in self._state.nodes:
+            self._has_view_ended = False  # the next graph begins in this view or a later one
+        elif self.is_outdated:
+            note.graph.last_step = self.last_step
+        if not isinstance(payload, GraphCall):
             return None
-        (call,) = calls
-        self._on_result = call.on_result
-        note.report, note.speed = [float(call.kind), call.step, call.number], call.speed
-        return None if call.make_values is None else call.make_values()
+        note.report, note.speed = [float(payload.kind), payload.step, payload.number], payload.speed
+        return payload.values
 
     def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[CallResult] | None:
         state = self._state
-        self._add_round(finished)
-        expected = state.nodes or finished.active
+        self._add_calls(finished)
+        self._follow_members(finished)
+        self._add_values(finished)
+        if state.nodes and not state.is_outdated:
+            _check_no_deadlock(state.calls, finished.notes)
+        expected = state.nodes or self._list_joining(finished)
         if not (expected and expected.issubset(state.calls)):
             return None
         calls = {node: state.calls.pop(node) for node in sorted(expected)}
-        if not state.nodes:
-            state.nodes, state.size = set(expected), len(expected)
-        else:
+        if state.nodes:
             _check_same_calls(calls)
-        is_outdated = state.nodes != finished.active or len(state.nodes) < state.size
-        kind = calls[min(calls)].kind
-        result = CallResult(calls, self._messages, is_outdated)
-        mean = self._take_mean() if kind == CallKind.MEAN else None
-        self._messages = {}
-        is_comparison = kind <= CallKind.COMPARE  # a JOIN compares too
-        state.is_averaging = is_comparison and not result.has_equal_numbers
-        if self._me in calls and self._on_result is not None:
-            self._on_result(result)
-            self._on_result = None
-        return Step(mean, result)
+        else:
+            is_outdated = expected != finished.active
+            self._state = GraphState(expected, len(expected), is_outdated=is_outdated)
+        return Step(self._take_mean(), CallResult(calls, finished.number, self._state.is_outdated))
 
-    def _add_round(self, finished: FinishedRound) -> None:
+    def _list_joining(self, finished: FinishedRound) -> set[int]:
+        """Return the machines that a JOIN waits for: all that can reach its step."""
+        step = min((call.step for call in self._state.calls.values()), default=0)
+        notes = {node: _read_graph_note(finished.notes[node]) for node in finished.active}
+        return {node for node, note in notes.items() if note.copy_step <= step}
+
+    def _add_calls(self, finished: FinishedRound) -> None:
         state, notes = self._state, finished.notes
-        staying = {node for node in finished.active if not notes[node].is_reset}
+        staying = {node for node in finished.active if not _read_graph_note(notes[node]).is_reset}
         state.nodes &= staying
         state.calls = {node: call for node, call in state.calls.items() if node in staying}
         for node in finished.active:
@@ -171,40 +231,74 @@ class GraphUpdates(Updates[CallResult]):
                 state.calls[node] = CallNote(round(kind), round(step), number, notes[node].speed)
                 if kind == CallKind.JOIN:
                     state.nodes.discard(node)
-        self._messages |= finished.messages
+
+    def _follow_members(self, finished: FinishedRound) -> None:
+        """Find out whether the graph is outdated, and in which step the next one begins."""
+        state = self._state
+        for node in state.nodes:
+            if (step := _read_graph_note(finished.notes[node]).last_step) is not None:
+                state.last_steps[node] = step
+        has_other_members = state.nodes != finished.active or len(state.nodes) < state.size
+        state.is_outdated |= has_other_members or bool(state.last_steps)
+        if not state.is_outdated:
+            return
+        state.calls = {node: one for node, one in state.calls.items() if one.kind not in STEP_CALLS}
+        if state.join_step is None and state.nodes.issubset(state.last_steps):
+            copy_steps = (_read_graph_note(note).copy_step for note in finished.notes.values())
+            state.join_step = max(*copy_steps, *(step + 1 for step in state.last_steps.values()), 0)
+
+    def _add_values(self, finished: FinishedRound) -> None:
+        means = CallKind.MEAN, CallKind.STEP_MEAN
         if (mean := finished.mean) is not None:
-            mean *= len(notes)
+            mean *= len(finished.notes)
             self._sum = mean if self._sum is None else self._sum + mean
-            reports = (note.report for note in notes.values() if note.report)
-            self._terms += sum(number for kind, _, number in reports if kind == CallKind.MEAN)
-        if not state.nodes:
-            state.is_averaging = False
-            self._clear_values()
+            reports = (note.report for note in finished.notes.values() if note.report)
+            self._terms += sum(number for kind, _, number in reports if kind in means)
+        if not any(call.kind in means for call in self._state.calls.values()):
+            self._sum, self._terms = None, 0.0
 
     def _take_mean(self) -> Array | None:
         """Return the mean of the call's vectors, including those of nodes lost since their call."""
-        total, terms = self._sum, self._terms
-        self._clear_values()
+        total, self._sum = self._sum, None
         if total is not None:
-            total /= terms
+            total /= self._terms
+        self._terms = 0.0
         return total
 
     def find_deadline_s(self, times: RoundTimes) -> float:
-        return math.inf
+        # If an earlier round has had this node's SYNC, the next one is for those of the others.
+        return times.requested_s if self._me in self._state.calls else math.inf
 
     def dump_state(self) -> Any:
         return msgspec.msgpack.encode(self._state)
 
     def load_state(self, state: Any) -> None:
         self._state, self.is_reset = decode_item(state, GraphState), True
-        self._clear_values()
+        self._sum, self._terms = None, 0.0
+
+
+def _read_graph_note(note: RoundNote) -> GraphNote:
+    return note.graph or GraphNote()
+
+
+def _check_no_deadlock(calls: Mapping[int, CallNote], notes: Mapping[int, RoundNote]) -> None:
+    """Raise ConfigError if a node is blocked on a message that will never be sent."""
+    for note in map(_read_graph_note, notes.values()):
+        if note.other_step is not None:
+            raise _make_mismatch_error([note.step, note.other_step])
+        for node in note.awaited:
+            if node in calls and calls[node].kind != CallKind.SYNC:
+                raise _make_mismatch_error([note.step, calls[node].step])
 
 
 def _check_same_calls(calls: Mapping[int, CallNote]) -> None:
     if len({(call.kind, call.step) for call in calls.values()}) > 1:
-        steps = [call.step for call in calls.values()]
-        raise ConfigError(
-            f"gossip: the machines have made different calls, at the steps {steps}. All must call "
-            "step() for every batch, and averaged(), consensus_distance() and close() at the same "
-            "steps. To skip a batch, call zero_grad() and then step()."
-        )
+        raise _make_mismatch_error([call.step for call in calls.values()])
+
+
+def _make_mismatch_error(steps: Sequence[int]) -> ConfigError:
+    return ConfigError(
+        f"gossip: the machines have made different calls, at the steps {list(steps)}. All must "
+        "call step() for every batch, and averaged(), consensus_distance() and close() at the same "
+        "steps. To skip a batch, call zero_grad() and then step()."
+    )

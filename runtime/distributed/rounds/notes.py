@@ -32,6 +32,18 @@ class BatchInfo(msgspec.Struct, array_like=True):
 NO_INFO = BatchInfo(0, {}, {}, counts_samples=False)  # for buckets that are sent before their note
 
 
+class GraphNote(msgspec.Struct, array_like=True):
+    """What a machine reports about its gossip node, under ``offbeat launch``."""
+
+    is_reset: bool = False  # whether the node is lost
+    last_step: int | None = None  # that it has begun, once its graph is outdated
+    copy_step: int = 0  # while it waits for a peer's state: the earliest that its script can use
+    # If it is blocked on its neighbours:
+    step: int = 0  # in which it is
+    awaited: list[int] = []  # those that have entered this round without sending their message
+    other_step: int | None = None  # of a message that its sender has posted in another step
+
+
 class RoundNote(msgspec.Struct, array_like=True):
     """What one replica sends to all replicas in a round, beside its values."""
 
@@ -42,7 +54,7 @@ class RoundNote(msgspec.Struct, array_like=True):
     frame: bytes = b""  # compressed values that cannot be added on their way
     edited: list[int] = []  # the parameters whose anchors its script has replaced
     frozen: list[int] | None = None  # the frozen parameters; None if this note does not list them
-    is_reset: bool = False  # whether its gossip node is lost
+    graph: GraphNote | None = None
 
 
 class FinishedRound(NamedTuple):

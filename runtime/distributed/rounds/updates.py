@@ -35,12 +35,13 @@ class Updates(ABC, Generic[DetailT]):
         dropped: The number of this replica's gradients that were too old to be used.
         restarts_with_workers: Whether the replicas sum up some of the means, and restart that sum
             when the workers change. Earlier rounding errors must then not be sent any more.
+        has_rare_rounds: Whether the scripts take many steps without a round, and wait for none.
     """
 
     layouts: list[Layout]
     report_lengths: set[int]
     late = dropped = 0
-    restarts_with_workers = False
+    restarts_with_workers = has_rare_rounds = False
 
     def choose_layout(self, number: int) -> int:
         """Return the index of the layout of the round with this ``number``."""

@@ -20,6 +20,7 @@ from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate
 from offbeat.runtime.distributed.steppers.consistency import ConsistencyCheck
 from offbeat.runtime.distributed.steppers.gossip import GradientGossipStepper
 from offbeat.runtime.distributed.steppers.gradients import GradientAverager
+from offbeat.runtime.distributed.steppers.group_gossip import GroupGossip
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
 from offbeat.runtime.distributed.steppers.scaling import unscale_and_average
 from offbeat.runtime.experiment.training import is_all_reduce_sgd
@@ -69,7 +70,8 @@ class AllReduceStepper(Stepper):
         )
         self._own_step = None  # applies the mean if the user has no optimiser
         if not setup.has_optimizer:
-            self._own_step = GradientGossipStepper(setup, connection, optimizers, None)
+            transport = GroupGossip(setup, connection, shares_speeds=False)
+            self._own_step = GradientGossipStepper(setup, connection, optimizers, None, transport)
 
     def expect_step(self, has_batch: bool) -> None:
         if self._remote is not None:

@@ -4,8 +4,8 @@ Between two rounds, the parameters hold the *point* at which the method wants it
 Messages that the method does not need yet travel during the next forward and backward pass.
 """
 
-from collections.abc import Collection, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy
 from dataclasses import replace
 from typing import Any
@@ -20,12 +20,11 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.comm.groups import has_gloo
-from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode, can_overlap
-from offbeat.runtime.distributed.comm.transport import PostedTransfers
+from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode
 from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import Fragment
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
+from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.state_dicts import (
     AnchorState,
@@ -43,10 +42,15 @@ from offbeat.runtime.distributed.steppers.base import (
 )
 from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
+from offbeat.runtime.distributed.steppers.gossip_transport import (
+    GossipTransport,
+    GraphOutdated,
+    PendingSpeeds,
+)
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.tracked_step import TrackedStep
 from offbeat.runtime.experiment.momentum import find_step_changes
-from offbeat.runtime.gossip.node.network import Network
+from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 
 # These methods step from ``node.x``, which is also their gradient's point, unless their order is
@@ -77,7 +81,13 @@ EDIT_CHECK_ROUNDS = 50  # on a GPU, the flag for modified parameters is read onl
 
 
 class GossipStepper(RoundStepper):
-    """Base class of the gossip steppers: it keeps the parameters at the gossip node's point."""
+    """Base class of the gossip steppers: it keeps the parameters at the gossip node's point.
+
+    If the ``transport``'s members can change, there is no node before the first step, nor between
+    two graphs. The parameters are then this machine's model.
+    """
+
+    node: OverlappingNode
 
     def __init__(
         self,
@@ -85,48 +95,85 @@ class GossipStepper(RoundStepper):
         connection: GroupConnection,
         optimizers: OptimizerSet,
         optimizer: Optimizer | None,
+        transport: GossipTransport,
         divider: MicroBatchDivider | None = None,
     ) -> None:
         super().__init__(setup, connection, optimizers)
         self._optimizer = optimizer
+        self._transport = transport
         self.divider = divider
         self._full_weight = FullWeight(setup.parameters, divider, weighs_samples=True)
         self._method = setup.method
         self._unwritten: Collection[int] = ()  # frozen parameters, which differ from the point
         # The point that the parameters still hold, if the node has taken rounds without them.
         self._held_point: Array | None = None
-        self._exchange: PostedTransfers | None = None  # set while a thread is using the node
+        self._wait_for_thread: Callable[[], None] | None = None  # while a thread uses the node
+        self._wait_for_speeds: PendingSpeeds | None = None
+        self._node_rounds = 0  # since the node was made
+        self._carried: dict[str, Array] = {}  # the last node's vectors that the next one keeps
         nodes = setup.network_settings.topology.n
         if optimizer is not None and (changes := find_step_changes(setup.method, nodes)):
             ranks = connection.ranks
             self.changed_steps = ChangedSteps(changes, setup.parameters, ranks, ranks.leads_island)
-        self._open_node()
+        transport.attach(self)
+        self._has_started = transport.can_change  # then each graph starts from the parameters
+        if not transport.can_change:
+            self._make_node()
+            self.overlaps = self.node.overlaps
+            self.start()
 
-    def _open_node(self) -> None:
-        self.node = self._make_node()
-        self.overlaps = self.node.overlaps
-        self.start()
+    # -- Nodes -----------------------------------------------------------------------------------
+
+    @property
+    def _has_node(self) -> bool:
+        return hasattr(self, "node")
 
     def _copy_settings(self) -> NetworkSettings:
         return replace(self._setup.network_settings, method=copy(self._method))
 
-    def _make_node(self) -> OverlappingNode:
-        network, transport = Network(self._copy_settings()), self._connection.transport
-        postpones = self._setup.takes_gradients and can_overlap(network)
-        # Only gloo lets a thread's messages have no fixed order among the script's collectives.
-        postpones &= has_gloo(transport.group)
-        # The waits of the node's thread are not the script's.
-        node = OverlappingNode(network, copy(transport) if postpones else transport, postpones)
-        node.is_contribution_mean = self._setup.averages_gradients
-        node.counts = self._connection.counts
-        return node
+    def _make_node(self) -> None:
+        self.node = self._transport.make_node(self._copy_settings(), self._setup.takes_gradients)
+        self._node_rounds = 0
 
     def start(self) -> None:
         if self.node.job is not None:
-            self.discard_messages()
-            self.node = self._make_node()
+            self._finish_messages()
+            self._make_node()
         self.node.start()
         self._load_point()
+
+    def _follow_members(self) -> None:
+        """Give up the node of an outdated graph, and start the next one in its first step."""
+        with self._leaving_outdated_graph():
+            if not self._transport.begin_step(self._has_node):
+                return
+            self._drop_node()
+            self._parameters.reshard()
+            self._parameters.write(self._transport.join_graph(self._parameters.read_parameters()))
+            self._make_node()
+            self.start()
+            while self._carried:
+                name, vector = self._carried.popitem()
+                setattr(self.node.node, name, load_vector(vector, self.node.device))
+
+    @contextmanager
+    def _leaving_outdated_graph(self) -> Iterator[None]:
+        """End the block if the graph is outdated, and continue without a node."""
+        try:
+            yield
+        except GraphOutdated:
+            self._drop_node()
+
+    def _drop_node(self) -> None:
+        self._carried = self._list_carried()
+        self._wait_for_thread = self._wait_for_speeds = self.anchors = None
+        vars(self).pop("node", None)
+
+    def _list_carried(self) -> dict[str, Array]:
+        if self._carried or not self._has_node:
+            return self._carried
+        fields = self.node.node.fields()
+        return {name: fields[name] for name in self._method._carried_fields if name in fields}
 
     @property
     def points(self) -> tuple[Array, ...]:
@@ -141,7 +188,15 @@ class GossipStepper(RoundStepper):
     def _differs_from_start(self) -> bool:
         return self._parameters.differ_from(self.points[0])
 
+    # -- Steps -----------------------------------------------------------------------------------
+
+    def expect_step(self, has_batch: bool) -> None:
+        self._transport.expect_step(has_batch)
+
     def begin_step(self) -> None:
+        if self._transport.can_change:
+            with nullcontext() if self.divider is None else self.divider.excluding():
+                self._follow_members()
         self.adopt_initial_weights()
         self._catch_up()
 
@@ -178,16 +233,12 @@ class GossipStepper(RoundStepper):
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
         return super().step(wrapper, number, self._weigh_gradients(closure))
 
-    def _share_speeds(self) -> None:
-        if (divider := self.divider) is not None:
-            table = torch.empty(divider.table_size, device=self._parameters.device)
-            divider.write_speed(table)
-            self._connection.transport.add_over_nodes(table)
-            divider.read_speeds(table)
-
     def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
         """Run the node's round on ``gradients``, or on zeros, without touching the parameters."""
         node = self.node
+        if self._transport.rejects_update(gradients or ()):
+            gradients = None
+            self._load_point()
         gradients = gradients or [self._parameters.allocate().zero_() for _ in self.points]
         if weight is not None:
             gradients = [gradient.mul_(weight) for gradient in gradients]
@@ -196,7 +247,6 @@ class GossipStepper(RoundStepper):
             node.network.override_rate("work_lr" if has_optimizer else "lr", float(lr))
         if not node.is_contribution_mean:
             self._connection.exchanges.count_exchange()
-        self._share_speeds()
         try:
             self._wait_for_exchange()
             node.accept(tuple(gradients))
@@ -205,26 +255,39 @@ class GossipStepper(RoundStepper):
                 raise
             what = f"the model or the gradient of rank {dist.get_rank()}"
             raise make_divergence_error(what, f"in round {node.round}") from None
-        self._start_exchange()
-
-    def _start_exchange(self) -> None:
-        node = self.node
-
-        def exchange_messages() -> None:
-            node.send_queued()
-            node.mix_ahead()
-
         if node.postpones:
-            self._exchange = self._connection.transport.start_exchanges(exchange_messages)
+            self._wait_for_thread = self._transport.start_exchange(node)
+        self._share_progress()
 
     def _wait_for_exchange(self) -> None:
-        exchange, self._exchange = self._exchange, None
-        if exchange is not None:
+        wait, self._wait_for_thread = self._wait_for_thread, None
+        if wait is not None:
+            node = self.node
             try:
-                self._connection.transport.finish_collective(exchange)
+                wait()
             except BaseException:
-                self.node.job = None  # it is in the middle of a round
+                node.job = None  # it is in the middle of a round
                 raise
+
+    def _share_progress(self) -> None:
+        """Once in many rounds, use the speeds that all have sent last time, and send the next.
+
+        So new shares of ``balance`` begin in the same step on all nodes, and none waits for them.
+        """
+        interval = self._transport.sync_rounds
+        is_due = interval and self._node_rounds % interval == 0
+        self._node_rounds += 1
+        if is_due:
+            self._use_speeds()
+            own = UNKNOWN_SPEED if self.divider is None else self.divider.own_speed
+            self._wait_for_speeds = self._transport.start_sync(own)
+
+    def _use_speeds(self) -> None:
+        wait, self._wait_for_speeds = self._wait_for_speeds, None
+        if wait is not None:
+            speeds = wait()
+            if self.divider is not None:
+                self.divider.set_speeds(speeds)
 
     def _relay_round(self) -> None:
         if self._held_point is None:
@@ -247,11 +310,10 @@ class GossipStepper(RoundStepper):
         if self.anchors is not None:
             self.anchors.detector.end_step()
 
-    def settle(self) -> None:
-        self._catch_up()
-
     def _restart_or_refuse(self) -> None:
         """Restart if all ranks have loaded the same weights, and otherwise raise ConfigError."""
+        if self._transport.can_change:
+            self._refuse_edit()
         # If another rank starts an exchange instead, it has not loaded any weights.
         self._connection.exchanges.wait_for_all(lambda kind: self._refuse_edit(), lambda: None)
         if not self._restart_if_loaded(has_changed=True):
@@ -264,16 +326,63 @@ class GossipStepper(RoundStepper):
             "DistributedOptimizer after such a change, or use dsgd or choco with an optimizer."
         )
 
+    # -- Meetings --------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        self._catch_up()
+
+    def finish_meeting(self) -> None:
+        self._transport.finish_meeting()
+
+    def average_vector(self, vector: Tensor) -> Tensor:
+        mean = self._transport.average_vector(vector)
+        return vector if mean is None else mean
+
+    def average_number(self, number: Tensor) -> float:
+        return self._transport.average_number(number)
+
     def convert_to_model(self, point: Tensor) -> Tensor:
         parameters = self._parameters
-        if (own := self.node.model) is not self.points[0]:
+        if self._has_node and (own := self.node.model) is not self.points[0]:
             offset = parameters.as_tensor(own) - parameters.as_tensor(self.points[0])
             point += parameters.as_tensor(
                 parameters.replace_pieces(offset, self._optimizers.frozen, None)
             )
         return point
 
+    def discard_messages(self) -> None:
+        if not self._transport.can_change:
+            self._finish_messages()
+            return
+        # It loads the mean before the end, so that the saved state and a late machine get it too.
+        parameters = self._parameters
+        parameters.reshard()
+        if parameters.have_their_shapes():
+            own = self.convert_to_model(parameters.copy_parameters())
+            if (mean := self._transport.average_vector(own)) is not None:
+                parameters.write(mean)
+        self._drop_node()
+        self._transport.finish_run()
+
+    def _finish_messages(self) -> None:
+        self._wait_for_exchange()
+        self._use_speeds()
+        self.node.discard_messages()
+
+    def close(self) -> None:
+        self._transport.close()
+        self._full_weight.close()
+        self._carried = {}
+        self._wait_for_thread = self._wait_for_speeds = None
+        if self._has_node:
+            vars(self.node).clear()
+
+    # -- States ----------------------------------------------------------------------------------
+
     def state(self) -> Entry:
+        if self._transport.can_change:
+            carried = {name: to_numpy(one).copy() for name, one in self._list_carried().items()}
+            return {"node": convert_to_tensors({CARRIED: carried}), **self._read_meters()}
         if self.node.job is None:
             raise ComputeError(FAILED_ROUND)
         self._catch_up()
@@ -286,24 +395,30 @@ class GossipStepper(RoundStepper):
         }
 
     def restore(self, state: Entry) -> None:
-        if CARRIED in (tree := convert_to_arrays(state["node"])):
+        tree = convert_to_arrays(state["node"])
+        if (CARRIED in tree) != self._transport.can_change:
             raise ConfigError(OTHER_LAUNCHER)
-        self.discard_messages()
-        self.node = self._make_node()
+        self._load_meters(state)
+        if self._transport.can_change:
+            self._carried = {name: one.copy() for name, one in tree[CARRIED].items()}
+            return
+        self._finish_messages()
+        self._make_node()
         self.node.restore(tree)
         self.node.counts = self._connection.counts
         self._unwritten = state["unwritten"]
-        self._load_meters(state)
         self._has_started = False
 
-    def discard_messages(self) -> None:
-        self._wait_for_exchange()
-        self.node.discard_messages()
+    def read_carried(self) -> dict[str, Any]:
+        """Return the part of the state that outlasts a graph, for a machine that copies it."""
+        state = {CARRIED: self._list_carried(), "steps": self._optimizers.steps}
+        return state | self._read_meters()
 
-    def close(self) -> None:
-        self._full_weight.close()
-        if hasattr(self, "node"):
-            vars(self.node).clear()
+    def load_carried(self, state: dict[str, Any]) -> None:
+        """Give up the node, and continue from what ``read_carried`` has returned."""
+        self._drop_node()
+        self._load_meters(state)
+        self._carried, self._optimizers.steps = state[CARRIED], state["steps"]
 
 
 class LocalStepGossipStepper(GossipStepper):
@@ -315,7 +430,8 @@ class LocalStepGossipStepper(GossipStepper):
 
     def restore(self, state: Entry) -> None:
         super().restore(state)
-        self._watch_edits(state["anchors"])
+        if not self._transport.can_change:
+            self._watch_edits(state["anchors"])
 
     def _watch_edits(self, state: AnchorState | None = None) -> None:
         fields = find_fields(self.node.method)
@@ -332,7 +448,10 @@ class LocalStepGossipStepper(GossipStepper):
     def end_step(self) -> None:
         self._optimizers.add_weight()
         if not self._count_round_steps():
-            self._finish_round(self._optimizers.take_mean_weight())
+            weight = self._optimizers.take_mean_weight()
+            if self._has_node:  # else the next graph starts from the mean of such local steps
+                with self._leaving_outdated_graph():
+                    self._finish_round(weight)
         self._note_parameters()
 
     def _join_round(self) -> None:
@@ -370,6 +489,10 @@ class LocalStepGossipStepper(GossipStepper):
         if "x" in anchors.fields.models and self.node.job is not None:
             self.node.job = self.node.job._replace(points=(self.node.node.x,))
 
+    def _drop_node(self) -> None:
+        super()._drop_node()
+        self._fragments = []
+
     def close(self) -> None:
         super().close()
         self.anchors = None
@@ -395,6 +518,9 @@ class GradientGossipStepper(GossipStepper):
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
         """Give the method a gradient at each of its points, or zeros after an overflow."""
+        if not self._has_node:
+            self._transport.count_dropped_gradient()
+            return evaluate_closure(self._weigh_gradients(closure))
         if (count := len(self.points)) > 1 and closure is None:
             raise ConfigError(
                 f"algorithm: it needs gradients at {count} points on one batch. Call "
@@ -405,7 +531,10 @@ class GradientGossipStepper(GossipStepper):
         loss = evaluate_closure(closure)
         is_valid = unscale_gradients(wrapper, self._parameters)
         gradients = [self._parameters.read_gradient(), *others] if is_valid else None
-        self.finish_round(gradients, self._optimizers.get_weight())
+        with self._leaving_outdated_graph():
+            self.finish_round(gradients, self._optimizers.get_weight())
+        if not self._has_node:
+            self._transport.count_dropped_gradient()
         return loss
 
     def _compute_other_gradients(self, closure: Closure | None) -> list[Tensor]:

@@ -21,6 +21,7 @@ from offbeat.runtime.distributed.steppers.gossip import (
     GradientGossipStepper,
     LocalStepGossipStepper,
 )
+from offbeat.runtime.distributed.steppers.group_gossip import GroupGossip
 from offbeat.runtime.distributed.torchrun.dealer import TicketDealer
 from offbeat.runtime.distributed.torchrun.epochs import iterate_epoch
 from offbeat.runtime.distributed.torchrun.rounds import StoreRounds
@@ -85,13 +86,13 @@ class StoreBackend:
             return StoreGradientStepper(setup, connection, optimizers, position, rounds, divider)
         if setup.averages_gradients:
             return AllReduceStepper(setup, connection, optimizers, divider, None)
-        if setup.takes_gradients:
-            return GradientGossipStepper(setup, connection, optimizers, optimizer, divider)
-        if setup.is_asynchronous:
+        if setup.is_asynchronous and not setup.takes_gradients:
             return StoreDiLoCoStepper(setup, connection, optimizers, rounds)
         if setup.has_outer_step:
             return DiLoCoStepper(setup, connection, optimizers)
-        return LocalStepGossipStepper(setup, connection, optimizers, optimizer, divider)
+        kind = GradientGossipStepper if setup.takes_gradients else LocalStepGossipStepper
+        transport = GroupGossip(setup, connection, shares_speeds=setup.is_balanced)
+        return kind(setup, connection, optimizers, optimizer, transport, divider)
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor

@@ -248,10 +248,14 @@ class QuorumRounds:
     @property
     def is_requested(self) -> bool:
         """Whether another member has begun the current round."""
+        return bool(self.list_entered())
+
+    def list_entered(self) -> list[int]:
+        """Return the other members that have begun the current round."""
         others = (node for node in self.members if node != self._me)
         if self._attempt is not None:  # it has sent early, and may have read their first buckets
-            return any(node in self._attempt.notes.begun for node in others)
-        return any((PART, self.position.rounds, 0) in self._inbox[node] for node in others)
+            return [node for node in others if node in self._attempt.notes.begun]
+        return [node for node in others if (PART, self.position.rounds, 0) in self._inbox[node]]
 
     def list_awaited(self) -> list[int]:
         """Return the members whose messages the round with this node's update still lacks."""

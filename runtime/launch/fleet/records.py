@@ -34,6 +34,7 @@ class MachineRecord:
     lane: Lane = field(default_factory=Lane)
     statuses: dict[int, journal.Counted] = field(default_factory=dict)  # by process
     counters: Mapping[str, int] = field(default_factory=dict)  # of its current optimiser
+    waited_for: Mapping[str, float] = field(default_factory=dict)  # likewise
     stage: int = 0  # the optimisers that its current script has created
     has_begun: bool = False
     step: int = 0
@@ -90,7 +91,7 @@ class FleetRecords:
         match entry:
             case journal.Opened():
                 self._settings = entry.settings
-                machine.counters, machine.has_begun = {}, False
+                machine.counters, machine.waited_for, machine.has_begun = {}, {}, False
                 if not machine.stage:  # its values from before a restart are stale
                     machine.statuses = {}
                 machine.stage += 1
@@ -150,6 +151,9 @@ class FleetRecords:
         for key, count in status.counters.items() if machine.has_begun else ():
             growth = max(count - before.get(key, 0), 0)
             setattr(machine.totals, key, getattr(machine.totals, key) + growth)
+        for neighbour, seconds in status.waited_for.items():
+            machine.totals.add_wait(neighbour, seconds - machine.waited_for.get(neighbour, 0.0))
+        machine.waited_for = status.waited_for
 
     def _write_intervals(self, index: int, last: Activity, until_s: float) -> None:
         lane, totals = self._machines[index].lane, self._machines[index].totals

@@ -10,7 +10,7 @@ import torch
 from gossip_ranks import flatten, make_problem
 
 import offbeat
-from offbeat.runtime.distributed.steppers import gossip
+from offbeat.runtime.distributed.steppers import group_gossip
 
 
 def train(rank, method, graph, overlaps):
@@ -20,8 +20,8 @@ def train(rank, method, graph, overlaps):
         torch.manual_seed(0)
         model = torch.nn.Linear(400, 401)
         adamw = torch.optim.AdamW(model.parameters(), 0.01)
-        can_overlap = gossip.can_overlap if is_overlapping else lambda network: False
-        with patch.object(gossip, "can_overlap", can_overlap):
+        can_overlap = group_gossip.can_overlap if is_overlapping else lambda network: False
+        with patch.object(group_gossip, "can_overlap", can_overlap):
             optimizer = offbeat.DistributedOptimizer(model, adamw, method, graph)
             if state is not None:
                 optimizer.load_state_dict(state)
