@@ -7,6 +7,7 @@ from offbeat.core import system
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.engines.zmq.hosts import Hosts
+from offbeat.runtime.network.peer_sockets import check_peer_count
 from offbeat.runtime.network.transport import keys
 
 
@@ -31,6 +32,8 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
     endpoints = [one.endpoint for one in nodes]
     settings = LaunchSettings(names, endpoints, counts, names.index(name), **defaults | given)
     check_machines(len(nodes), settings.min_replicas, hosts.mailbox)
+    if not settings.emulation:  # then it has a connection to each other machine
+        check_peer_count(len(nodes) - 1)
     if settings.keys:  # before the script has spent minutes on its model
         keys.identity(Path(settings.keys), name)
         for other in set(names) - {name}:

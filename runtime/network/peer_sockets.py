@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 import zmq
 
-from offbeat.core.system import Wakeup
+from offbeat.core.errors import ConfigError
+from offbeat.core.system import Wakeup, raise_open_file_limit
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.network.protocol.channel import WINDOW
 from offbeat.runtime.network.protocol.peer import PeerProtocol
@@ -23,6 +24,20 @@ from offbeat.runtime.network.transport.listener import Listener
 RECONNECT_MS = (100, 1000)  # the first and the longest interval
 AUTH_RETRY_S = 2.0  # before reconnecting to a neighbour that rejected this peer's key
 MAX_REPLIES = 2**16  # read from one DEALER at a time, where few are expected
+SOCKETS_PER_PEER = 6  # two DEALERs, and a pair of sockets that monitors each
+FILES_PER_PEER = 14  # one for each socket, and two for each of four TCP connections
+SPARE_FILES = 128  # for all else, such as a loader's workers
+
+
+def check_peer_count(neighbours: int) -> None:
+    """Raise ConfigError if this process could not open the connections to so many other peers."""
+    needed, limit = FILES_PER_PEER * neighbours + SPARE_FILES, raise_open_file_limit()
+    if needed > limit:
+        raise ConfigError(
+            f"machines: the connections to {neighbours:,} others need {needed:,} open files, but "
+            f"this process may have {limit:,}. Raise the hard limit (ulimit -Hn; in Docker, "
+            f"--ulimit nofile={needed}), or use fewer machines."
+        )
 
 
 class PeerAddress(NamedTuple):
@@ -58,7 +73,11 @@ class PeerSockets(Listener):
         neighbours: int,
         folder: Path | None,
     ) -> None:
+        check_peer_count(neighbours)
         super().__init__(liveness, most_bytes, neighbours, folder, peers[me].name, connects=True)
+        # libzmq allows 1,023 by default, and reads this option when it creates the first socket.
+        count = self.context.get(zmq.MAX_SOCKETS) + SOCKETS_PER_PEER * neighbours
+        self.context.set(zmq.MAX_SOCKETS, min(count, self.context.get(zmq.SOCKET_LIMIT)))
         self._peers = list(peers)
         self._dealers: dict[tuple[int, bool], zmq.Socket] = {}  # by neighbour and "for heartbeats"
         self._retry_at_s: dict[int, float] = {}  # for neighbours that rejected the key
