@@ -17,8 +17,13 @@ from offbeat.workers.work.optimizers.momentum import (
     find_momentum,
     find_stale_factor,
     read_momentum,
+    takes_measured_factor,
 )
-from offbeat.workers.work.optimizers.momentum_probe import MomentumKind, find_momentum_kind
+from offbeat.workers.work.optimizers.momentum_probe import (
+    MomentumKind,
+    find_momentum_kind,
+    has_trust_ratio,
+)
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -146,6 +151,11 @@ def _describe_divided_step(method: Algorithm | Gossip, optimizer: "Optimizer", w
     factor = find_stale_factor(optimizer, groups[0], workers, _measures_steps(method))
     is_measured = _measures_steps(method) and any(map(divides_by_magnitude, groups))
     further = " A measured factor keeps its steps as long as DDP's." if is_measured else ""
+    if is_measured and any(has_trust_ratio(optimizer, group) for group in groups):
+        further = (
+            " A measured factor lengthens its steps. With a trust ratio they may still make less "
+            "progress than DDP's, so try a higher rate too."
+        )
     return (
         f"{name}: {kind} steps on each of the {workers} workers' gradients, with "
         f"{factor:.3g} times its rate and no momentum.{further}"
@@ -185,10 +195,11 @@ def _move_momentum(method: Tracking, optimizer: "Optimizer") -> list[str]:
         )
     if momentum and method.spec is not None and method.lam == DEFAULT_LAM:
         method.lam = round(1 - momentum, 12)
-    is_adaptive = any(map(divides_by_magnitude, optimizer.param_groups))
+    groups, is_measured = optimizer.param_groups, _measures_steps(method)
+    is_adaptive = any(takes_measured_factor(optimizer, group, is_measured) for group in groups)
     if method._keeps_step_length:
         rate = f"{find_rate_factor(method) if is_adaptive else 1.0:.2g} times its rate"
-        if is_adaptive and _measures_steps(method):
+        if is_adaptive and is_measured:
             rate = "a measured factor of its rate, which keeps its steps as long as DDP's"
         return [
             f"{name}: compressor={method.compressor}, gamma={method.channels['x'].gain:g}, "

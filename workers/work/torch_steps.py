@@ -39,10 +39,12 @@ from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.optimizers.momentum import StepChanges
+from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
     StepMeter,
+    StepOptions,
     make_meter_state,
     read_step_options,
 )
@@ -78,6 +80,7 @@ class TorchSteps(LocalSteps):
     """
 
     _stand_in: TorchModel | None = None  # has the model's parameters, for ``apply_beside_jobs``
+    _positions: Tensor | None = None  # of the meter's sample, on the device
     _logged_alarm = 0  # the highest of any node's meter
 
     def __init__(
@@ -134,7 +137,7 @@ class TorchSteps(LocalSteps):
             self._measure_state(torch.tensor(task.initial(0), device=self._model.device))
 
     def __getstate__(self) -> dict[str, Any]:
-        rebuilt = "_optimizers", "_stand_in"
+        rebuilt = "_optimizers", "_stand_in", "_positions"
         return {name: value for name, value in vars(self).items() if name not in rebuilt}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -333,13 +336,15 @@ class TorchSteps(LocalSteps):
             )
         return None
 
-    def _read_sample(self, vectors: list[Array]) -> NDArray:
-        """Return the sampled entries of each vector, on the host."""
-        positions: Any = self._sample.positions
+    def _start_sample(self, options: StepOptions, vectors: list[Array]) -> PendingSample:
+        """Start to copy the sampled entries of each vector to the host."""
         if self.device.type == "cpu":
-            return np.stack([to_numpy(vector)[positions] for vector in vectors])
-        positions = to_device(positions, self.device)
-        return to_numpy(torch.stack([self._load(vector)[positions] for vector in vectors]))
+            rows = [to_numpy(vector)[self._sample.positions] for vector in vectors]
+            return PendingSample(options, torch.from_numpy(np.stack(rows)), None)
+        if self._positions is None or self._positions.device != self.device:
+            self._positions = to_device(self._sample.positions, self.device)
+        values = torch.stack([self._load(vector)[self._positions] for vector in vectors])
+        return start_sample_copy(options, values)
 
     def _step_optimizer(
         self,
@@ -531,31 +536,43 @@ class TorchSteps(LocalSteps):
         g = self._load(gradient)
         g = _copy_vector(g) if self._may_write_gradient else g.contiguous()
         meter, changes = self._open_meter(state), self._changes
+        options: StepOptions | None = None
+        samples: list[PendingSample] = []
 
         def set_gradient(step: int) -> Tensor:
             self._set_gradient(model, g)
             return torch.zeros(())
 
+        def start_sample() -> None:  # after clipping, so that it leaves a GPU during the step
+            if options is not None:
+                vectors: list[Array] = [g] if momentum is None else [gradient, momentum]
+                samples.append(self._start_sample(options, vectors))
+
+        draws = np.array([index])
         with model.loaded(y):
             with self._use_optimizer(model, state, 0) as optimizer:
                 if meter is not None:
-                    options = read_step_options(optimizer, model.parameters())
+                    self._set_rates(optimizer, index, schedule)
+                    options = read_step_options(optimizer, model.parameters(), momentum is not None)
                     changes = meter.adjust(changes, options)
                     if (scale := meter.find_gradient_scale(options)) != 1:
                         g = g * scale
-                draws = np.array([index])
-                self._train(model, optimizer, set_gradient, draws, schedule, changes=changes)
-                if meter is not None:  # the step has clipped the server's ``g``
-                    vectors: list[Array] = [g] if momentum is None else [gradient, momentum]
-                    self._measure_step(meter, optimizer, model, vectors)
+                self._train(
+                    model,
+                    optimizer,
+                    set_gradient,
+                    draws,
+                    schedule,
+                    changes=changes,
+                    correct=start_sample,
+                )
             _collect_parameters(model, y)
+        if meter is not None and samples:
+            self._add_sample(meter, samples[0])
         return y if is_tensor(x) else to_numpy(y)
 
-    def _measure_step(
-        self, meter: StepMeter, optimizer: Optimizer, model: TorchModel, vectors: list[Array]
-    ) -> None:
-        if (options := read_step_options(optimizer, model.parameters())) is not None:
-            meter.add(self._read_sample(vectors), options)
+    def _add_sample(self, meter: StepMeter, sample: PendingSample) -> None:
+        meter.add(sample.read_values(), sample.options)
         if meter.alarm > self._logged_alarm:
             self._logged_alarm = meter.alarm
             log.warning("%s", meter.describe_alarm())

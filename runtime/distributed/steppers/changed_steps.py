@@ -10,7 +10,7 @@ import logging
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import allocate_host, to_numpy
+from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.model.optimizer_set import is_trained
@@ -27,11 +27,11 @@ from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
 from offbeat.runtime.distributed.steppers.rounded_weights import keeping_remainders
 from offbeat.workers.work.optimizers.momentum import StepChanges
+from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
     StepMeter,
-    StepOptions,
     make_meter_state,
     read_metrics,
     read_step_options,
@@ -86,24 +86,6 @@ class ShardSampler:
             return self._island.reduce_island_maxima(whole.index_copy_(1, self._places, own))
 
 
-class PendingSample(NamedTuple):
-    """A step's sample that its meter has yet to get. A GPU has delivered it after the ``event``."""
-
-    options: StepOptions
-    values: Tensor
-    event: "torch.cuda.Event | None"
-
-
-def _start_copy(options: StepOptions, values: Tensor) -> PendingSample:
-    if not values.is_cuda:
-        return PendingSample(options, values, None)
-    host = allocate_host(values.shape, values.dtype, values.device)
-    host.copy_(values, non_blocking=True)
-    event = torch.cuda.Event()
-    event.record(torch.cuda.current_stream(values.device))
-    return PendingSample(options, host, event)
-
-
 class ChangedSteps:
     """Steps the optimisers of one replica without their momentum, and with the method's factor.
 
@@ -153,14 +135,14 @@ class ChangedSteps:
         assert self._sampler is not None
         own = [p for group in optimizer.param_groups for p in group["params"]]
         key = str(next(self._indices[id(p)] for p in own if id(p) in self._indices))
+        is_tracked = len(vectors) > 1
         if key not in self._states:
-            is_tracked = len(vectors) > 1
             is_warm = is_tracked and is_trained(optimizer)
             self._states[key] = make_meter_state(self._sampler.sample, is_warm)
         meter = self._update_meter(key)
-        options = read_step_options(optimizer, self._tensors)
+        options = read_step_options(optimizer, self._tensors, is_tracked)
         if options is not None:
-            self._pending[key] = _start_copy(options, self._sampler.read(vectors))
+            self._pending[key] = start_sample_copy(options, self._sampler.read(vectors))
         if (scale := meter.find_gradient_scale(options)) != 1:
             for gradient in self._parameters.list_gradients(own):
                 gradient.mul_(scale)
@@ -172,9 +154,7 @@ class ChangedSteps:
         assert self._sampler is not None
         meter = StepMeter(self._changes.measurement, self._sampler.sample, self._states[key])
         if (pending := self._pending.pop(key, None)) is not None:
-            if pending.event is not None:
-                pending.event.synchronize()
-            meter.add(to_numpy(pending.values), pending.options)
+            meter.add(pending.read_values(), pending.options)
         if self._warns and meter.alarm > self._logged_alarm:
             self._logged_alarm = meter.alarm
             log.warning("%s", meter.describe_alarm())

@@ -42,17 +42,17 @@ def take_steps(model, optimizer, inputs, targets, count):
         optimizer.step()
 
 
-def simulate(method, optimizer=None, steps=STEPS, **settings):
+def simulate(method, optimizer=None, steps=STEPS, task=None, **settings):
     settings |= {"topology": "ring"} if method.startswith("motef") else {}
     optimizer = optimizer or {"name": "AdamW", **ADAM}
     stop = {"steps": steps}
-    return offbeat.run(make_task(), method, N, optimizer=optimizer, stop=stop, **settings)
+    return offbeat.run(task or make_task(), method, N, optimizer=optimizer, stop=stop, **settings)
 
 
-def make_task():
+def make_task(**options):
     model, inputs, targets = make_problem()
     datasets = [*map(TensorDataset, inputs, targets)]
-    return offbeat.TorchTask(model, mse_loss, datasets, batch=12, sampling="passes")
+    return offbeat.TorchTask(model, mse_loss, datasets, batch=12, sampling="passes", **options)
 
 
 # -- Plain loops ---------------------------------------------------------------------------------
@@ -260,6 +260,34 @@ def test_measuring_adds_no_wait_for_the_gpu(pool):
     assert pool.run(count_waits, MOTEF) == [0] * N
 
 
+@pytest.mark.parametrize("name", ["motef-auto", "shuffled-auto"])
+def test_in_a_run_the_sample_leaves_the_gpu_during_the_step(name):
+    def count_stream_waits(method):
+        with simulate_cuda() as device, ignore_queued_copies():
+            task = make_task(device=GPU)
+            result = simulate(method, task=task)
+            return device.synchronizations + device.stream_waits + device.device_waits, result
+
+    (fixed, _), (measured, result) = map(count_stream_waits, (f"{name}(rate=fixed)", name))
+    assert measured <= fixed + 1  # the sample's positions go to the device once
+    assert result.final["rate_factor"] == pytest.approx(simulate(name).final["rate_factor"])
+
+
+def find_final_factor(rank, engine):
+    return simulate(MOTEF, engine=engine).final["rate_factor"]
+
+
+def test_gossip_on_the_torch_engine_records_the_factor(pool):
+    assert pool.run(find_final_factor, "torch")[0] == pytest.approx(
+        run_plain_motef()[1].mean().item()
+    )
+
+
+@pytest.mark.wide
+def test_gossip_over_zeromq_records_the_factor():
+    assert find_final_factor(0, "zmq") == pytest.approx(run_plain_motef()[1].mean().item())
+
+
 # -- Weights of low precision ----------------------------------------------------------------------
 
 
@@ -344,6 +372,41 @@ def test_an_unknown_optimiser_keeps_the_length_of_its_steps(method, cls, options
 )
 def test_a_run_says_if_its_steps_may_be_shorter_without_momentum(method, factory, text):
     assert sum(text in note for note in simulate(method, factory, steps=1).notes) == 1
+
+
+class Trusting(torch.optim.Optimizer):
+    """LAMB. Like that of timm, it has a trust ratio only where it decays the weights."""
+
+    def __init__(self, parameters, lr=0.01, betas=(0.8, 0.99), eps=1e-6, weight_decay=0.1):
+        options = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
+        super().__init__(parameters, options)
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for p in group["params"]:
+                m, v = (self.state[p].setdefault(key, torch.zeros_like(p)) for key in "mv")
+                m.lerp_(p.grad, 1 - group["betas"][0])
+                v.lerp_(p.grad.square(), 1 - group["betas"][1])
+                update = m / (v.sqrt() + group["eps"]) + group["weight_decay"] * p
+                ratio = p.norm() / update.norm() if group["weight_decay"] else 1.0
+                p -= group["lr"] * ratio * update
+
+
+def test_under_motef_a_trust_ratio_takes_the_place_of_the_factor():
+    found = simulate(MOTEF, Trusting)
+    expected = simulate("motef(gamma=1, lam=0.2, compressor=identity)", Trusting)
+    np.testing.assert_allclose(found.x, expected.x, atol=1e-12)
+    assert found.final["rate_factor"] == 1
+    assert "1 times its rate" in found.notes[0]
+    without_ratio = simulate(MOTEF, lambda parameters: Trusting(parameters, weight_decay=0))
+    assert without_ratio.final["rate_factor"] < 1
+
+
+def test_asgrad_keeps_the_factor_with_a_trust_ratio_and_says_that_it_may_be_too_small():
+    result = simulate("shuffled-auto", Trusting)
+    assert result.final["rate_factor"] > 1
+    assert "With a trust ratio" in result.notes[0]
 
 
 # -- SGD -----------------------------------------------------------------------------------------

@@ -4,7 +4,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from offbeat.workers.work.optimizers.momentum_probe import MomentumKind, find_momentum_kind
+from offbeat.workers.work.optimizers.momentum_probe import (
+    MomentumKind,
+    find_momentum_kind,
+    has_trust_ratio,
+)
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -101,6 +105,17 @@ def divides_by_magnitude(group: Mapping[str, Any]) -> bool:
     return "eps" in group and "ns_steps" not in group
 
 
+def takes_measured_factor(
+    optimizer: "Optimizer", group: Mapping[str, Any], is_tracked: bool
+) -> bool:
+    """Return whether a group's rate needs the factor of a ``StepMeter``.
+
+    LAMB's trust ratio fixes the length of a step. If it steps on MoTEF's momentum (``is_tracked``),
+    that is DDP's step already. AsGrad's steps on single gradients partly cancel, with LAMB too.
+    """
+    return divides_by_magnitude(group) and not (is_tracked and has_trust_ratio(optimizer, group))
+
+
 def find_stale_factor(
     optimizer: "Optimizer", group: Mapping[str, Any], parts: int, probes: bool = False
 ) -> float:
@@ -148,8 +163,9 @@ def without_momentum(
             changes["lr"] = stale * group["lr"]
             if "weight_decay" in changes:  # ``parts`` steps decay as much as one did
                 changes["weight_decay"] = group["weight_decay"] / (stale * parts)
-        if has_rate:
-            factor = rate_factor if divides_by_magnitude(group) else limit
+        if has_rate:  # only a measured factor comes with ``probes_momentum``
+            is_tracked = probes_momentum and parts == 1
+            factor = rate_factor if takes_measured_factor(optimizer, group, is_tracked) else limit
         if factor != 1:
             changes["lr"] = factor * changes.get("lr", group["lr"])
             is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)

@@ -3,6 +3,7 @@
 A sum with a momentum of b makes the steps 1 / (1 - b) times as long, so a method that turns it off
 has to raise the rate. For a class that we do not know, such as a script's own LARS, a second
 instance steps a small tensor on a constant gradient, once with momentum and once without.
+Such steps also show whether it scales each step to the size of the weights, as LAMB does.
 """
 
 import inspect
@@ -35,6 +36,44 @@ class MomentumKind(Enum):
 
 
 _probed: dict[tuple[object, ...], MomentumKind] = {}
+_trust_ratios: dict[tuple[object, ...], bool] = {}
+
+
+def _is_known(cls: type) -> bool:
+    return cls.__module__.startswith("torch.optim") or any(
+        family in base.__name__ for base in cls.__mro__ for family in AVERAGING_FAMILIES
+    )
+
+
+def _make_key(cls: type, group: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return what the results of trial steps depend on."""
+    flags = sorted(name for name, value in group.items() if value is True)
+    return cls, *flags, group.get("dampening"), bool(group.get("weight_decay"))
+
+
+def _read_options(optimizer: "Optimizer", group: Mapping[str, Any]) -> dict[str, Any]:
+    defaults = getattr(optimizer, "defaults", None) or group
+    names = (defaults.keys() & group.keys()) - {"params", "param_names", "initial_lr"}
+    return {name: group[name] for name in names} | {"lr": 0.1}
+
+
+def has_trust_ratio(optimizer: "Optimizer", group: Mapping[str, Any]) -> bool:
+    """Return whether the length of a group's step follows its weights, and not its gradients."""
+    cls = type(optimizer)
+    is_named_lamb = "lamb" in cls.__name__.lower()
+    if (_is_known(cls) and not is_named_lamb) or group.get("lr") is None:
+        return False
+    if (key := _make_key(cls, group)) not in _trust_ratios:
+        options = _read_options(optimizer, group)
+        if options.get("weight_decay"):  # some use the ratio only where they decay the weights
+            options["weight_decay"] = 1e-6
+        try:
+            small, large = (_measure_step(cls, options, 1.0, size) for size in (0.1, 0.2))
+            _trust_ratios[key] = small > 0 and math.isclose(large, 2 * small, rel_tol=TOLERANCE)
+        except Exception:  # in the class's own code, which may need a GPU
+            log.debug("trial steps of %s have failed", cls.__name__, exc_info=True)
+            _trust_ratios[key] = is_named_lamb
+    return _trust_ratios[key]
 
 
 def find_momentum_kind(
@@ -46,14 +85,9 @@ def find_momentum_kind(
     cls = type(optimizer)
     if isinstance(optimizer, SGD | RMSprop):
         return MomentumKind.SUM
-    is_known = cls.__module__.startswith("torch.optim") or any(
-        family in base.__name__ for base in cls.__mro__ for family in AVERAGING_FAMILIES
-    )
-    if is_known or not probes or group.get("lr") is None:
+    if _is_known(cls) or not probes or group.get("lr") is None:
         return MomentumKind.AVERAGE
-    flags = sorted(name for name, value in group.items() if value is True)
-    key = (cls, *flags, group.get("dampening"), bool(group.get("weight_decay")))
-    if key not in _probed:
+    if (key := _make_key(cls, group)) not in _probed:
         try:
             _probed[key] = _probe(optimizer, group)
         except Exception:  # in the class's own code; the run's notes report UNKNOWN
@@ -63,9 +97,7 @@ def find_momentum_kind(
 
 
 def _probe(optimizer: "Optimizer", group: Mapping[str, Any]) -> MomentumKind:
-    defaults = getattr(optimizer, "defaults", None) or group
-    names = (defaults.keys() & group.keys()) - {"params", "param_names", "initial_lr"}
-    options = {name: group[name] for name in names} | {"lr": 0.1}
+    options = _read_options(optimizer, group)
 
     def find_gain(gradient: float, weight_decay: float) -> float:
         decay = {"weight_decay": weight_decay} if "weight_decay" in options else {}
@@ -99,18 +131,20 @@ def _set_momentum(options: Mapping[str, Any], momentum: float) -> dict[str, Any]
     return {**options, **changes}
 
 
-def _measure_step(cls: type["Optimizer"], options: Mapping[str, Any], gradient: float) -> float:
+def _measure_step(
+    cls: type["Optimizer"], options: Mapping[str, Any], gradient: float, size: float = 1.0
+) -> float:
     """Return the length of a late step of a new optimiser, whose steps all start at one point."""
     import torch
 
     start = torch.linspace(0.5, 1.5, 16, dtype=torch.float64, device="cpu").view(4, 4)
-    weight = torch.nn.Parameter(start.clone())
+    weight = torch.nn.Parameter(size * start)
     accepted = inspect.signature(cls).parameters
     arguments = {name: value for name, value in options.items() if name in accepted}
     with torch.random.fork_rng(devices=[]):
         optimizer = cls([{**options, "params": [weight]}], **arguments)
         for _ in range(PROBE_STEPS):
-            weight.data.copy_(start)
+            weight.data.copy_(size * start)
             weight.grad = gradient * start.cos()
             optimizer.step()
-    return float((weight.detach() - start).norm())
+    return float((weight.detach() - size * start).norm())

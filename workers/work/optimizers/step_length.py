@@ -29,8 +29,8 @@ from numpy.typing import NDArray
 from offbeat.workers.work.optimizers.momentum import (
     Measurement,
     StepChanges,
-    divides_by_magnitude,
     read_momentum,
+    takes_measured_factor,
 )
 
 if TYPE_CHECKING:
@@ -110,13 +110,16 @@ class StepOptions(NamedTuple):
     lr: float = 0.0
 
 
-def read_step_options(optimizer: "Optimizer", parameters: Sequence[object]) -> StepOptions | None:
+def read_step_options(
+    optimizer: "Optimizer", parameters: Sequence[object], is_tracked: bool
+) -> StepOptions | None:
     """Return the optimiser's options now, or None if its steps need no factor, as Lion's do not."""
     from torch.optim import SGD
 
     groups = [group for group in optimizer.param_groups if group.get("lr") is not None]
     is_sgd = isinstance(optimizer, SGD)
-    groups = groups if is_sgd else list(filter(divides_by_magnitude, groups))
+    if not is_sgd:
+        groups = [group for group in groups if takes_measured_factor(optimizer, group, is_tracked)]
     if not groups:
         return None
     measured = {id(p) for group in groups for p in group["params"]}
