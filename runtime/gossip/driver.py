@@ -18,6 +18,7 @@ from collections.abc import Callable, Hashable, Mapping
 from enum import Enum, auto
 from logging import WARNING
 from operator import itemgetter
+from statistics import fmean
 from typing import Any, Literal, NamedTuple, Unpack
 
 import numpy as np
@@ -49,6 +50,7 @@ from offbeat.runtime.run import signals
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, TRACE_COLUMNS, Records
 from offbeat.runtime.run.signals import Abandoned, abandon_after
 from offbeat.workers.fleet.traffic import Traffic
+from offbeat.workers.work.optimizers.step_length import RATE_FACTOR
 
 POLL_S = 0.1  # a wait is interrupted this often, to handle signals and checkpoints
 PAUSE_LIMIT_S = 3.0  # after SIGTERM; then the nodes are halted instead
@@ -359,6 +361,10 @@ class GossipDriver(RecoveringLoop):
 
     def node_buffers(self) -> NDArray | None:
         return self._last_buffers if self._evaluating is None else self._evaluating.buffers
+
+    def _measure_optimizers(self) -> dict[str, float]:
+        factors = [one for slot in self._slots for one in slot.report.rate_factors.values()]
+        return {RATE_FACTOR: fmean(factors)} if factors else {}
 
     def _remember_models(self, models: dict[int, Snapshot]) -> NDArray:
         self._last_models, self._last_buffers = _stack_snapshots(models)

@@ -117,6 +117,7 @@ class NodeReport:
         closed: (node, neighbour, round) of the links that were closed.
         rounds: Each node's completed rounds, in total.
         counts: Each node's counters, in total.
+        rate_factors: Each node's latest measured factor of the rate, if the method has one.
         now_s: The process's clock.
         limits: How many round limits the process has received since it began.
         rests: Whether all its nodes have stopped at the last of those limits.
@@ -138,6 +139,7 @@ class NodeReport:
         self.closed: list[tuple[int, int, int]] = []
         self.rounds: dict[int, int] = {}
         self.counts: dict[int, dict[str, int]] = {}
+        self.rate_factors: dict[int, float] = {}
         self.now_s = 0.0
         self.limits = 0
         self.rests = False

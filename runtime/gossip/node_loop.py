@@ -349,6 +349,8 @@ class NodeLoop:
             report.counts[i] = dict(node.counts)
             if not node.joining:
                 report.rounds[i] = node.round
+                if (factor := node.rate_factor) is not None:
+                    report.rate_factors[i] = factor
         self._sealed.append(report)
 
     def _halt(self) -> None:
@@ -687,6 +689,6 @@ class JobThread(threading.Thread):
 def _copy_totals(report: NodeReport) -> NodeReport:
     """Return a report with the totals of ``report``, in which nothing has happened."""
     copy = NodeReport()
-    for name in ("began", "limits", "now_s", "reached", "counts", "rounds"):
+    for name in ("began", "limits", "now_s", "reached", "counts", "rounds", "rate_factors"):
         setattr(copy, name, getattr(report, name))
     return copy

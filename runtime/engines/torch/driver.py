@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
@@ -25,6 +26,7 @@ from offbeat.runtime.gossip.outer_rounds import SCHEDULE_EVENT
 from offbeat.runtime.gossip.recovery import NodeLost, RecoveringLoop
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.records import Records
+from offbeat.workers.work.optimizers.step_length import RATE_FACTOR
 
 if TYPE_CHECKING:  # it imports torch, which most runs do not need
     from offbeat.runtime.engines.torch.rank import RankReport
@@ -69,6 +71,7 @@ class RankDriver(RecoveringLoop):
         self._longest_chunk = 0
         self._furthest_chunk_end = 0  # beyond the current round only after a failure
         self._counts: Counter[str] = Counter()
+        self._rate_factors: list[float] = []
         self._snapshot: tuple[NDArray, NDArray | None] | None = None  # all models and buffers
         self._is_snapshot_current = False
         self._lock = RunLock(folder)
@@ -89,6 +92,9 @@ class RankDriver(RecoveringLoop):
 
     def node_buffers(self) -> NDArray | None:
         return self._take_snapshot()[1]
+
+    def _measure_optimizers(self) -> dict[str, float]:
+        return {RATE_FACTOR: fmean(self._rate_factors)} if self._rate_factors else {}
 
     def facts(self) -> dict[str, Any]:
         return super().facts() | ({"restarts": self.restarts} if self.restarts else {})
@@ -187,6 +193,7 @@ class RankDriver(RecoveringLoop):
         """Record each rank's ``RankReport``."""
         self._now_s = time.monotonic() - self._zero_s
         self._counts = sum((Counter(report.counts) for report in reports), Counter())
+        self._rate_factors = [one.rate_factor for one in reports if one.rate_factor is not None]
         self.records.rows += sorted(row for report in reports for row in report.rows)
         self.records.flush()
         speeds = {i: report.speeds[i] for i, report in enumerate(reports) if i in report.speeds}

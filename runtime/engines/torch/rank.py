@@ -34,6 +34,7 @@ class RankReport(NamedTuple):
     rows: list[tuple[float, ...]]
     counts: dict[str, int]
     speeds: Speeds
+    rate_factor: float | None = None  # if the method measures one
 
 
 def choose_backend(device: str) -> str:
@@ -147,7 +148,7 @@ class RankNode:
             # This node sends its own messages, so its effects are not needed.
             rows.append(self._lifecycle.end_job(node, job.number, result, start_s, end_s)[0])
             del result  # before the next gradient is allocated
-        return RankReport(rows, dict(node.counts), self._lifecycle.list_speeds())
+        return RankReport(rows, dict(node.counts), self._lifecycle.list_speeds(), node.rate_factor)
 
     @contextmanager
     def _computing(self) -> Iterator[None]:

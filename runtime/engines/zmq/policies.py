@@ -40,6 +40,7 @@ from offbeat.runtime.run.records import Records
 from offbeat.runtime.run.saver import CheckpointSaver, Snapshot
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import use_scope
+from offbeat.workers.work.optimizers.step_length import RATE_FACTOR
 
 LEAVE_S = 10.0  # to get the node's state once the process is asked to exit
 FAREWELL_S = 0.5  # to send the last messages
@@ -345,6 +346,8 @@ class StandalonePolicy(DrivenPolicy):
     def _evaluate(self, k: int, time_s: float, x: NDArray) -> dict[str, float]:
         counts = self._get_counts()
         row = {"time_s": time_s, "step": k, "gradients": self._count_gradients(k)}
+        if (factor := self._last_report.rate_factors.get(self.peer.me)) is not None:
+            row[RATE_FACTOR] = factor
         return row | guarded(self.experiment.task).evaluate(x) | {"bytes": counts.get("bytes", 0)}
 
     def _count_gradients(self, rounds: int) -> int:

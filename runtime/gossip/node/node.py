@@ -49,7 +49,7 @@ from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.formulas import is_sliced
 from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
-from offbeat.runtime.gossip.node.method_node import MethodNode
+from offbeat.runtime.gossip.node.method_node import OPTIMIZER_STATE, MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.slices import call_in_slices
 from offbeat.runtime.gossip.node.vectors import Vectors
@@ -61,6 +61,7 @@ from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.balanced import DONE, repeat_plan, write_plans
 from offbeat.workers.work.contract import Work, WorkerState, copy_rows, make_worker_state, updated
 from offbeat.workers.work.device_state import move_worker_state
+from offbeat.workers.work.optimizers.step_length import RATE_FACTOR, read_metrics
 
 if TYPE_CHECKING:
     import torch
@@ -386,6 +387,11 @@ class GossipNode(ABC, Stateful):
     def buffers(self) -> NDArray | None:
         """A copy of its buffers; None if the task has none."""
         return self.worker_state[BUFFERS][0].copy() if BUFFERS in self.worker_state else None
+
+    @property
+    def rate_factor(self) -> float | None:
+        """The measured factor of its optimiser's rate; None if the method measures none."""
+        return read_metrics([getattr(self.node, OPTIMIZER_STATE, {})]).get(RATE_FACTOR)
 
     @property
     def reached(self) -> int:
