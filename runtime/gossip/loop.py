@@ -66,7 +66,7 @@ class GossipLoop(Loop):
         if layout is None or rows is None:
             return None
         weights = self.task.worker_weights if len(rows) == self.n else None
-        return layout.average(rows, weights)
+        return layout.average(rows, weights, by_age=True)
 
     @abstractmethod
     def counts(self) -> Mapping[str, int]:
@@ -101,7 +101,7 @@ class GossipLoop(Loop):
             "busy": self.records.busy(self.time_s, self._in_progress_s())
         }
         row |= self.records.goodput(self.time_s, self.lost_s)
-        row |= read_metrics(node.fields().get(OPTIMIZER_STATE, {}) for node in self._list_nodes())
+        row |= self._measure_optimizers()
         return self.evaluations.defer_grad_norm(row, mean, scope)
 
     def _measure_models(
@@ -135,6 +135,10 @@ class GossipLoop(Loop):
             row["node_loss"] = [node["loss"] for node in nodes]
             row |= summarise_nodes(nodes, self.task.better)
         return row
+
+    def _measure_optimizers(self) -> dict[str, float]:
+        """Return the mean factor of the nodes' rates, if the method measures one."""
+        return read_metrics(node.fields().get(OPTIMIZER_STATE, {}) for node in self._list_nodes())
 
     def _list_nodes(self) -> list[MethodNode]:
         """Return the state of the nodes that this process simulates."""

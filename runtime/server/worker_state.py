@@ -5,6 +5,7 @@ cancelled or lost leaves no trace. A worker process that may hold anything else 
 server's copy with its next job.
 """
 
+import math
 from collections.abc import Collection
 from itertools import islice
 
@@ -12,6 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import decode
+from offbeat.algorithms.server.cohorts import Cohorts
+from offbeat.algorithms.server.fedavg import FederatedRounds
 from offbeat.core.tensors import dtype_of
 from offbeat.runtime.compute.jobs import Job, ServerInputs
 from offbeat.runtime.experiment.experiment import Experiment
@@ -28,24 +31,36 @@ from offbeat.workers.work.contract import (
 )
 
 
+def _has_rounds(method: object) -> bool:
+    """Return whether a method waits for all of its jobs before it assigns the next ones."""
+    plan = getattr(method, "schedule", method)
+    waits = getattr(plan, "synchronous", False) or getattr(plan, "grace_s", None) == math.inf
+    return waits or isinstance(method, Cohorts | FederatedRounds)
+
+
 class BufferMean:
     """Averages the buffers that the workers last reported.
 
     A worker that never reported does not count. If the server also sends the mean to workers,
     only the most recent reporters count, as many as work concurrently. For a method with rounds,
-    that is the last round's cohort, as in FedAvg.
+    that is the last round's cohort, as in FedAvg. Without rounds, a slow worker's running
+    statistics are stale, and are weighted by their age.
 
     Args:
         layout: The names and shapes of the buffers.
         weights: The weight of each worker, ``[n]``; None for equal weights.
         shared: Whether jobs start from the mean.
+        has_rounds: Whether all workers of a round start from the same model.
     """
 
-    def __init__(self, layout: BufferLayout, weights: NDArray | None, shared: bool) -> None:
+    def __init__(
+        self, layout: BufferLayout, weights: NDArray | None, shared: bool, has_rounds: bool
+    ) -> None:
         self.layout = layout
         self.shared = shared
         self.reporters: dict[int, None] = {}  # the most recent one last
         self._weights = weights
+        self._has_rounds = has_rounds
 
     def report(self, worker: int) -> None:
         """Note that a result of ``worker`` has arrived, with new buffers."""
@@ -66,7 +81,10 @@ class BufferMean:
         if not workers:
             return self.layout.initial.copy()
         weights = None if self._weights is None else np.asarray(self._weights)[workers]
-        return self.layout.average(rows[workers], weights)
+        # Workers that take turns and start from the mean have few batches, but recent statistics.
+        takes_turns = self.shared and concurrency < len(rows)
+        by_age = not (self._has_rounds or takes_turns)
+        return self.layout.average(rows[workers], weights, by_age)
 
 
 class WorkerStateStore:
@@ -106,7 +124,10 @@ class WorkerStateStore:
         self.buffer_mean: BufferMean | None = None
         if task.buffer_layout is not None:
             self.buffer_mean = BufferMean(
-                task.buffer_layout, task.worker_weights, experiment.averages_buffers
+                task.buffer_layout,
+                task.worker_weights,
+                experiment.averages_buffers,
+                _has_rounds(experiment.algorithm),
             )
         # Buffers count as traffic only if they are averaged; local ones are sent just to be saved.
         self._buffer_bytes = 0

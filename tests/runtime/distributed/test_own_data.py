@@ -10,9 +10,10 @@ from fleets import launch_fleet
 from torch.utils.data import TensorDataset
 
 import offbeat
-from offbeat.runtime.distributed.model.buffer_age import BufferAge, weigh_by_age
+from offbeat.runtime.distributed.model.buffer_age import BufferAge
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.steppers.drift import DriftCorrection
+from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
 WIDE = pytest.mark.wide
 
@@ -123,6 +124,33 @@ def test_a_slow_rank_counts_fully_in_a_long_run_unless_it_has_stalled(slow_steps
         for step in steps:
             age.add_batches(1, step)
     assert weigh_by_age([fast.mean_step, slow.mean_step])[1] == pytest.approx(weight, abs=0.01)
+
+
+def simulate_norm(method, seconds, **settings):
+    """Return BatchNorm's mean. Its input is 1 on a fast worker, and 3 on a ten times slower one."""
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(1), torch.nn.Linear(1, 1))
+    model[0].num_batches_tracked += 10**6  # as in a pretrained model
+    inputs = [torch.tensor([[-1.0], [1.0]]) + mean for mean in (1, 3)]
+    sets, buffers = [TensorDataset(x, x) for x in inputs], settings.pop("buffers", None)
+    task = offbeat.TorchTask(
+        model, torch.nn.functional.mse_loss, sets, batch=2, sampling="passes", buffers=buffers
+    )
+    limits = {"stop": {"seconds": seconds}, "evaluate": {"seconds": 2 * seconds}}
+    result = offbeat.run(task, method, "2 1.0 stragglers=1x10", **limits, **settings)
+    return result.model()[0].running_mean.item()
+
+
+@pytest.mark.parametrize(
+    ("method", "settings"),
+    [("pure", {}), ("pure", {"buffers": "local"}), ("ad-psgd", {"topology": "complete"})],
+)
+def test_stale_statistics_are_left_out_in_the_simulator(method, settings):
+    assert simulate_norm(method, 50, **settings) == pytest.approx(1, abs=0.02)
+
+
+@WIDE
+def test_in_a_long_simulated_run_a_slow_workers_statistics_count_again():
+    assert simulate_norm("pure", 4000, buffers="local") == pytest.approx(2, abs=0.05)
 
 
 # -- The correction of drift ---------------------------------------------------------------------

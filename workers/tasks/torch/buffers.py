@@ -9,6 +9,12 @@ from typing import Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.workers.tasks.torch.buffer_age import (
+    DEFAULT_MOMENTUM,
+    estimate_mean_step,
+    weigh_by_age,
+)
+
 __all__: list[str] = []
 
 BufferMode = Literal["local", "average"]
@@ -22,9 +28,10 @@ class BufferLayout:
 
     Args:
         buffers: The initial value of each buffer, by its name in the state dict.
+        momentum: That of the running statistics.
     """
 
-    def __init__(self, buffers: Mapping[str, NDArray]) -> None:
+    def __init__(self, buffers: Mapping[str, NDArray], momentum: float = DEFAULT_MOMENTUM) -> None:
         self.names = sorted(buffers, key=lambda name: buffers[name].dtype.kind != "f")
         values = [buffers[name] for name in self.names]
         self.shapes = [value.shape for value in values]
@@ -32,10 +39,30 @@ class BufferLayout:
         self.sizes = [math.prod(shape) for shape in self.shapes]
         self.floats = sum(value.size for value in values if value.dtype.kind == "f")
         self.initial = np.concatenate([value.reshape(-1).astype(np.float64) for value in values])
+        self._momentum = momentum
+        self._statistics = self._find_entries("running_mean", "running_var")
+        self._counters = self._find_entries("num_batches_tracked")
 
-    def average(self, rows: NDArray, weights: NDArray | None = None) -> NDArray:
-        """Return the mean of the workers' vectors ``[k, size]``; of counters, the largest."""
+    def _find_entries(self, *keys: str) -> NDArray:
+        is_found = [name.rpartition(".")[2] in keys for name in self.names]
+        return np.flatnonzero(np.repeat(is_found, self.sizes))
+
+    def _weigh_by_age(self, rows: NDArray) -> list[float] | None:
+        """Return the weights of the rows' running statistics; None if they are equally old."""
+        batches = (rows[:, self._counters] - self.initial[self._counters]).max(axis=1, initial=0)
+        return weigh_by_age([estimate_mean_step(count, self._momentum) for count in batches])
+
+    def average(
+        self, rows: NDArray, weights: NDArray | None = None, by_age: bool = False
+    ) -> NDArray:
+        """Return the mean of the workers' vectors ``[k, size]``; of counters, the largest.
+
+        With ``by_age``, BatchNorm's statistics count less if they are from few batches.
+        """
         mean: NDArray = np.average(rows, axis=0, weights=weights)
+        if by_age and (shares := self._weigh_by_age(rows)) is not None:
+            combined = np.array(shares) * (1.0 if weights is None else weights)
+            mean[self._statistics] = np.average(rows[:, self._statistics], axis=0, weights=combined)
         mean[self.floats :] = rows[:, self.floats :].max(axis=0)
         return mean
 

@@ -23,6 +23,7 @@ from torch.nn.utils.weight_norm import WeightNorm
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.parameter_vector import ParameterVector
 from offbeat.core.tensors import has_float64, move_tensor, use_device
+from offbeat.workers.tasks.torch.buffer_age import find_norm_momentum
 from offbeat.workers.tasks.torch.buffers import BufferLayout
 from offbeat.workers.tasks.torch.denominators import Denominators
 from offbeat.workers.tasks.torch.samples import Batch, WholeBatch
@@ -178,7 +179,8 @@ class TorchModel(ParameterVector):
                     "supported. Store it as real numbers with torch.view_as_real."
                 )
             values[name] = (buffer.float() if buffer.dtype == torch.bfloat16 else buffer).numpy()
-        self.layout = BufferLayout(values) if values else None
+        momentum = find_norm_momentum(self.module.modules())
+        self.layout = BufferLayout(values, momentum) if values else None
         self._locate_tensors()
 
     def to(self, device: torch.device) -> None:
