@@ -77,7 +77,7 @@ FINE_TUNING = Problem(LastBlock, load_tokens, 4, "AdamW", ADAMW, 5e-4)
 CASES = {
     "transformer": Case(PROBLEMS["transformer"]),
     "non-IID": Case(PROBLEMS["non-IID"]),
-    "cnn": Case(PROBLEMS["cnn"]),
+    "cnn": Case(PROBLEMS["cnn"], lengths=(2.0,)),
     "own classes": Case(PROBLEMS["long own classes"]),
     "distilgpt2": Case(FINE_TUNING, nodes=4, steps=24, seeds=(1,), lengths=()),
 }
