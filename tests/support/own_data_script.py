@@ -59,7 +59,7 @@ def train_with_norm(method, steps, slow_s=0.0, **options):
     return {"own": own, "averaged": averaged, "closed": model[0].running_mean.item()}
 
 
-def train_quadratic(method, steps, **options):
+def train_quadratic(method, steps, meets_at=None, fails=False, **options):
     """Return the minimiser of the sum of the ranks' losses (rank + 1) (x - rank)^2 / 2.
 
     Local steps without a correction end nearer to the plain mean of the ranks' minimisers.
@@ -75,10 +75,13 @@ def train_quadratic(method, steps, **options):
         ((rank + 1) * (model.weight - rank * scales).square().sum() / 2).backward()
 
     first = optimizer.run_step
-    for _ in range(first, steps):
+    for step in range(first, steps):
         for _ in optimizer.batches(lambda: None):
             optimizer.step(closure)
+        if step + 1 == meets_at:
+            optimizer.synchronize()
     optimizer.close()
+    assert not fails, "so that the run is not finished"
     return {"first": first, "final": (model.weight[0] / scales).tolist()}
 
 

@@ -152,6 +152,7 @@ class MachineState:
             settings = self.script.compare_with(saved)
             settings.apply()
             self.load(saved)
+            self._method.load_own(saved.get("own", {}))
         except ConfigError as error:
             raise ConfigError(f"{path} cannot be continued: {error} {NEW_RUN_ADVICE}") from error
         old, new = (
@@ -405,7 +406,11 @@ class MachineState:
             states.report_failure(obstacle)
             return
         find_digests = self.script.model.update_frozen_digests
-        self.files.save(lambda: self._read(None), frozen, find_digests, in_background, is_alone)
+
+        def read() -> dict[str, Any]:
+            return {"own": self._method.read_own()} | self._read(None)
+
+        self.files.save(read, frozen, find_digests, in_background, is_alone)
         self.files.has_own_state = states.is_writing or states.last_save is not None
         self.write_loader_positions(is_with_state=True)
 

@@ -96,6 +96,13 @@ class RoundMethod(ABC, Generic[DetailT]):
         If ``state`` is None, start from this replica's own model.
         """
 
+    def read_own(self) -> dict[str, Any]:
+        """Return the state that describes this replica's data. It is saved, but never copied."""
+        return {}
+
+    def load_own(self, state: dict[str, Any]) -> None:
+        """Load what ``read_own`` returned, after the shared state of the same save."""
+
     def flush(self) -> None:
         """Hand over the local steps that are not part of any update yet."""
 

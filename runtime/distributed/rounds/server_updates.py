@@ -42,6 +42,7 @@ class JobReport(NamedTuple):
         steps: The job's local steps.
         processes: The number of the replica's processes, each of which had one batch per step.
         seconds: The job's duration.
+        needs_rebase: With ``correct_drift``, whether the mean control variate must be rebuilt.
     """
 
     job: int
@@ -50,6 +51,7 @@ class JobReport(NamedTuple):
     steps: int = 1
     processes: int = 1
     seconds: float = 0.0
+    needs_rebase: bool = False
 
 
 class JobPayload(NamedTuple):
@@ -141,8 +143,9 @@ class ServerUpdates(Updates[ServerDetail]):
 def _read_note(node: int, note: RoundNote) -> JobResult:
     if not all(map(math.isfinite, note.report)):
         raise PeerError(f"replica {node} has sent a report that is not finite")
-    job, start, run_step, steps, processes = map(round, note.report[:-1])
-    report = JobReport(job, start, run_step, max(steps, 1), processes, note.report[-1])
+    job, start, run_step, steps, processes = map(round, note.report[:-2])
+    seconds, needs_rebase = note.report[-2:]
+    report = JobReport(job, start, run_step, max(steps, 1), processes, seconds, bool(needs_rebase))
     return JobResult(node, report, note.speed, next(iter(note.infos), None), note.frozen or [])
 
 

@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from offbeat.algorithms.compression.contract import is_identity
 from offbeat.algorithms.server.method import StepSize
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core import clock
@@ -296,7 +297,9 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         """Hand over the job's update, and return how many rounds must end before the next job."""
         parameters, processes, x = self._parameters, self._processes, self._outer.x
         replaced = self._detector.take_replaced() - self._optimizers.find_foreign()
-        seconds, is_replaced = processes.find_maxima(self._seconds, bool(replaced))
+        seconds, is_replaced, needs_rebase = processes.find_maxima(
+            self._seconds, bool(replaced), self._drift is not None and self._drift.needs_rebase
+        )
         if is_replaced:
             self._connection.board.fail_on_all_ranks(
                 f"{self._setup.name}: the weights were replaced between two local steps, which the "
@@ -316,6 +319,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
             steps=steps,
             processes=processes.weight,
             seconds=seconds,
+            needs_rebase=bool(needs_rebase),
         )
         values = np.asarray(processes.collect(update.numpy()))
         if self._drift is not None:
@@ -352,8 +356,9 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         for result in detail.results:
             server.add_result(result)
         server.end_round(detail)
-        if drift is not None and server.restarts != restarts:
-            drift.restart(drops_sent=False)
+        is_asked = any(result.report.needs_rebase for result in detail.results)
+        if drift is not None and (is_asked or server.restarts != restarts):
+            drift.rebase()
         self._updates.grace_s = server.find_window_s()
         reports = self._reports | {result.replica: result.report for result in detail.results}
         self._reports = {node: reports[node] for node in detail.workers if node in reports}
@@ -416,6 +421,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
 
     def restore(self, state: Entry) -> None:
         saved = state["server"]
+        if self._drift is not None:
+            self._drift.clear()
         self._load_server(saved | {name: saved[name].to("cpu", copy=True) for name in VECTORS})
         self._must_write, self._has_met = False, saved["has_met"]
         self._start_step, self._steps, self._seconds = saved["job"]
@@ -439,25 +446,47 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         if not self._server.restore(saved["jobs"]):  # the buffer's length follows the replicas
             outer.t, outer.total = 0, outer.total.zero_()
         self._is_swapped = False
-        self._restart_with_zero_controls()
-
-    def _restart_with_zero_controls(self) -> None:
-        if self._drift is not None:
-            self._drift.restart(drops_sent=True)
         self._restart_job()
 
     def read_shared(self) -> dict[str, Any]:
         outer, collect = self._outer, self._processes.collect
         vectors = {name: collect(getattr(outer, name).numpy()) for name in VECTORS}
+        if self._drift is not None:
+            vectors["control"] = collect(self._drift.common.numpy())
         return vectors | {"jobs": self._server.state(), "t": outer.t}
+
+    @property
+    def _is_exact(self) -> bool:
+        """Whether the rounds leave no rounding errors, which a load would lose."""
+        compressor = self._setup.method.compressor
+        return compressor is None or is_identity(compressor)
+
+    def _scatter(self, whole: Any) -> Tensor:
+        return self._processes.scatter_vector(np.array(whole), len(whole))
+
+    def read_own(self) -> dict[str, Any]:
+        if self._drift is None:
+            return {}
+        control = self._processes.collect(self._drift.own.numpy())
+        return {"control": control, "is settled": self._drift.is_settled, "place": self._place}
+
+    def load_own(self, state: dict[str, Any]) -> None:
+        # A machine may have begun with the saved state of another.
+        if self._drift is not None and state and state["place"][0] == self.rounds.index:
+            fits = state["is settled"] and state["place"] == self._place and self._is_exact
+            self._drift.load_own(self._scatter(state["control"]), fits)
+            self._drift.begin_job()
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         if state is None:
             self._leave_meeting()
-            self._restart_with_zero_controls()
+            if self._drift is not None:  # the others may have loaded checkpoints of other steps
+                self._drift.load_common(self._drift.common, is_exact=False)
+            self._restart_job()
         else:
-            scatter, size = self._processes.scatter_vector, len(state["x"])
-            self._load_server(state | {key: scatter(np.array(state[key]), size) for key in VECTORS})
+            if self._drift is not None:
+                self._drift.load_common(self._scatter(state["control"]), self._is_exact)
+            self._load_server(state | {key: self._scatter(state[key]) for key in VECTORS})
         self.finish_means()
         self._has_met = state is None
         self._detector = EditDetector(self._parameters)

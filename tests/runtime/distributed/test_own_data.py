@@ -23,11 +23,11 @@ def run_stage(rank, stage):
     return getattr(own_data_script, options.pop("name"))(**options)
 
 
-def launch(folder, fleet, stages, *options):
+def launch(folder, fleet, stages, *options, code=0):
     """Return what each rank has reported, by stage."""
     script = {"script": own_data_script.__file__, "arguments": [folder, json.dumps(stages)]}
     with launch_fleet(folder, "--fleet", fleet, *options, **script) as run:
-        run.check_end(0)
+        run.check_end(code)
     files = [path.read_text().splitlines() for path in sorted(folder.glob("*.jsonl"))]
     return list(zip(*(map(json.loads, lines) for lines in files), strict=True))
 
@@ -166,6 +166,34 @@ def test_corrected_steps_reach_the_optimum_of_the_live_machines(back_s, optimum,
     (ends,) = launch(tmp_path, write_fleet(tmp_path, 3, [(2, 1.03, back_s)]), [stage])
     assert len(ends) == 2 or ends[2]["first"] > 10
     assert ends[0]["final"] == pytest.approx([optimum] * 8, abs=1e-4)
+
+
+def test_after_a_rebase_the_mean_control_is_that_of_the_remaining_replicas():
+    models = [torch.nn.Linear(1, 1, bias=False, dtype=torch.float64) for _ in range(3)]
+    drifts = [DriftCorrection(LoopParameters(model), blend=0.5) for model in models]
+
+    def end_job(rank):
+        drifts[rank].begin_job()
+        models[rank].weight.grad = torch.full_like(models[rank].weight, 2.0**rank)
+        drifts[rank].correct_gradients({0})
+        return drifts[rank].end_job()
+
+    def deliver(sender, change, live):
+        for rank in range(live):
+            drifts[rank].add_round(change, 1 / live, has_own=rank == sender)
+
+    for rank in range(3):
+        deliver(rank, end_job(rank), live=3)
+    for drift in drifts[:2]:  # the third has left
+        drift.rebase()
+    on_its_way = end_job(0)
+    for drift in drifts[:2]:
+        drift.rebase()
+    deliver(0, on_its_way, live=2)
+    for rank in range(2):
+        deliver(rank, end_job(rank), live=2)
+    assert [drift.own.item() for drift in drifts[:2]] == [7 / 8, 2 * 3 / 4]
+    assert drifts[0].common.item() == pytest.approx((7 / 8 + 2 * 3 / 4) / 2)
 
 
 def simulate_quadratic(method, fleet, **settings):
