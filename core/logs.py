@@ -143,12 +143,16 @@ class Reminder:
     Args:
         first_s: Seconds until the first message.
         every_s: Seconds between later ones.
+        now_s: The current time, if ``due`` gets those of another clock than the monotonic one.
     """
 
     def __init__(
-        self, first_s: float = FIRST_REMINDER_S, every_s: float = REMINDER_INTERVAL_S
+        self,
+        first_s: float = FIRST_REMINDER_S,
+        every_s: float = REMINDER_INTERVAL_S,
+        now_s: float | None = None,
     ) -> None:
-        self._next_s = time.monotonic() + first_s
+        self._next_s = (time.monotonic() if now_s is None else now_s) + first_s
         self._every_s = every_s
 
     def due(self, now_s: float) -> bool:

@@ -60,7 +60,7 @@ def launch(
     ] = None,
     pace: Annotated[
         float | None,
-        _for_host_file("Real seconds per emulated second (default: 1, or as many as it needs)."),
+        _for_host_file("Least real seconds per emulated second (default: as fast as possible)."),
     ] = None,
     name: Annotated[
         str, typer.Option("--name", "--node", help="The name of this node and of its key.")
@@ -123,6 +123,10 @@ def launch(
             rich_help_panel="For DistributedOptimizer",
         ),
     ] = False,
+    seed: Annotated[
+        int | None,
+        _for_host_file("The seed of a fleet's speeds, jitter and outages (0).", 0),
+    ] = None,
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
     script = script.expanduser()
@@ -164,10 +168,16 @@ def launch(
             options=given,
             pace=pace,
             given_start_method=start_method,
+            seed=seed,
         )
         raise typer.Exit(run_fleet(plan))
     if pace is not None:
         raise ConfigError('--pace is for an emulation. Add --fleet "4 100ms", or leave it out.')
+    if seed is not None:
+        raise ConfigError(
+            "--seed selects the random draws of an emulated --fleet. If it is an argument of the "
+            "script, put it after --."
+        )
     if engine is not None:
         raise ConfigError(
             "--engine starts the machines of a fleet. Add --fleet 4, or leave it out."

@@ -10,7 +10,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from offbeat.runtime.emulation.waiting import ThreadTime
+from offbeat.runtime.emulation.protocol import Report, to_s
+from offbeat.runtime.emulation.turns import ScriptTurns
 from offbeat.runtime.gossip.node.buckets import BUCKET_BYTES
 from offbeat.workers.fleet.speeds import Clock
 
@@ -21,19 +22,25 @@ TIMED_SHARES = 5
 
 
 class BatchPacer(ABC):
-    """Pauses the ``script`` of a ``worker`` whose parameters have these ``sizes`` in bytes."""
+    """Pauses a ``script`` whose parameters have these ``sizes`` in bytes.
 
-    def __init__(self, script: ThreadTime, worker: int, sizes: Sequence[int]) -> None:
+    It counts the batches in the machine's ``report``.
+
+    Attributes:
+        share_s: The time of the last share, as far as it is known.
+    """
+
+    def __init__(self, script: ScriptTurns, report: Report, sizes: Sequence[int]) -> None:
         self._script = script
-        self._clock = script.clock
-        self._worker = worker
+        self._report = report
+        self.share_s = 0.0
         self._has_buckets = sum(sizes) > BUCKET_BYTES
         self._batches = 0  # of the current share
 
     def begin_fetching(self) -> None:
         """Note that the script's loader begins to fetch a share."""
-        with self._clock.changing() as now_s:
-            self._clock.start_run(now_s)
+        self._script.wait_for_turn()
+        self._report.origin_ns = min(self._report.origin_ns, self._script.now_ns)
 
     @abstractmethod
     def begin_share(self, batches: int) -> None:
@@ -67,12 +74,13 @@ class BatchPacer(ABC):
 
 
 class GivenTimes(BatchPacer):
-    """A batch takes the time that the fleet's ``speeds`` give, however long it really takes."""
+    """A batch takes the time that ``speeds`` give the ``worker``, however long it really takes."""
 
     def __init__(
-        self, script: ThreadTime, worker: int, sizes: Sequence[int], speeds: Clock
+        self, script: ScriptTurns, report: Report, sizes: Sequence[int], speeds: Clock, worker: int
     ) -> None:
-        super().__init__(script, worker, sizes)
+        super().__init__(script, report, sizes)
+        self._worker = worker
         self._sizes = sizes
         self._speeds = speeds
         self._pass_bytes: float = sum(sizes)  # that the last share's passes reached, per batch
@@ -81,17 +89,17 @@ class GivenTimes(BatchPacer):
         self._backward_s = 0.0
 
     def begin_share(self, batches: int) -> None:
-        clock = self._clock
-        with clock.changing() as now_s:
-            first = int(clock.batches[self._worker])
-            clock.batches[self._worker] += batches
-        start_s = end_s = now_s - clock.origin_s
+        script, report = self._script, self._report
+        script.wait_for_turn()  # the loader may have stalled
+        first, report.batches = report.batches, report.batches + batches
+        start_s = end_s = to_s(script.now_ns - report.origin_ns)
         for number in range(first, first + batches):
             start_s, end_s = end_s, self._speeds.finish(self._worker, number, end_s)
         self._batches, self._reached_bytes = batches, 0
-        self._end_s = clock.origin_s + end_s
+        self._end_s = to_s(report.origin_ns) + end_s
+        self.share_s = self._end_s - script.now_s
         self._backward_s = BACKWARD_SHARE * (end_s - start_s) if self._has_buckets else 0.0
-        self._script.set_limit(self._end_s - self._backward_s)
+        script.run_ahead(self._end_s - self._backward_s)
 
     def add_gradient(self, index: int) -> None:
         if self._has_buckets and self._end_s < math.inf:
@@ -108,21 +116,26 @@ class GivenTimes(BatchPacer):
 
 
 class MeasuredTimes(BatchPacer):
-    """A batch takes ``factor`` times as long as it would with a core to itself."""
+    """A batch takes ``factor`` times as long as it would with a core and the GPU to itself.
+
+    The machines share the host's GPU, so with ``wait_for_gpu`` only one of them computes at a time.
+    """
 
     def __init__(
         self,
-        script: ThreadTime,
-        worker: int,
+        script: ScriptTurns,
+        report: Report,
         sizes: Sequence[int],
         factor: float,
-        wait_for_device: Callable[[], None],
+        wait_for_gpu: Callable[[], None] | None,
     ) -> None:
-        super().__init__(script, worker, sizes)
+        super().__init__(script, report, sizes)
         self._factor = factor
-        self._wait_for_device = wait_for_device
+        self._wait_for_gpu = wait_for_gpu
+        report.runs_alone = wait_for_gpu is not None
         self._charged_s = 0.0  # the script's busy time for which it has waited
-        self._began_s: float | None = None  # the share, until its first pause
+        self._began_s = 0.0  # the time at which the share began
+        self._has_paused = False  # since then
         self._first_pauses_s: deque[float] = deque(maxlen=TIMED_SHARES)
 
     def begin_fetching(self) -> None:
@@ -130,10 +143,12 @@ class MeasuredTimes(BatchPacer):
         self._charged_s = self._script.read_busy_s()
 
     def begin_share(self, batches: int) -> None:
-        self._batches, self._began_s = batches, self._clock.read_s()
-        # Otherwise the clock would stand while it computes, and run only afterwards.
-        passes = 1 if self._has_buckets else batches
-        self._script.set_limit(self._began_s + passes * min(self._first_pauses_s, default=0.0))
+        self._script.wait_for_turn()
+        self._report.batches += batches
+        self._batches, self._began_s, self._has_paused = batches, self._script.now_s, False
+        if self._wait_for_gpu is None:  # the share takes at least as long as the fastest recent one
+            passes = 1 if self._has_buckets else batches
+            self._script.run_ahead(self._began_s + passes * min(self._first_pauses_s, default=0.0))
 
     def add_gradient(self, index: int) -> None:
         if self._has_buckets:
@@ -142,12 +157,13 @@ class MeasuredTimes(BatchPacer):
     def finish_work(self) -> None:
         if not self._batches:
             return
-        self._wait_for_device()
+        if self._wait_for_gpu is not None:
+            self._wait_for_gpu()
         seconds = self._factor * (self._script.read_busy_s() - self._charged_s)
-        from_s, self._began_s = self._began_s, None
-        if from_s is None:
-            from_s = self._clock.read_s()
+        if self._has_paused:
+            self._script.sleep_until(self._script.now_s + seconds)
         else:
             self._first_pauses_s.append(seconds / (1 if self._has_buckets else self._batches))
-        self._script.sleep_until(from_s + seconds)
+            self._script.sleep_until(self._began_s + seconds)
+        self._has_paused, self.share_s = True, self._script.now_s - self._began_s
         self._charged_s = self._script.read_busy_s()

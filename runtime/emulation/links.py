@@ -1,92 +1,142 @@
-"""A machine's links with the bandwidth and the latency of a fleet.
+"""The links of an emulated fleet: when each message, and each change of a link, arrives."""
 
-A message travels at once, with the time at which it is due, and its receiver holds it until then.
-Heartbeats are below this layer, so they never queue behind emulated data.
-"""
+import heapq
+import itertools
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 
-import math
-import struct
-from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
-from typing import Any
-
-from offbeat.runtime.emulation.shared_clock import SharedClock
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.emulation.protocol import (
+    NEVER_NS,
+    Arrival,
+    CloseLinks,
+    LinkChange,
+    LinkRequest,
+    Message,
+    OpenLinks,
+    ResetLink,
+    to_ns,
+    to_s,
+)
 from offbeat.runtime.gossip.node.network import Uplink
-from offbeat.runtime.network.links import LinkEvent
 from offbeat.workers.fleet.fleet import Fleet
 
-STAMP = struct.Struct("dq")  # a message's last item: when it is due, and its number on its link
+RECONNECT_NS = 10**9  # after a machine has dropped a link
 
 
-class LinkDelays:
-    """Delays the messages of the machine ``me``. Only its round thread uses it."""
+@dataclass(eq=False)
+class Port:
+    """The links of one machine, from when it opens them until it closes them or dies.
 
-    def __init__(self, clock: SharedClock, fleet: Fleet, seed: int, me: int) -> None:
-        self._clock = clock
-        self._me = me
-        self._uplink = Uplink(fleet, seed, me)
+    Attributes:
+        index: The machine's index.
+        uplink: Computes the delays of its messages.
+        peers: The ports to which it knows that it has a link, by index.
+        is_dead: Whether its process has died, so that its messages are lost.
+    """
+
+    index: int
+    uplink: Uplink
+    peers: "dict[int, Port]" = field(default_factory=dict)
+    is_dead: bool = False
+
+
+class FleetLinks:
+    """Reliable and ordered links between all machines of a ``fleet``. It does no I/O.
+
+    Attributes:
+        ports: The open ports, by the machine's index.
+        has_delays: Whether messages take time. They do not before the run's first batch.
+    """
+
+    def __init__(self, fleet: Fleet, seed: int) -> None:
+        self._fleet = fleet
+        self._seed = seed
+        self.ports: dict[int, Port] = {}
+        self.has_delays = False
+        self._queue: list[tuple[int, int, Port, Port, Arrival]] = []  # a heap, with both ends
+        self._order = itertools.count()
+        self._last_due_ns: dict[tuple[int, int], int] = {}  # by sender and receiver
+        self._serials: Counter[tuple[int, int]] = Counter()  # they address the draws of jitter
         self._capacities = () if fleet.links is None else fleet.links.capacity
-        self._last_due_s: dict[int, float] = {}  # of each link that is up
-        self._held: dict[int, deque[tuple[float, Envelope]]] = defaultdict(deque)
-
-    def stamp(self, send: Send) -> Send:
-        """Return a message with its due time, at which the clock waits for its arrival."""
-        clock, link = self._clock, (self._me, send.to)
-        items: Any = send.items
-        nbytes = sum(len(item) for item in items if item is not None)
-        with clock.changing() as now_s:
-            clock.sent[link] += 1
-            due_s, number = now_s, int(clock.sent[link])
-            if send.to in self._last_due_s:
-                due_s = self._find_arrival_s(now_s, send.to, nbytes, number)
-                self._last_due_s[send.to] = due_s
-                slot = clock.link_slots[link]
-                clock.limits_s[slot] = min(clock.limits_s[slot], due_s)
-        return Send(send.to, send.kind, send.number, (*items, STAMP.pack(due_s, number)))
-
-    def _find_arrival_s(self, now_s: float, to: int, nbytes: int, number: int) -> float:
-        due_s = now_s + self._uplink.delay_s(now_s, to, nbytes, number)
-        sent_s = through_s = max(self._uplink.free_s, now_s)
-        free_s = self._clock.shared_free_s
-        for shared in self._uplink.route(to).shared:
-            free_s[shared] = max(free_s[shared], now_s) + nbytes / self._capacities[shared]
-            through_s = max(through_s, float(free_s[shared]))
-        return max(due_s + through_s - sent_s, self._last_due_s[to])  # jitter reorders nothing
-
-    def deliver(self, arrived: Iterable[LinkEvent | Envelope]) -> Iterator[LinkEvent | Envelope]:
-        """Take what has really ``arrived``, and yield what is due."""
-        for item in arrived:
-            if isinstance(item, Envelope):
-                self._hold(item)
-                continue
-            yield from (message for _, message in self._held.pop(item.node, ()))
-            self._change_link(item)
-            yield item
-        now_s = self._clock.read_s()
-        for queue in self._held.values():
-            while queue and queue[0][0] <= now_s:
-                yield queue.popleft()[1]
+        self._shared_free_s = [0.0] * len(self._capacities)
 
     @property
-    def next_due_s(self) -> float:
-        """When ``deliver`` has its next message."""
-        return min((queue[0][0] for queue in self._held.values() if queue), default=math.inf)
+    def next_ns(self) -> int:
+        """The time of the next arrival."""
+        return self._queue[0][0] if self._queue else NEVER_NS
 
-    def _hold(self, message: Envelope) -> None:
-        clock, link = self._clock, (message.frm, self._me)
-        stamp: Any = message.items[-1]
-        due_s, number = STAMP.unpack(stamp)
-        self._held[message.frm].append((due_s, message._replace(items=message.items[:-1])))
-        with clock.changing():
-            slot = clock.link_slots[link]
-            is_last = number == clock.sent[link]
-            clock.limits_s[slot] = math.inf if is_last else max(clock.limits_s[slot], due_s)
+    def take_arrivals(self, now_ns: int) -> Iterator[tuple[int, Arrival]]:
+        """Yield what has arrived by now, each with the index of its receiver."""
+        while self._queue and self._queue[0][0] <= now_ns:
+            _, _, sender, receiver, arrival = heapq.heappop(self._queue)
+            is_down = isinstance(arrival, LinkChange) and not arrival.is_up
+            if self.ports.get(receiver.index) is not receiver or (sender.is_dead and not is_down):
+                continue
+            if is_down and receiver.peers.pop(sender.index, None) is None:
+                continue  # it died before the link came up
+            if isinstance(arrival, LinkChange) and arrival.is_up:
+                receiver.peers[sender.index] = sender
+            yield receiver.index, arrival
 
-    def _change_link(self, event: LinkEvent) -> None:
-        self._last_due_s.pop(event.node, None)
-        if event.is_up:
-            self._last_due_s[event.node] = 0.0
-        with self._clock.changing():  # what was under way is lost
-            self._clock.limits_s[self._clock.link_slots[self._me, event.node]] = math.inf
+    def apply_request(self, index: int, request: LinkRequest, now_ns: int) -> None:
+        """Do what the machine ``index`` has asked of its links."""
+        match request:
+            case Message():
+                self._send(self.ports[index], request, now_ns)
+            case OpenLinks():
+                self._open(index, now_ns)
+            case CloseLinks():
+                self._close(index, now_ns)
+            case ResetLink() if (peer := self.ports.get(request.peer)) is not None:
+                self._change_link(self.ports[index], peer, False, now_ns)
+                self._change_link(self.ports[index], peer, True, now_ns + RECONNECT_NS)
+
+    def cut_links(self, index: int, now_ns: int) -> None:
+        """Note that a machine has died. Its peers learn that at once."""
+        if (port := self.ports.get(index)) is not None:
+            port.is_dead = True
+            for peer in self.ports:
+                self._last_due_ns.pop((index, peer), None)
+            self._close(index, now_ns)
+
+    def _open(self, index: int, now_ns: int) -> None:
+        port = Port(index, Uplink(self._fleet, self._seed, index))
+        for peer in self.ports.values():
+            self._change_link(port, peer, True, now_ns)
+        self.ports[index] = port
+
+    def _close(self, index: int, now_ns: int) -> None:
+        port = self.ports.pop(index)
+        for peer in self.ports.values():
+            self._last_due_ns.pop((peer.index, index), None)
+            self._enqueue(port, peer, LinkChange(index, False), now_ns)
+
+    def _change_link(self, one: Port, other: Port, is_up: bool, due_ns: int) -> None:
+        self._enqueue(one, other, LinkChange(one.index, is_up), due_ns)
+        self._enqueue(other, one, LinkChange(other.index, is_up), due_ns)
+
+    def _send(self, sender: Port, message: Message, now_ns: int) -> None:
+        receiver = sender.peers.get(message.peer)
+        if receiver is None or self.ports.get(receiver.index) is not receiver:
+            return
+        if self.has_delays:
+            now_ns += to_ns(self._find_delay_s(sender, message, to_s(now_ns)))
+        self._enqueue(sender, receiver, Message(sender.index, message.nbytes, message.body), now_ns)
+
+    def _find_delay_s(self, sender: Port, message: Message, now_s: float) -> float:
+        uplink, link = sender.uplink, (sender.index, message.peer)
+        self._serials[link] += 1
+        delay_s = uplink.delay_s(now_s, message.peer, message.nbytes, self._serials[link])
+        sent_s = through_s = max(uplink.free_s, now_s)
+        free_s = self._shared_free_s
+        for shared in uplink.route(message.peer).shared:
+            free_s[shared] = max(free_s[shared], now_s) + message.nbytes / self._capacities[shared]
+            through_s = max(through_s, free_s[shared])
+        return delay_s + through_s - sent_s
+
+    def _enqueue(self, sender: Port, receiver: Port, arrival: Arrival, due_ns: int) -> None:
+        link = sender.index, receiver.index
+        due_ns = max(due_ns, self._last_due_ns.get(link, 0))  # jitter reorders nothing
+        self._last_due_ns[link] = due_ns
+        heapq.heappush(self._queue, (due_ns, next(self._order), sender, receiver, arrival))

@@ -1,104 +1,129 @@
 """One machine's part in an emulation, and the folder through which it gets the fleet."""
 
-import os
 import pickle
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from offbeat.core import clock as process_clock
+import msgspec
+import numpy as np
+
+from offbeat.core import clock, system
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.emulation.batches import BatchPacer, GivenTimes, MeasuredTimes
-from offbeat.runtime.emulation.links import LinkDelays
-from offbeat.runtime.emulation.shared_clock import SharedClock
-from offbeat.runtime.emulation.waiting import EmulatedEvent, ThreadTime
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Send
-from offbeat.runtime.network.links import LinkEvent, PeerLinks
+from offbeat.runtime.emulation.protocol import SOCKET, Connection, FromHub, Hello, Welcome, to_s
+from offbeat.runtime.emulation.scheduler import EmulatedEvent, Scheduler
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.speeds import Law
 
 SETTINGS = "settings.pickle"
-SEED = 0  # of the fleet's draws, so that all runs on one fleet meet the same stragglers
-ROUNDING_S = 1e-9  # of the start of an outage, after the origin was added and subtracted
+TIMES = "times"  # a file with the time of each machine's script, for its other processes
+TICK_BATCHES = 2.0
+TICK_SHARE = 0.1  # of the time for which nothing has happened
 
 
 class EmulationSettings(NamedTuple):
-    """The ``law`` is that of the ``fleet``, with its traces read."""
+    """What all machines know of an emulation.
+
+    Attributes:
+        fleet: Its workers are the machines.
+        law: The fleet's speeds, with their traces read.
+        seed: Selects the fleet's random draws.
+        hang_timeout_s: The real seconds for which the clock waits for a script that computes.
+    """
 
     fleet: Fleet
     law: Law
-    pace: float
-
-    def open_clock(self, folder: Path) -> SharedClock:
-        """Return the clock in ``folder``. The first call creates it."""
-        shared_links = 0 if self.fleet.links is None else len(self.fleet.links.capacity)
-        return SharedClock(folder / "clock", self.fleet.workers, shared_links, self.pace)
+    seed: int
+    hang_timeout_s: float
 
 
 class EmulatedMachine:
-    """The first process of the machine with this ``index``.
+    """The first process of the machine with this ``index``. It connects to the hub in ``folder``.
 
     Attributes:
-        script: The time of its script.
-        thread: That of its round thread, which sleeps on ``woken``.
+        scheduler: Gives its script and its round thread their turns.
+        woken: The event on which that thread sleeps.
     """
 
-    def __init__(self, settings: EmulationSettings, clock: SharedClock, index: int) -> None:
-        self.fleet, self._law = settings.fleet, settings.law
-        self.clock = clock
-        self.index = index
-        self.script = ThreadTime(clock, clock.script_slots[index])
-        self.thread = ThreadTime(clock, clock.thread_slots[index])
-        self.woken = EmulatedEvent(self.thread)
+    def __init__(self, settings: EmulationSettings, folder: Path, index: int) -> None:
+        self.settings = settings
+        self._index = index
+        stream = system.make_unix_socket()
+        system.call_after_fork(stream.close)  # a loader's workers would hide this process's end
+        stream.connect(str(folder / SOCKET))
+        hub: Connection[FromHub] = Connection(stream, msgspec.msgpack.Decoder(FromHub))
+        hub.send(Hello(index))
+        welcome = hub.receive()
+        assert isinstance(welcome, Welcome)
+        shown_s = np.asarray(np.memmap(folder / TIMES, float, "r+"))[index : index + 1]
+        self.scheduler = Scheduler(hub, welcome, settings.hang_timeout_s, shown_s)
+        self.woken = EmulatedEvent(self.scheduler)
+        self._pacer: BatchPacer | None = None
 
-    def make_pacer(self, sizes: Sequence[int], wait_for_device: Callable[[], None]) -> BatchPacer:
-        """Return what slows the batches down, for parameters of these ``sizes`` in bytes."""
-        index, factors = self.index, self.fleet.factors()
-        if self._law.measured:
-            factor = float(factors[index])
-            return MeasuredTimes(self.script, index, sizes, factor, wait_for_device)
-        speeds = self._law.clock(self.fleet.workers, SEED, factors)
-        return GivenTimes(self.script, index, sizes, speeds)
+    def read_s(self) -> float:
+        """Return the time. For a script that runs ahead, it is still that of its last turn."""
+        script = self.scheduler.script
+        return to_s(script.now_ns if script.is_caller else self.scheduler.turn.now_ns)
 
-    def join(self) -> None:
-        """Wait for the end of the machine's outage, if it has one, and take part from then on."""
-        clock = self.clock
-        self.script.set_active(True)
-        if (run_s := clock.read_s() - clock.origin_s) >= 0:
-            absence = self.fleet.absences(SEED)[self.index]
-            self.script.sleep_until(clock.origin_s + absence.back_s(run_s + ROUNDING_S))
-        self.thread.set_active(True)
-        with clock.changing() as now_s:  # its handshakes take no time
-            clock.limits_s[clock.link_slots[self.index, clock.pids > 0]] = now_s
-            clock.pids[self.index] = os.getpid()
+    def stretch_tick_s(self, seconds: float) -> float:
+        """Return for how long to sleep in place of ``seconds``, between two looks at timeouts."""
+        batch_s = 0.0 if self._pacer is None else self._pacer.share_s
+        quiet_s = to_s(self.scheduler.turn.now_ns - self.scheduler.active_ns)
+        return max(seconds, TICK_BATCHES * batch_s, TICK_SHARE * quiet_s)
+
+    def make_pacer(
+        self, sizes: Sequence[int], wait_for_gpu: Callable[[], None] | None = None
+    ) -> BatchPacer:
+        """Return what gives the batches their times, for parameters of these ``sizes`` in bytes."""
+        fleet, law, index = self.settings.fleet, self.settings.law, self._index
+        script, report = self.scheduler.script, self.scheduler.report
+        if law.measured:
+            factor = float(fleet.factors()[index])
+            self._pacer = MeasuredTimes(script, report, sizes, factor, wait_for_gpu)
+        else:
+            speeds = law.clock(fleet.workers, self.settings.seed, fleet.factors())
+            self._pacer = GivenTimes(script, report, sizes, speeds, index)
+        return self._pacer
+
+    def meet_with_model(self) -> bool:
+        """Note that it has the run's model, and return whether all machines have had it."""
+        self.scheduler.report.has_model = True
+        return self.scheduler.turn.all_have_models
+
+    def wait_for_other_machines(self, seconds: float) -> None:
+        """Wait at most so long until all have closed their links.
+
+        The clock stands still for what a script does after its training. So all begin that at once.
+        """
+        end_s = self.read_s() + seconds
+        while self.scheduler.turn.any_has_links and (left_s := end_s - self.read_s()) > 0:
+            self.scheduler.script.wait(left_s)
 
 
-class EmulatedLinks(PeerLinks):
-    """Those of a ``machine``. The other arguments are those of ``PeerLinks``."""
+class FollowingClock:
+    """The clock of a machine's other processes, which shows the time of its first one's script."""
 
-    def __init__(self, machine: EmulatedMachine, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._machine = machine
-        self._delays = LinkDelays(machine.clock, machine.fleet, SEED, machine.index)
+    def __init__(self, folder: Path, index: int) -> None:
+        self._times_s = np.memmap(folder / TIMES, float, "r")
+        self._index = index
 
-    def send(self, sends: Iterable[Send]) -> None:
-        super().send(map(self._delays.stamp, sends))
+    def read_s(self) -> float:
+        """Return the time."""
+        return float(self._times_s[self._index])
 
-    def receive(self) -> Iterator[LinkEvent | Envelope]:
-        yield from self._delays.deliver(super().receive())
-        self._machine.woken.alarm_s = self._delays.next_due_s
-
-    def close(self) -> None:
-        super().close()
-        self._machine.thread.set_active(False)
-        self._machine.clock.remove_links(self._machine.index)
+    def stretch_tick_s(self, seconds: float) -> float:
+        """Return ``seconds``, since these processes never wait in emulated time."""
+        return seconds
 
 
 @cache
-def open_emulation(folder: str, index: int) -> EmulatedMachine:
-    """Put this process on the clock in a driver's ``folder``, as part of the machine ``index``."""
+def open_emulation(folder: str, index: int, rank: int) -> EmulatedMachine | None:
+    """Put this process on the clock of the hub in ``folder``, as part of the machine ``index``.
+
+    Return the machine if the process has the ``rank`` 0 in it. The others wait for that one.
+    """
     path = Path(folder, SETTINGS)
     if not path.exists():
         raise ConfigError(
@@ -106,7 +131,9 @@ def open_emulation(folder: str, index: int) -> EmulatedMachine:
             "on the host of this command, but Ray has placed one elsewhere. Use --engine ray "
             "without an address, or give only the number of machines."
         )
-    settings: EmulationSettings = pickle.loads(path.read_bytes())
-    clock = settings.open_clock(path.parent)
-    process_clock.use_emulated_time(clock.read_s)
-    return EmulatedMachine(settings, clock, index)
+    if rank:
+        clock.use_emulated_clock(FollowingClock(path.parent, index))
+        return None
+    machine = EmulatedMachine(pickle.loads(path.read_bytes()), path.parent, index)
+    clock.use_emulated_clock(machine)
+    return machine

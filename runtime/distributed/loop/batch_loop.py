@@ -1,6 +1,5 @@
 """The loop behind ``optimizer.batches()``, which yields a rank's batches of each step."""
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -342,7 +342,7 @@ class BatchLoop:
             self.position.step += 1
         if (changed_steps := self._stepper.changed_steps) is not None:
             self._recorder.record(self.position.step, changed_steps.read_metrics())
-        if time.monotonic() - self._published_s > PUBLISH_S:
+        if clock.read_s() - self._published_s > PUBLISH_S:
             self.publish(may_wait=True)
 
     # -- Statistics ------------------------------------------------------------------------------
@@ -362,7 +362,7 @@ class BatchLoop:
         self._status.bytes_sent = int(self._connection.counts["bytes"])
         journal.note_status(self._status)
         self.team.publish(may_wait)
-        self._published_s = time.monotonic()
+        self._published_s = clock.read_s()
 
     def _publish_all(self) -> None:
         self._recorder.read_values()

@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 import tomli_w
+import torch
 
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
@@ -35,8 +36,7 @@ def find_emulation(launch: LaunchSettings) -> EmulatedMachine | None:
     """Return None unless it is an emulated machine's first process, for which its others wait."""
     if not launch.emulation:
         return None
-    machine = open_emulation(launch.emulation, launch.index)
-    return None if int(os.environ["LOCAL_RANK"]) else machine
+    return open_emulation(launch.emulation, launch.index, int(os.environ["LOCAL_RANK"]))
 
 
 def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
@@ -44,4 +44,11 @@ def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
     if (machine := find_emulation(launch)) is None:
         return None
     sizes = [p.numel() * p.element_size() for p in setup.parameters.trainable.values()]
-    return machine.make_pacer(sizes, partial(wait_for_stream, setup.parameters.device))
+    device = setup.parameters.device
+    return machine.make_pacer(sizes, None if device.type == "cpu" else partial(_wait_for, device))
+
+
+def _wait_for(device: torch.device) -> None:
+    if device.type == "mps":  # it has no streams
+        torch.mps.synchronize()
+    wait_for_stream(device)

@@ -7,7 +7,8 @@ import os
 import secrets
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from statistics import median_high
 from typing import Any
 
 import msgspec
@@ -28,6 +29,7 @@ from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
 from offbeat.runtime.distributed.rounds.graph_updates import GraphUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
+from offbeat.runtime.emulation.machine import EmulatedMachine
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.buckets import WeightedSum
 from offbeat.runtime.gossip.node.effects import Send
@@ -41,7 +43,8 @@ log = logging.getLogger("offbeat")
 
 LEAVE = "leave"  # with the reason and whether that is a crash; its sender needs nothing more
 IDLE_S = 0.1
-POLL_S = 0.05  # between the empty rounds that a waiting script begins
+POLL_S = 0.05  # between the empty rounds that a waiting script begins,
+POLL_SHARE = 0.1  # or this share of its wait so far or of its batches, if that is longer
 START_TIMEOUTS = 3  # for which a run's start waits for all machines
 MODELLESS_S = 3.0  # for a copy that has just arrived, before the model counts as lost
 MAX_START_S = 1800.0
@@ -61,7 +64,7 @@ class PeerExchange:
         open_links: Connects it with the others.
         is_checkpoint: Whether its script has loaded its model, which may be of another run.
         may_restart: Returns whether a restart would bring it a model from its disk.
-        woken: The event on which the thread sleeps, if not a plain one.
+        emulation: In an emulated fleet, it gives the thread its turns.
     """
 
     joins_early = False
@@ -75,7 +78,7 @@ class PeerExchange:
         *,
         is_checkpoint: bool = False,
         may_restart: Callable[[], bool] = lambda: False,
-        woken: threading.Event | None = None,
+        emulation: EmulatedMachine | None = None,
     ) -> None:
         self._may_restart = may_restart
         self._fetcher = StateFetcher(launch, member, zeros.nbytes)
@@ -90,7 +93,10 @@ class PeerExchange:
         self._relay = None
         if isinstance(member.updates, GraphUpdates):
             self._relay = GraphRelay(member, member.updates, self._rounds)
-        self._woken = woken or threading.Event()
+        self._woken = threading.Event() if emulation is None else emulation.woken
+        self._turns = (
+            nullcontext() if emulation is None else emulation.scheduler.expect_round_thread()
+        )
         self._began_s = member.mailbox.ended_s
         self._requested_s = math.inf
         self._sent_s = self._began_s  # its part of the last round
@@ -98,7 +104,7 @@ class PeerExchange:
         self._modelless_s = math.inf  # since when no machine that it reaches has had the model
         self._reported_s = -math.inf  # when it has last said whom the script waits for
         self._last_wait: object = None  # what the script was waiting for in the last update
-        self._reminder = Reminder()
+        self._reminder = Reminder(now_s=self._began_s)
         self._pause = ""  # why there are no rounds
         self._why_leaving = ""
         self._is_hanging = self._has_crashed = False
@@ -115,7 +121,7 @@ class PeerExchange:
         self._woken.set()
 
     def sleep(self, seconds: float, deadline_s: float) -> None:
-        self._woken.wait(min(seconds, IDLE_S))
+        self._woken.wait(min(seconds, clock.stretch_tick_s(IDLE_S)))
 
     # -- The end ---------------------------------------------------------------------------------
 
@@ -138,7 +144,11 @@ class PeerExchange:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        yield
+        with self._turns:
+            yield
+            self._disconnect()
+
+    def _disconnect(self) -> None:
         if (failure := self._mailbox.failure) is not None:
             is_behind = isinstance(failure, StageIsOver)
             self._why_leaving = str(failure) if is_behind else f"it has failed: {failure}"
@@ -166,7 +176,7 @@ class PeerExchange:
             self.poll(now_s, math.inf)
             if views.own.links <= self._leavers:
                 return
-            self._woken.wait(IDLE_S)
+            self._woken.wait(min(end_s - now_s, clock.stretch_tick_s(IDLE_S)))
 
     # -- Messages --------------------------------------------------------------------------------
 
@@ -271,7 +281,7 @@ class PeerExchange:
         rounds, member = self._rounds, self._member
         if member.is_waiting:
             is_new = self._last_wait != self._describe_wait()
-            return now_s if is_new or rounds.is_requested else self._mailbox.ended_s + POLL_S
+            return now_s if is_new or rounds.is_requested else self._find_poll_s()
         if not rounds.is_requested:
             return math.inf
         if member.is_away_for(self._launch.timeout_s, now_s):
@@ -279,6 +289,12 @@ class PeerExchange:
         if not rounds.position.rounds or self._mailbox.is_full:  # all begin together
             return math.inf
         return None if member.has_model else now_s
+
+    def _find_poll_s(self) -> float:
+        """Return when a script that still waits begins the next empty round."""
+        requests, ended_s = self._member.requests, self._mailbox.ended_s
+        scale_s = max(ended_s - requests.waiting_s, median_high(requests.durations_s))
+        return ended_s + max(POLL_S, POLL_SHARE * scale_s)
 
     def count_handovers(self, sendable: int) -> int:
         return sendable
@@ -327,7 +343,7 @@ class PeerExchange:
                 self._mailbox.changed.notify_all()
             elif self._pause:
                 member.add_event("resumed", launch.index, "")
-            self._pause, self._reminder = "", Reminder()
+            self._pause, self._reminder = "", Reminder(now_s=now_s)
         elif self._reminder.due(now_s):
             was_paused, self._pause = bool(self._pause), self._explain_pause()
             if not self.has_joined and now_s > self._began_s + MAX_START_S:

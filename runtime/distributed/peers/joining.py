@@ -4,7 +4,6 @@ import hashlib
 import json
 import secrets
 from collections.abc import Callable, Mapping
-from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,12 +16,12 @@ from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.ledger import Ledger
 from offbeat.runtime.distributed.peers.member import RunMember
-from offbeat.runtime.distributed.peers.stages import StageInfo, StageLinks
+from offbeat.runtime.distributed.peers.stages import Links, StageInfo, StageLinks
 from offbeat.runtime.distributed.rounds.mailbox import RoundMailbox
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
-from offbeat.runtime.emulation.machine import EmulatedLinks
+from offbeat.runtime.emulation.machine_links import EmulatedLinks
 from offbeat.runtime.gossip.quorum.views import Position
 from offbeat.runtime.network.links import PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
@@ -30,7 +29,6 @@ from offbeat.runtime.network.peer_sockets import PeerAddress
 FROM_TORCHRUN = "torchrun"  # the run of a checkpoint that names none
 COMPARED = "optimizer", "algorithm", "local_steps", "seed", "the dtype of the parameters"
 SPARE_BYTES = 2**25  # of a message, beside its values; a chunk of a state is shorter
-SILENCE_STRETCH = 6.0  # heartbeats are in real time, and the host of an emulation may be overloaded
 SAVED = "model", "optimizer", "algorithm", "fragments", "register_state"  # must fit a saved state
 
 
@@ -72,22 +70,23 @@ def connect_machine(
     if start.lost is not None:
         member.healer.has_model, member.model_round = False, None
     emulation = find_emulation(launch)
-    make_links = PeerLinks if emulation is None else partial(EmulatedLinks, emulation)
-    stretch = 1.0 if emulation is None else max(emulation.clock.pace, SILENCE_STRETCH)
 
     def open_links(wake: Callable[[], None], describe: Callable[[], dict[str, Any]]) -> StageLinks:
-        links = make_links(
-            list(map(PeerAddress, launch.names, launch.endpoints)),
-            launch.index,
-            launch.bind,
-            Path(launch.keys) if launch.keys else None,
-            _describe_run(launch),
-            stretch * launch.timeout_s,
-            max_bytes,
-            wake,
-            describe,
-            launch.read_endpoints,
-        )
+        if emulation is not None:
+            links: Links = EmulatedLinks(emulation.scheduler, launch.index)
+        else:
+            links = PeerLinks(
+                list(map(PeerAddress, launch.names, launch.endpoints)),
+                launch.index,
+                launch.bind,
+                Path(launch.keys) if launch.keys else None,
+                _describe_run(launch),
+                launch.timeout_s,
+                max_bytes,
+                wake,
+                describe,
+                launch.read_endpoints,
+            )
         return StageLinks(links, stage, launch.names, launch.timeout_s)
 
     retain_memory_of_threads()  # every round frees and allocates whole models
@@ -97,7 +96,7 @@ def connect_machine(
         *parts,
         is_checkpoint=is_checkpoint,
         may_restart=may_restart,
-        woken=None if emulation is None else emulation.woken,
+        emulation=emulation,
     )
 
 

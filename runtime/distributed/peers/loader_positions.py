@@ -2,7 +2,6 @@
 
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -10,6 +9,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, find_length
 from offbeat.runtime.distributed.peers.note_files import NoteFiles
@@ -39,7 +39,7 @@ class LoaderPositions:
     def write(self, feeds: Sequence[Feed], run: str, step: int, is_with_state: bool) -> None:
         """Note where the loaders are in a ``step`` of a ``run``, if that is due."""
         own = [feed for feed in feeds if isinstance(feed, LoaderFeed)]
-        began_s = time.monotonic()
+        began_s = clock.read_s()
         self._skipped = None
         if not own:
             return
@@ -58,7 +58,7 @@ class LoaderPositions:
                 text = "loader: its place is not saved, so a restart may repeat batches: %s"
                 log.warning(text, error)
             self._has_warned = True
-        self._durations_s.append(time.monotonic() - began_s)
+        self._durations_s.append(clock.read_s() - began_s)
         self._next_s = began_s + min(self._durations_s) / MAX_TIME_SHARE
 
     def write_skipped(self) -> None:

@@ -190,9 +190,11 @@ class MachineFiles:
                 is_new = lacks_frozen() if is_alone else island.share(lacks_frozen)
                 of_frozen = pack_state(lambda: frozen, island, is_alone) if is_new else None
                 if (data := pack_state(read, island, is_alone)) is not None:
-                    self.states.write(data, of_frozen, in_background)
+                    self.states.write(data, of_frozen, in_background and not clock.is_emulated())
         except CopyFailed as error:
             self.states.report_failure(str(error))
+        if clock.is_emulated():  # a save takes no time there
+            self._schedule.wait_s = self._schedule.every_s
         is_first = self._next_save_s == -math.inf
         self._next_save_s = clock.read_s() + (wait_s if is_first else self._schedule.wait_s)
 

@@ -62,7 +62,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.script_setup import list_shared_settings
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
-from offbeat.runtime.emulation.waiting import EmulatedCondition
+from offbeat.runtime.emulation.turns import EmulatedCondition
 from offbeat.runtime.gossip.quorum.healing import OpenRequest
 from offbeat.runtime.gossip.quorum.snapshots import Snapshot, SnapshotRequest
 
@@ -111,11 +111,11 @@ class PeerSession:
         self.state = MachineState(launch, setup, island, optimizers, position, method)
         self.script = self.state.script
         mean_bytes = island.zeros.nbytes // setup.fragments * (2 if setup.corrects_drift else 1)
-        limit = choose_queue_limit(mean_bytes, queues=1)
+        limit = choose_queue_limit(mean_bytes, len(launch.names) if launch.emulation else 1)
         self.mailbox = RoundMailbox(limit, ended_s=clock.read_s())
         self._emulation = find_emulation(launch)
         if self._emulation is not None:
-            self.mailbox.changed = EmulatedCondition(self._emulation.script)
+            self.mailbox.changed = EmulatedCondition(self._emulation.scheduler.script)
         self.has_started = self.is_over = self.is_skipped = False
         self.has_dealt = self.is_lock_step = False
         self.knows_rank = False  # whether the script has asked for it
@@ -141,17 +141,22 @@ class PeerSession:
         history.count += 1
         self._is_outside_loop = True
         if self._emulation is not None:
-            self._emulation.join()
+            self._emulation.scheduler.start()
         start, later_ends = self.state.prepare_start()
         self.state.set_applied(self.island.share(lambda: self._connect(start)), is_start=True)
         self.has_started = True
         if later_ends is not None:
             self._skip_stage(later_ends)
-        self.wait(lambda: self.exchange.has_joined or None)
+        self.wait(lambda: self._may_begin() or None)
         if not self.is_over:
             self.state.note_join(self.island.share(lambda: self.member.ledger.is_stop_final))
         history.lacks_model = self.is_skipped
         self._is_outside_loop = False
+
+    def _may_begin(self) -> bool:
+        """Return whether it has joined. An emulation also waits for the first copies."""
+        has_joined, emulation = self.exchange.has_joined, self._emulation
+        return has_joined and (emulation is None or emulation.meet_with_model())
 
     def _connect(self, start: Start) -> AppliedRound:
         self.mailbox.ended_s = clock.read_s()
@@ -279,10 +284,17 @@ class PeerSession:
             if now_s > self.terminated_s + LEAVE_S:
                 return Action.LEAVE
             member.requests.waiting_s = began_s
-            mailbox.changed.wait(PAUSE_S)
+            self._pause()
             self._connection.transport.waited_s += clock.read_s() - now_s
             journal.note(Blocked, now_s)
         return Action.WAIT
+
+    def _pause(self) -> None:
+        """Wait for a change of the mailbox, whose lock the caller holds, or for a tick."""
+        requests, pause_s = self.member.requests, clock.stretch_tick_s(PAUSE_S)
+        requests.seen_s += pause_s - PAUSE_S  # in a longer pause, it must not seem to be away
+        self.mailbox.changed.wait(pause_s)
+        requests.seen_s = clock.read_s()
 
     def _apply(self, duty: ApplyRound) -> None:
         outcome, before, mean = duty.outcome, self.applied, None
@@ -419,8 +431,10 @@ class PeerSession:
             atexit.unregister(self._leave_at_exit)
             self.exchange.leave(why, has_crashed)
             if self._emulation is not None:
-                self._emulation.script.set_active(False)
+                self._emulation.scheduler.wait_for_round_thread()
             self._thread.join()
+            if self._emulation is not None and self.member.ledger.has_ended:
+                self._emulation.wait_for_other_machines(self.launch.timeout_s)
         self.is_over = True
 
     def leave_for_sigterm(self) -> None:
@@ -461,7 +475,7 @@ class PeerSession:
                     if member.requests.seen_s > min(end_s, self.terminated_s):
                         break
                     mailbox.outcomes.clear()
-                    mailbox.changed.wait(PAUSE_S)
+                    self._pause()
         why = "its script has ended" if error is None else f"its script has failed: {error!r}"
         is_final = getattr(error, "exit_code", None) in FINAL_CODES or self.terminated_s < math.inf
         self.leave_alone(why[:MAX_REASON], has_crashed=error is not None and not is_final)

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from offbeat.core.errors import ComputeError, ConfigError, PeerError
+from offbeat.runtime.emulation.machine_links import EmulatedLinks
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.gossip.quorum.rounds import decode_item
@@ -23,6 +24,8 @@ log = logging.getLogger("offbeat")
 
 STAGE = "stage"  # the first message on each link
 MAX_NAMED_SETTINGS = 3
+
+Links = PeerLinks | EmulatedLinks
 
 
 @dataclass
@@ -77,7 +80,7 @@ class StageLinks:
     """
 
     def __init__(
-        self, links: PeerLinks, stage: StageInfo, names: Sequence[str], timeout_s: float
+        self, links: Links, stage: StageInfo, names: Sequence[str], timeout_s: float
     ) -> None:
         self._links = links
         self._stage = stage

@@ -273,7 +273,8 @@ class PeerTeam:
         board.publish()  # the store is on this machine
         if session.has_started and not session.island.rank:
             others = list(board.read_all().values())[1:] if session.island.size > 1 else []
-            session.member.requests.status = merge_statuses([board.own, *others])
+            with session.mailbox.changed:
+                session.member.requests.status = merge_statuses([board.own, *others])
             if others:
                 statuses = msgspec.msgpack.encode(self.read_statuses())
                 try_to_set(self._connection.store, STATUS_KEY, statuses)

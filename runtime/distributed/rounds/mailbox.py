@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
+import psutil
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.core.array_types import Array
 from offbeat.core.system import find_free_memory
 
@@ -117,6 +119,7 @@ class RoundMailbox:
 
 def choose_queue_limit(mean_bytes: int, queues: int) -> int:
     """Return how many means a process may queue, if its host has ``queues`` such processes."""
-    free = find_free_memory()
+    # The free memory varies, and an emulation must repeat itself.
+    free = psutil.virtual_memory().total if clock.is_emulated() else find_free_memory()
     share = QUEUE_SHARE / queues
     return min(max(int(share * free / max(mean_bytes, 1)), MIN_QUEUE), MAX_QUEUE)

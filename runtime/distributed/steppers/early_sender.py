@@ -123,6 +123,8 @@ class EarlySender:
         self._waits.append(
             self._waiter.submit(self._offer_after_event, self._offer, copy.ready, event, device)
         )
+        if clock.is_emulated():  # the emulated time must not go on before the offer
+            self._waits[-1].result()
 
     def _is_capturing(self) -> bool:
         """Return whether a CUDA graph records this pass. Its replays will call no hook."""

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError, OffbeatError
-from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.forking.server import ForkServer
@@ -73,8 +72,7 @@ def run_fleet(plan: FleetPlan) -> int:
         folder = stack.enter_context(closing(FleetFolder(plan)))
         emulator = None
         if needs_emulation(plan.fleet):
-            timeout_s = plan.options.get("hang_timeout_s", HANG_TIMEOUT_S)
-            emulator = stack.enter_context(closing(Emulator(plan.fleet, plan.pace, timeout_s)))
+            emulator = stack.enter_context(closing(Emulator(plan)))
         return FleetDriver(plan, folder, emulator, address).run()
 
 
@@ -123,10 +121,6 @@ class FleetDriver:
         self._memory_due_s = 0.0
         self._hint_due_s = time.monotonic() + SLOW_START_S
 
-    def read_time_s(self) -> float:
-        """Return the time on the clock of the journals. The driver records no other."""
-        return time.monotonic() if self._emulator is None else self._emulator.clock.read_s()
-
     def run(self) -> int:
         """Return the exit code, once no process of the run is left."""
         self._announce()
@@ -135,8 +129,8 @@ class FleetDriver:
             with ExitStack() as resources, defer_interrupts(self._interrupt):
                 self.machines = resources.enter_context(closing(open_machines(self._plan)))
                 while not self._is_over():
+                    self._wait()
                     self._tick()
-                    time.sleep(TICK_S)
         except KeyboardInterrupt:  # the second Ctrl-C
             self._code = self._code or INTERRUPTED
         except Exception:
@@ -145,6 +139,13 @@ class FleetDriver:
         finally:
             self._conclude()
         return self._code
+
+    def _wait(self) -> None:
+        if self._emulator is None:
+            time.sleep(TICK_S)
+            return
+        for index in self._emulator.run_for(TICK_S):
+            self.machines.kill_script(index)
 
     def _tick(self) -> None:
         if self._is_interrupted:
@@ -159,9 +160,7 @@ class FleetDriver:
         if not self._code:
             self._start_machines()
             self._watch_start()
-        for index in self._emulator.poll() if self._emulator else ():
-            self.machines.kill_script(index)
-        self.records.write_due()
+        self.records.write_due(None if self._emulator is None else self._emulator.complete_s)
         if self._display.is_progress_due:
             self._display.show_progress(f"offbeat: {self._describe_progress()}")
 
@@ -231,30 +230,33 @@ class FleetDriver:
             except ValueError as error:
                 log.warning("a record of %s was cut off: %s", self._plan.names[index], error)
             else:
-                self._read_entry(index, entry, entry.time_s + news.offset_s)
+                self._read_entry(index, entry, news.offset_s)
         if news.exit_code is not None:
             self._note_exit(index, news.exit_code)
 
-    def _read_entry(self, index: int, entry: journal.AnyEntry, time_s: float) -> None:
+    def _read_entry(self, index: int, entry: journal.AnyEntry, offset_s: float) -> None:
         self.phases[index] = max(self.phases[index], PHASE_AFTER.get(type(entry), Phase.STARTED))
         if isinstance(entry, journal.Died):
-            self.phases[index], time_s = Phase.STARTED, self.read_time_s()
+            self.phases[index] = Phase.STARTED
             if entry.is_error:
                 self._display.show_last_output(index)
         elif isinstance(entry, journal.Opened) and not self._has_started:
             free = [site.free_bytes for site in self._list_sites_beside(index)]
             check_fleet_fits(self._plan, len(free), max(free), entry.host_bytes)
-        if self._emulator is not None and isinstance(entry, journal.Died):
-            self._emulator.note_death(index)
-        elif self._emulator is not None and isinstance(entry, journal.Ready):
-            self._emulator.note_ready(index)
-        self.records.add(index, entry, time_s)
+        self.records.add(index, entry, self._find_time_s(index, entry, offset_s))
+
+    def _find_time_s(self, index: int, entry: journal.AnyEntry, offset_s: float) -> float:
+        """Return an entry's time on the clock of the records, which is real or emulated."""
+        emulator, is_death = self._emulator, isinstance(entry, journal.Died)
+        if emulator is None:
+            return time.monotonic() if is_death else entry.time_s + offset_s
+        if is_death:
+            return emulator.place_death(index)
+        return emulator.place_entry(index, entry.time_s)
 
     def _note_loss(self, index: int, why: str) -> None:
-        self.phases[index], now_s = Phase.UNPLACED, self.read_time_s()
-        self.records.add(index, journal.Died(now_s, why), now_s)
-        if self._emulator is not None:
-            self._emulator.note_death(index)
+        self.phases[index], death = Phase.UNPLACED, journal.Died(0.0, why)
+        self.records.add(index, death, self._find_time_s(index, death, 0.0))
         name = self._plan.names[index]
         self._display.show_line(
             f"offbeat: {name} is lost ({why}), and restarts where Ray has room."
@@ -263,8 +265,7 @@ class FleetDriver:
     def _note_exit(self, index: int, code: int) -> None:
         phase, self.phases[index] = self.phases[index], Phase.EXITED
         if self._emulator is not None:
-            self._emulator.note_death(index)
-            self._emulator.note_ready(index)  # it is not restarted
+            self._emulator.note_exit(index)
         if self._code or (not code and self._has_started):
             return
         script, name = self._plan.script, self._plan.names[index]
@@ -292,6 +293,8 @@ class FleetDriver:
     def _stop(self, code: int, grace_s: float) -> None:
         if not self._code:
             self._code, self._kill_s = code, time.monotonic() + grace_s
+            if self._emulator is not None:
+                self._emulator.stop()
             for index in range(len(self.phases)):
                 self.machines.call(index, MachineAgent.terminate)
 
@@ -309,7 +312,7 @@ class FleetDriver:
         if (summary := self.records.finish(reason, extra)) is not None:
             print(describe_summary(summary, self.records.compute_means()), flush=True)
             if self._emulator is not None:
-                print(self._emulator.describe_pace(), flush=True)
+                print(self._emulator.describe_run(), flush=True)
             show(f"offbeat: to see the run, use: offbeat report {shlex.quote(str(out))}")
         elif not self._code:
             show("offbeat: the script has taken no step, so there are no records.")

@@ -41,6 +41,7 @@ class FleetPlan:
         options: Fields of every machine's ``LaunchSettings``.
         pace: The least real seconds per emulated second, if the user has set it.
         given_start_method: How the scripts' processes start, if the user has set it.
+        seed: Selects the fleet's random draws, if the user has set it.
     """
 
     fleet: Fleet
@@ -54,6 +55,7 @@ class FleetPlan:
     options: Mapping[str, Any] = field(default_factory=dict)
     pace: float | None = None
     given_start_method: StartMethod | None = None
+    seed: int | None = None
 
     def __post_init__(self) -> None:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
@@ -66,6 +68,11 @@ class FleetPlan:
             raise ConfigError(
                 f"--pace stretches emulated time, but --fleet {self.fleet_text} emulates nothing. "
                 f'Leave it out, or give speeds, as in --fleet "{self.fleet.workers} 100ms".'
+            )
+        if self.seed is not None and not needs_emulation(self.fleet):
+            raise ConfigError(
+                f"--seed selects the random draws of a fleet, but --fleet {self.fleet_text} "
+                "emulates nothing. If it is an argument of the script, put it after --."
             )
         self.names = [f"w{index}" for index in range(self.fleet.workers)]
         self.start_method = choose_start_method(self.given_start_method, self.is_local)

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -23,6 +23,17 @@ PUBLISH_S = 2.0  # between two versions of machines.json
 MAX_OPEN_ROUNDS = 4096
 FINISHED = "finished"
 LEFT = "left"
+
+
+class UnsortedEntry(NamedTuple):
+    """An entry that waits for earlier ones. The order of its fields is that of the records."""
+
+    time_s: float
+    follows_rounds: bool  # at one time, all machines enter a round before its values arrive
+    machine: int
+    number: int
+    due_s: float  # real
+    entry: journal.AnyEntry
 
 
 @dataclass
@@ -59,7 +70,7 @@ class FleetRecords:
         self._machines = [MachineRecord(name) for name in names]
         self.began_s = math.inf
         self.step, self.time_s = 0, 0.0
-        self._unsorted: list[tuple[float, int, float, int, journal.AnyEntry]] = []  # a heap
+        self._unsorted: list[UnsortedEntry] = []  # a heap
         self._numbers = itertools.count()
         self._entered_s: dict[str, float] = {}  # when each round got its last member
         self._settings = self._graph = ""
@@ -72,15 +83,23 @@ class FleetRecords:
         """Take an entry of a machine, whose time is ``time_s`` on the driver's clock."""
         if isinstance(entry, journal.Began) and not self.step:
             self.began_s = min(self.began_s, time_s)
-        due_s = time.monotonic() + SORTING_S
-        heapq.heappush(self._unsorted, (time_s, next(self._numbers), due_s, index, entry))
+        follows_rounds = not isinstance(entry, journal.RoundEntered)
+        number, due_s = next(self._numbers), time.monotonic() + SORTING_S
+        unsorted = UnsortedEntry(time_s, follows_rounds, index, number, due_s, entry)
+        heapq.heappush(self._unsorted, unsorted)
 
-    def write_due(self, is_last: bool = False) -> None:
-        """Record the entries that no other can precede any more."""
+    def write_due(self, complete_s: float | None = None) -> None:
+        """Record the entries that no other can precede any more.
+
+        Those are the ones before ``complete_s``, or by default those that have waited long enough.
+        """
         now_s = time.monotonic()
-        while self._unsorted and (is_last or self._unsorted[0][2] <= now_s):
-            time_s, _, _, index, entry = heapq.heappop(self._unsorted)
-            self._read_entry(index, entry, max(time_s - self.began_s, 0.0))
+        while self._unsorted:
+            first = self._unsorted[0]
+            if first.due_s > now_s if complete_s is None else first.time_s >= complete_s:
+                break
+            heapq.heappop(self._unsorted)
+            self._read_entry(first.machine, first.entry, max(first.time_s - self.began_s, 0.0))
         if self.step and now_s > self._published_s + PUBLISH_S:
             self._published_s = now_s
             self._write_machines()
@@ -201,7 +220,7 @@ class FleetRecords:
 
     def finish(self, reason: str, extra: Mapping[str, object] = {}) -> dict[str, Any] | None:
         """Write summary.json, with ``extra`` keys, and return it; None if no step has ended."""
-        self.write_due(is_last=True)
+        self.write_due(complete_s=math.inf)
         if not self.step:
             return None
         for index, machine in enumerate(self._machines):

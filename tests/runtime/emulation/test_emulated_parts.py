@@ -1,152 +1,262 @@
-"""The emulation's clock, links and batches in one process. All times here are emulated ones."""
+"""The emulation's hub, links and batches in one process. All times here are emulated ones."""
 
+import itertools
 import math
-import threading
-import time
-from contextlib import closing
+import random
 
+import msgspec
 import numpy as np
 import pytest
 
 from offbeat import ConfigError
+from offbeat.runtime.emulation.batches import GivenTimes, MeasuredTimes
 from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation, parse_fleet
-from offbeat.runtime.emulation.links import LinkDelays
-from offbeat.runtime.emulation.machine import EmulatedMachine, EmulationSettings
-from offbeat.runtime.emulation.shared_clock import DRIVER
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Send
-from offbeat.runtime.launch.fleet import emulator as emulator_module
-from offbeat.runtime.launch.fleet.emulator import Emulator
-from offbeat.runtime.network.links import LinkEvent
+from offbeat.runtime.emulation.hub import Hub
+from offbeat.runtime.emulation.links import FleetLinks
+from offbeat.runtime.emulation.protocol import (
+    NEVER_NS,
+    CloseLinks,
+    LinkChange,
+    Message,
+    OpenLinks,
+    Report,
+    ResetLink,
+    to_ns,
+    to_s,
+)
+from offbeat.workers.fleet.fleet import Fleet, Outage
 
 
-@pytest.fixture
-def open_machine(tmp_path):
-    """Return a function that makes the last machine of a fleet, at the start of its run."""
-    clocks = []
+class LoneScript:
+    """Stands in for the ``ScriptTurns`` of a machine for which the clock never has to wait."""
 
-    def make(text):
-        fleet = parse_fleet(text)
-        settings = EmulationSettings(fleet, fleet.law(), pace=0.001)
-        clocks.append(clock := settings.open_clock(tmp_path))
-        machine = EmulatedMachine(settings, clock, fleet.workers - 1)
-        machine.script.set_active(True)
-        with clock.changing() as now_s:
-            clock.start_run(now_s)
-            clock.limits_s[DRIVER] = math.inf
-        return machine
+    def __init__(self):
+        self.now_ns = self.due_ns = 0
+        self.busy_s = 0.0
 
-    yield make
-    for clock in clocks:
-        clock.close()
+    @property
+    def now_s(self):
+        return to_s(self.now_ns)
+
+    def read_busy_s(self):
+        return self.busy_s
+
+    def wait_for_turn(self):
+        self.now_ns = max(self.now_ns, self.due_ns)
+
+    def run_ahead(self, until_s):
+        self.due_ns = to_ns(until_s)
+
+    def sleep_until(self, due_s):
+        self.due_ns = max(self.due_ns, to_ns(due_s))
+        self.wait_for_turn()
 
 
-def read_run_s(machine):
-    return machine.clock.read_s() - machine.clock.origin_s
+def pace_last_worker(fleet, script, sizes):
+    speeds = fleet.law().clock(fleet.workers, 0, fleet.factors())
+    return GivenTimes(script, Report(origin_ns=0), sizes, speeds, fleet.workers - 1)
 
 
 @pytest.mark.parametrize("law", ["100ms", "lognormal(1.0)", "exponential", "1..3"])
-def test_batches_take_the_simulators_times_however_slow_the_host_is(law, open_machine):
-    machine = open_machine(f"3 {law} stragglers=1x4")
-    pacer, timing = machine.make_pacer([4], lambda: None), machine.fleet.timing(0, 0)
-    expected_s = 0.0
+def test_batches_take_the_simulators_times(law):
+    fleet, script, expected_s = parse_fleet(f"3 {law} stragglers=1x4"), LoneScript(), 0.0
+    pacer, timing = pace_last_worker(fleet, script, [4]), fleet.timing(0, 0)
     for share in range(3):
         pacer.begin_share(2)
-        time.sleep(0.03)  # 30 emulated seconds
         pacer.end_share()
         for number in 2 * share, 2 * share + 1:
             expected_s = timing.plan(2, number, 0, expected_s)[1]
-        assert read_run_s(machine) == pytest.approx(expected_s)
+        assert script.now_s == pytest.approx(expected_s)
 
 
-def test_the_buckets_of_a_large_model_appear_during_the_last_backward_pass(open_machine):
-    machine = open_machine("1 3s")
-    pacer, times_s = machine.make_pacer([2**23] * 4, lambda: None), []
+def test_the_buckets_of_a_large_model_appear_during_the_last_backward_pass():
+    script, times_s = LoneScript(), []
+    pacer = pace_last_worker(parse_fleet("1 3s"), script, [2**23] * 4)
     pacer.begin_share(2)
     for index in [3, 2, 1, 0] * 2:
         pacer.add_gradient(index)
-        times_s.append(read_run_s(machine))
+        times_s.append(script.now_s)
     assert times_s[4:] == pytest.approx([4.5, 5, 5.5, 6])
 
 
-def test_a_straggler_without_speeds_multiplies_its_own_time(open_machine):
-    machine, busy_s = open_machine("2 stragglers=1x4"), [0.0]
-    machine.script.read_busy_s = lambda: sum(busy_s)
-    pacer = machine.make_pacer([4], lambda: None)
+def test_a_straggler_without_speeds_multiplies_its_own_time():
+    script = LoneScript()
+    pacer = MeasuredTimes(script, Report(), [4], factor=4, wait_for_gpu=None)
+
+    def compute(seconds):
+        script.busy_s += seconds
+
     for _ in range(3):
-        busy_s.append(100)  # an evaluation
+        compute(100)  # an evaluation
         pacer.begin_fetching()
         pacer.begin_share(1)
-        pacer.finish_before_step(lambda: busy_s.append(2))()
-        busy_s.append(0.5)  # the optimiser's step
+        pacer.finish_before_step(lambda: compute(2))()
+        compute(0.5)  # the optimiser's step
         pacer.end_share()
-    assert read_run_s(machine) == pytest.approx(3 * 4 * 2.5)
+    assert script.now_s == pytest.approx(3 * 4 * 2.5)
 
 
-def test_no_time_passes_while_a_woken_thread_gets_to_work(open_machine):
-    machine, seen_s = open_machine("1 1s"), []
-    machine.thread.set_active(True)
-
-    def wait_for_script():
-        while not machine.woken.wait(1000):
-            pass
-        time.sleep(0.05)
-        seen_s.append(read_run_s(machine))
-
-    thread = threading.Thread(target=wait_for_script)
-    thread.start()
-    machine.script.sleep_until(machine.clock.origin_s + 7)
-    machine.woken.set()
-    machine.script.set_active(False)
-    thread.join()
-    assert seen_s == pytest.approx([7])
+# -- Links ---------------------------------------------------------------------------------------
 
 
-def transfer(machine, messages):
-    """Send (sender, bytes) to the machine, and return the numbers and times of the arrivals."""
-    ends = [LinkDelays(machine.clock, machine.fleet, 0, one) for one in range(machine.index + 1)]
-    for end in ends[:-1]:
-        list(end.deliver([LinkEvent(machine.index, True)]))
-    for number, (sender, nbytes) in enumerate(messages):
-        send = ends[sender].stamp(Send(machine.index, "part", number, (bytes(nbytes), None)))
-        envelope = Envelope(send.to, sender, 0, 0, send.kind, number, send.items)
-        assert list(ends[-1].deliver([envelope])) == []
+def make_message(peer, nbytes, number=0):
+    return Message(peer, nbytes, msgspec.Raw(msgspec.msgpack.encode(number)))
+
+
+def take_all(links):
+    """Return (seconds, receiver, arrival) of all that is on its way."""
     arrivals = []
-    while ends[-1].next_due_s < math.inf:
-        machine.script.sleep_until(ends[-1].next_due_s)
-        arrivals += [(one.number, read_run_s(machine)) for one in ends[-1].deliver([])]
+    while (now_ns := links.next_ns) < NEVER_NS:
+        arrivals += [(to_s(now_ns), *pair) for pair in links.take_arrivals(now_ns)]
     return arrivals
 
 
-def test_messages_queue_on_their_senders_link(open_machine):
-    machine = open_machine("3 bandwidth=100 latency_s=0.5")
-    arrivals = transfer(machine, [(0, 100), (0, 300), (1, 200)])
+def open_links(text):
+    fleet = parse_fleet(text)
+    links = FleetLinks(fleet, seed=0)
+    for index in range(fleet.workers):
+        links.apply_request(index, OpenLinks(), 0)
+    take_all(links)
+    links.has_delays = True
+    return links
+
+
+def transfer(text, messages):
+    """Send (sender, bytes) to the last machine, and return the arrivals' numbers and times."""
+    links = open_links(text)
+    for number, (sender, nbytes) in enumerate(messages):
+        links.apply_request(sender, make_message(max(links.ports), nbytes, number), 0)
+    return [(msgspec.msgpack.decode(one.body), time_s) for time_s, _, one in take_all(links)]
+
+
+def test_messages_queue_on_their_senders_link():
+    arrivals = transfer("3 bandwidth=100 latency_s=0.5", [(0, 100), (0, 300), (1, 200)])
     np.testing.assert_allclose(arrivals, [(0, 1.5), (2, 2.5), (1, 4.5)])
 
 
-def test_workers_on_one_machine_share_its_link(open_machine):
-    arrivals = transfer(open_machine("4 bandwidth=100 machines=2"), [(0, 100), (1, 100)])
+def test_workers_on_one_machine_share_its_link():
+    arrivals = transfer("4 bandwidth=100 machines=2", [(0, 100), (1, 100)])
     np.testing.assert_allclose(arrivals, [(0, 1), (1, 2)])
 
 
-def test_jitter_keeps_the_order_of_a_link(open_machine):
-    numbers, times_s = zip(*transfer(open_machine("2 jitter_s=1"), [(0, 1)] * 50), strict=True)
+def test_jitter_keeps_the_order_of_a_link():
+    numbers, times_s = zip(*transfer("2 jitter_s=1", [(0, 1)] * 50), strict=True)
     assert numbers == tuple(range(50))
     assert len(set(times_s)) > 1
 
 
-def test_the_clock_gives_up_on_a_script_that_sleeps(monkeypatch):
-    monkeypatch.setattr(emulator_module, "IDLE_S", 0.02)
-    monkeypatch.setattr(emulator_module, "_is_running", lambda pid: False)
-    with closing(Emulator(parse_fleet("1 1s"), None, math.inf)) as emulator:
-        clock = emulator.clock
-        with clock.changing() as held_s:
-            clock.limits_s[clock.script_slots] = held_s
-        for _ in range(5):
-            emulator.poll()
-            time.sleep(0.02)
-        assert clock.read_s() > held_s
-        assert "stopped waiting" in emulator.describe_pace()
+def test_closed_links_deliver_their_messages_and_those_of_a_dead_machine_do_not():
+    links = open_links("3 latency_s=1")
+    for sender in 0, 1:
+        links.apply_request(sender, make_message(2, 1), 0)
+    links.apply_request(0, CloseLinks(), 0)
+    links.cut_links(1, 0)
+    expected = [(0, LinkChange(1, False)), (1, make_message(0, 1)), (1, LinkChange(0, False))]
+    assert [(time_s, one) for time_s, _, one in take_all(links)] == expected
+
+
+def test_a_message_for_an_earlier_process_does_not_reach_its_successor():
+    links = open_links("2 latency_s=1")
+    links.apply_request(0, make_message(1, 1), 0)
+    links.cut_links(1, 0)
+    links.apply_request(1, OpenLinks(), 0)
+    links.apply_request(0, make_message(1, 1), 0)  # it does not know of the change yet
+    assert [one for _, to, one in take_all(links) if to == 1] == [LinkChange(0, True)]
+
+
+def test_a_link_that_was_reset_comes_up_again_at_both_ends():
+    links = open_links("2 1s")
+    links.apply_request(0, ResetLink(1), 0)
+    changes = sorted((time_s, to, one.is_up) for time_s, to, one in take_all(links))
+    assert changes == [(0, 0, False), (0, 1, False), (1, 0, True), (1, 1, True)]
+
+
+# -- The hub -------------------------------------------------------------------------------------
+
+
+def start_hub(fleet, **fields):
+    """Return a hub whose machines have opened their links, and begun a batch of a second."""
+    hub = Hub(fleet, seed=0)
+    for index in range(fleet.workers):
+        assert hub.list_awaited() == list(range(index, fleet.workers))
+        hub.connect(index)
+    for index in hub.begin_turns(hub.find_next_ns()):
+        hub.add_report(index, Report(to_ns(1), [OpenLinks()], batches=1, origin_ns=0, **fields))
+    return hub
+
+
+def gossip_at_random(order_seed):
+    """Return all turns of machines that pass messages on, and report in a random order."""
+    hub, history = start_hub(parse_fleet("4 1s bandwidth=100 machines=2")), []
+    order, numbers = random.Random(order_seed), itertools.count()
+    while hub.now_ns < to_ns(10):
+        turns = hub.begin_turns(hub.find_next_ns())
+        history.append(turns)
+        reports = {}
+        for index, turn in turns.items():
+            peer = (index + 2 + len(turn.arrivals) % 2) % 4
+            messages = [make_message(peer, 10, next(numbers))]
+            reports[index] = Report(turn.now_ns + to_ns(1), messages)
+        for index in order.sample(sorted(reports), len(reports)):
+            hub.add_report(index, reports[index])
+    return history
+
+
+def test_the_order_in_which_machines_report_changes_nothing():
+    history = gossip_at_random(0)
+    assert sum(len(turns) > 1 for turns in history) > 10
+    assert all(gossip_at_random(seed) == history for seed in (1, 2, 3))
+
+
+def sleep_until(hub, end_s):
+    """Let all machines sleep for good, and run until a machine is killed or awaited."""
+    while not (hub.victims or hub.list_awaited()) and hub.find_next_ns() <= to_ns(end_s):
+        for index in hub.begin_turns(hub.find_next_ns()):
+            hub.add_report(index, Report(batches=1))
+
+
+def test_the_clock_waits_for_a_killed_machine_only_at_the_end_of_its_outage():
+    hub = start_hub(Fleet(workers=2, outages=[Outage(worker=1, from_s=100, to_s=250)]))
+    sleep_until(hub, 1000)
+    assert (hub.victims, to_s(hub.now_ns)) == ([1], 100)
+    hub.victims.clear()
+    sleep_until(hub, 1000)
+    assert (hub.list_awaited(), to_s(hub.now_ns)) == ([1], 250)
+    welcome = hub.connect(1)
+    assert (to_s(welcome.start_ns), welcome.batches, hub.restarts) == (250, 1, 0)
+
+
+def test_the_clock_stands_until_a_crashed_machine_is_back_or_has_ended():
+    hub = start_hub(parse_fleet("3 1s"))
+    hub.disconnect(0)
+    hub.disconnect(1)
+    assert hub.list_awaited() == [0, 1]
+    hub.connect(0)
+    hub.remove(1)
+    assert (hub.list_awaited(), hub.now_ns, hub.restarts) == ([], 0, 1)
+
+
+def test_a_frozen_machine_is_killed_and_the_others_go_on():
+    hub = start_hub(parse_fleet("2 1s"))
+    hub.begin_turns(hub.find_next_ns())
+    hub.add_report(0, Report(to_ns(1)))
+    hub.give_up(1)
+    assert hub.victims == [1]
+    hub.give_up(1)  # nor does its successor come
+    assert (hub.list_awaited(), hub.is_stalled) == ([], True)
+    assert hub.begin_turns(hub.find_next_ns())[0].arrivals == [LinkChange(1, False)]
+
+
+def test_machines_that_time_a_shared_gpu_have_their_turns_one_by_one():
+    hub = start_hub(parse_fleet("3 stragglers=1x4"), runs_alone=True)
+    assert list(hub.begin_turns(hub.find_next_ns())) == [0]
+
+
+def test_no_time_is_lost_between_seconds_and_nanoseconds():
+    assert (to_ns(0.1 + 0.2), to_s(to_ns(math.inf))) == (to_ns(0.3), math.inf)
+
+
+# -- Fleets --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

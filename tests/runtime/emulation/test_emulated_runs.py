@@ -1,7 +1,11 @@
 """Whole scripts on emulated fleets. Their times are emulated, so no load can change them."""
 
+import signal
+
 import pytest
 from fleets import count_starts, launch_fleet
+
+from offbeat.core.errors import ComputeError
 
 WIDE = pytest.mark.wide
 
@@ -23,6 +27,8 @@ def test_a_step_takes_the_stragglers_batch_and_two_messages(options, tmp_path):
     assert computing_s == pytest.approx([0.06, 0.06, 0.24], rel=0.02)
     assert run.summary["behind_s"] > 0
     assert "fell behind --pace 1 by" in run.output
+    has_one_process = "--nproc-per-node" not in options
+    assert run.summary["repeatable"] == has_one_process == ("be repeated" not in run.output)
 
 
 @pytest.mark.each(3)
@@ -52,7 +58,60 @@ def test_a_run_ends_without_a_machine_that_never_returns(tmp_path):
 
 @WIDE
 def test_an_asynchronous_method_trains_at_the_sum_of_the_speeds(tmp_path):
-    options = "--fleet", "3 100ms stragglers=1x4", "--pace", 0.1
+    options = "--fleet", "3 100ms stragglers=1x4"
     with launch_fleet(tmp_path, *options, method="async-allreduce", steps=150) as run:
         run.check_end(0)
     assert run.summary["time_s"] == pytest.approx(450 / (10 + 10 + 2.5), rel=0.1)
+
+
+@WIDE
+def test_batches_of_a_minute_take_no_real_minutes(tmp_path):
+    with launch_fleet(tmp_path, "--fleet", "2 60s", steps=60) as run:
+        run.check_end(0)  # which gives up long before an hour
+    assert run.summary["time_s"] == pytest.approx(3600)
+
+
+def start_training(run):
+    run.wait_for(lambda: any(row["step"] > 2 for row in run.read_rows()))
+
+
+@WIDE
+def test_a_script_that_hangs_is_restarted_and_the_summary_says_so(tmp_path):
+    with launch_fleet(tmp_path, "--fleet", "3 100ms", "--hang-timeout-s", 3) as run:
+        start_training(run)
+        (tmp_path / "hold-1").touch()
+        run.wait_for(lambda: "joined" in [row["event"] for row in run.read_rows("events.jsonl")])
+        (tmp_path / "stop").touch()
+        run.check_end(0)
+    assert count_starts(tmp_path) == [1, 2, 1]
+    assert "w1 ends, because its script has hung" in (run.out / "logs" / "w1.log").read_text()
+    assert (run.summary["stalls"], run.summary["repeatable"]) == (1, False)
+    assert "cannot be repeated exactly, because the clock stopped waiting" in run.output
+
+
+@WIDE
+def test_an_error_of_one_script_ends_all(tmp_path):
+    with launch_fleet(tmp_path, "--fleet", "3 100ms") as run:
+        start_training(run)
+        (tmp_path / "fail-2").touch()
+        run.check_end(1)
+    assert "a mistake in the script" in run.output
+    assert "w2 has ended with exit code 1" in run.output
+
+
+@WIDE
+@pytest.mark.parametrize("options", [[], ["--pace", 1000]], ids=["fast", "within a long batch"])
+def test_ctrl_c_stops_all_scripts(options, tmp_path):
+    with launch_fleet(tmp_path, "--fleet", "2 1s", *options) as run:
+        run.wait_for(lambda: "step 0 after" in run.output or run.read_rows())
+        run.process.send_signal(signal.SIGINT)
+        run.check_end(130)
+    assert run.summary["reason"] == "interrupted"
+
+
+@WIDE
+def test_machines_that_would_wait_for_ever_end_with_an_error(tmp_path):
+    fleet = "2 1s availability=failures(5,1e9)"
+    with launch_fleet(tmp_path, "--fleet", fleet) as run:
+        run.check_end(ComputeError.exit_code)
+    assert "none would ever begin another batch" in run.output
