@@ -20,37 +20,38 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat
 
-parser = argparse.ArgumentParser()
-parser.add_argument("algorithm")
-parser.add_argument("--topology")
-parser.add_argument("--balance", action="store_const", const="micro-batches")
-parser.add_argument("--steps", type=int, default=100)
-options = vars(parser.parse_args())
-steps = options.pop("steps")
+if __name__ == "__main__":  # a loader's workers may import this file
+    parser = argparse.ArgumentParser()
+    parser.add_argument("algorithm")
+    parser.add_argument("--topology")
+    parser.add_argument("--balance", action="store_const", const="micro-batches")
+    parser.add_argument("--steps", type=int, default=100)
+    options = vars(parser.parse_args())
+    steps = options.pop("steps")
 
-torch.distributed.init_process_group("gloo")
-torch.manual_seed(0)
-x, y = load_digits(return_X_y=True)
-data = TensorDataset(torch.tensor(x / 16).float(), torch.tensor(y))
-loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, batch_size=8))
-model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    torch.distributed.init_process_group("gloo")
+    torch.manual_seed(0)
+    x, y = load_digits(return_X_y=True)
+    data = TensorDataset(torch.tensor(x / 16).float(), torch.tensor(y))
+    loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, batch_size=8))
+    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
-optimizer = offbeat.DistributedOptimizer(model, optimizer, **options)
-for step in range(optimizer.run_step, steps):
-    for micro_batches in optimizer.batches(loader, accumulate=4):  # this rank's share of the step
-        optimizer.zero_grad()
-        for index, (inputs, targets) in enumerate(micro_batches):
-            with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
-                loss = nn.functional.cross_entropy(model(inputs), targets)
-                (loss / 4).backward()
-            optimizer.record(loss=loss)
-        optimizer.step()
-    if optimizer.should_stop:
-        break
-optimizer.close()
-print(f"final loss {nn.functional.cross_entropy(model(data[:][0]), data[:][1]):.3g}")
-torch.distributed.destroy_process_group()
+    optimizer = offbeat.DistributedOptimizer(model, optimizer, **options)
+    for step in range(optimizer.run_step, steps):
+        for micro_batches in optimizer.batches(loader, accumulate=4):  # this rank's share
+            optimizer.zero_grad()
+            for index, (inputs, targets) in enumerate(micro_batches):
+                with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
+                    loss = nn.functional.cross_entropy(model(inputs), targets)
+                    (loss / 4).backward()
+                optimizer.record(loss=loss)
+            optimizer.step()
+        if optimizer.should_stop:
+            break
+    optimizer.close()
+    print(f"final loss {nn.functional.cross_entropy(model(data[:][0]), data[:][1]):.3g}")
+    torch.distributed.destroy_process_group()
 """
 METHOD = '''"""{name}: which paper it is, and which algorithm box."""
 

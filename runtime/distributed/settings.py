@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import LBFGS, SGD, Optimizer, SparseAdam
@@ -264,7 +265,8 @@ def make_setup(
         network,
         settings,
         is_balanced=options.balance is not None,
-        offloads_gradients=bool(options.offload) and has_gradient_rounds(method),
+        offloads_gradients=has_gradient_rounds(method)
+        and (bool(options.offload) or not may_share_device(parameters.device)),
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
         server_method=server_method,
         method_notes=[text for text in notes if text and text.startswith(name)],
@@ -307,12 +309,22 @@ def _check_balance(setup: Setup, balance: object) -> None:
         )
 
 
+def may_share_device(device: torch.device) -> bool:
+    """Return whether a second thread may use it. On Apple's GPU, that can end the process."""
+    return device.type != "mps"
+
+
 def _check_outer_options(setup: Setup, options: Options) -> None:
     offload, fragments = options.offload, options.fragments
     if offload is not None and type(offload) is not bool:
         raise ConfigError(f"offload must be True, False or None, not {offload!r}.")
     if type(fragments) is not int or fragments < 1:
         raise ConfigError(f"fragments must be a whole number of at least 1, not {fragments!r}.")
+    if offload is False and setup.offloads_gradients:
+        raise ConfigError(
+            f"offload: only one thread may use Apple's GPU, so {setup.name} sends its gradients "
+            "from the host. Leave offload out."
+        )
     offloads_state = offload and not setup.offloads_gradients
     if (offloads_state or fragments > 1) and not setup.has_outer_step:
         option = "offload" if offloads_state else "fragments"

@@ -1,5 +1,6 @@
 """Begins a stage of training: checks the arguments on all ranks, and takes over the model."""
 
+import multiprocessing
 from collections.abc import Mapping
 
 import torch
@@ -8,6 +9,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip.contract import Gossip
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.ownership import find_ownerships
 from offbeat.runtime.distributed.comm.groups import (
     borrow_group,
@@ -35,6 +37,16 @@ SHARED_SETTINGS = ("the world size", "algorithm", "topology", "local_steps", "fr
 trainer_wrappers: dict[nn.Module, nn.Module] = {}
 
 
+def _check_main_guard() -> None:
+    """Raise ConfigError in a new process of ``multiprocessing`` that is importing the script."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):  # as Python checks it
+        raise ConfigError(
+            "DistributedOptimizer(): a worker process, such as a DataLoader's, has imported the "
+            "script and is running its training again. That happens on macOS, and from Python "
+            '3.14 on. Move the training under: if __name__ == "__main__":'
+        )
+
+
 def open_replica(
     model: nn.Module,
     optimizer: Optimizer | None,
@@ -47,6 +59,7 @@ def open_replica(
 
     Earlier replicas are closed only once the arguments have proved valid.
     """
+    _check_main_guard()
     is_module = isinstance(model, nn.Module)
     model = trainer_wrappers.get(model, model) if is_module else model
     earlier: list[Replica] = [one.owner for one in find_ownerships(model)] if is_module else []

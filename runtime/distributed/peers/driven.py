@@ -14,6 +14,8 @@ from offbeat.runtime.distributed.reporting.run_log import describe_loop
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.emulation.batches import BatchPacer
 from offbeat.runtime.emulation.machine import EmulatedMachine, open_emulation
+from offbeat.runtime.experiment.loop_memory import ROUND_VECTORS, estimate_loop_memory
+from offbeat.runtime.experiment.memory import ADAM_STATES
 
 
 def open_journal(launch: LaunchSettings, setup: Setup) -> None:
@@ -22,14 +24,30 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
         return
     table = describe_loop(setup.settings, len(launch.names))
     table["balance"] = "micro-batches" if setup.is_balanced else "none"
-    parameters = setup.parameters
-    trained = sum(p.numel() * p.element_size() for p in parameters.trainable.values())
-    host_bytes = 2 * trained  # an update and a mean
-    if parameters.device.type == "cpu":  # also the weights and their gradients
-        frozen = sum(p.numel() * p.element_size() for p in parameters.frozen.values())
-        host_bytes += 2 * trained + frozen
     journal.open(Path(launch.scratch), int(os.environ["LOCAL_RANK"]))
-    journal.note(Opened, tomli_w.dumps(table), host_bytes)
+    journal.note(Opened, tomli_w.dumps(table), estimate_host_bytes(setup))
+
+
+def estimate_host_bytes(setup: Setup) -> int:
+    """Return the host memory that training takes, without the data and the activations."""
+    parameters, neighbours = setup.parameters, 0
+    if setup.is_gossip:  # on average, since the driver multiplies by the number of machines
+        weights = setup.network_settings.topology.matrix(0)
+        neighbours = (weights.count_nonzero() - weights.shape[0]) // weights.shape[0]
+    memory = estimate_loop_memory(
+        setup.method,
+        offload=setup.offloads_gradients or None,
+        fragments=setup.fragments,
+        neighbours=max(neighbours, 0),
+    )
+    model_bytes = parameters.dim * parameters.dtype.itemsize
+    if parameters.device.type not in ("cpu", "mps"):  # Apple's GPU has the host's memory
+        return int(max(memory.host, ROUND_VECTORS) * model_bytes)
+    trained = sum(p.numel() * p.element_size() for p in parameters.trainable.values())
+    frozen = sum(p.numel() * p.element_size() for p in parameters.frozen.values())
+    moments = ADAM_STATES if "Adam" in str(setup.settings["optimizer"]) else 0
+    own_bytes = (2 + moments) * trained + frozen  # with the gradients
+    return int(own_bytes + max(memory.gpu + memory.host, ROUND_VECTORS) * model_bytes)
 
 
 def find_emulation(launch: LaunchSettings) -> EmulatedMachine | None:

@@ -32,7 +32,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     BatchInfo,
     describe_layouts,
 )
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.settings import Setup, may_share_device
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
@@ -74,6 +74,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         self._copy = GradientCopy(parameters)
         self._divider = divider
         self._is_warmup = is_warmup
+        self._offloads = not may_share_device(parameters.device)  # with the round thread
         self._averagings = 0  # the means that the current batch has received
         self._batch = BatchState.COMPUTING
 
@@ -91,6 +92,8 @@ class RoundAverager(RoundMethod[GradientDetail]):
         layout = setup.describe_gradients(
             rounds.processes.shapes, is_compressed=not self._is_warmup
         )
+        if self._offloads:
+            layout = layout._replace(device=None)
         return LockStepUpdates(layout, rounds.index)
 
     def expect_batch(self, has_batch: bool) -> None:
@@ -99,7 +102,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         if self.is_void:
             self._batch = BatchState.COMPUTING
         self.rounds.expect_batch(has_batch)
-        if has_batch and not self._is_warmup:
+        if has_batch and not (self._is_warmup or self._offloads):
             self._early.expect_batch()
 
     def on_gradient(self, index: int) -> None:
@@ -157,6 +160,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         )
         if has_overflow:
             layouts = dict.fromkeys(range(len(trainable)), OVERFLOW)
+        local = local.cpu() if self._offloads else local
         values = None if has_overflow else rounds.processes.collect(local)
         info = BatchInfo(self._position.step, {}, layouts, counts_samples=False)
         payload = LockStepPayload(

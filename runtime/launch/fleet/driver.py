@@ -120,6 +120,8 @@ class FleetDriver:
         self._kill_s = math.inf  # when the scripts that are stopping have had their time
         self._memory_due_s = 0.0
         self._hint_due_s = time.monotonic() + SLOW_START_S
+        # Before it creates its optimiser, a script may also wait for the others by its own means.
+        self._others_due_s = time.monotonic() + plan.hang_timeout_s
 
     def run(self) -> int:
         """Return the exit code, once no process of the run is left."""
@@ -169,10 +171,11 @@ class FleetDriver:
     def _start_machines(self) -> None:
         """Start the scripts once all addresses are known, and their training once all are ready."""
         names, phases = self._plan.names, self.phases
-        if Phase.PLACED in phases and len(self._sites) == len(names):
+        placed = [index for index, phase in enumerate(phases) if phase is Phase.PLACED]
+        if len(self._sites) == len(names) and (due := list(filter(self._may_start, placed))):
             sites = {name: self._sites[index] for index, name in enumerate(names)}
-            for index, phase in enumerate(phases):
-                if phase is Phase.PLACED:
+            for index in range(len(names)):
+                if index in due:
                     self.machines.start(index, self._make_assignment(index, sites))
                     phases[index] = Phase.STARTED
                     if self._has_started:
@@ -183,6 +186,16 @@ class FleetDriver:
             self._has_started = True
             for index in range(len(names)):
                 self.machines.call(index, MachineAgent.allow_start)
+
+    def _may_start(self, index: int) -> bool:
+        """Return whether a machine need not wait any longer for the first one on its host.
+
+        Each has LOCAL_RANK 0, so otherwise all would download a data set into one file at once.
+        """
+        address = self._sites[index].address
+        first = min(one for one, site in self._sites.items() if site.address == address)
+        is_prepared = self._has_started or self.phases[first] >= Phase.OPENED
+        return index == first or is_prepared or time.monotonic() > self._others_due_s
 
     def _list_sites_beside(self, index: int) -> list[Site]:
         """Return those of all machines on this one's host."""
@@ -217,7 +230,8 @@ class FleetDriver:
             self._hint_due_s = math.inf
             self._display.show_line(
                 f"offbeat: {self._plan.script} has not created a DistributedOptimizer yet. If it "
-                f"has none, each machine trains alone. {WRAP}"
+                f"has none, each machine trains alone. {WRAP}\nA host's other machines start when "
+                "its first has one, or after --hang-timeout-s. Raise that for a long download."
             )
 
     # -- News ------------------------------------------------------------------------------------

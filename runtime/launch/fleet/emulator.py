@@ -14,7 +14,6 @@ import numpy as np
 
 from offbeat.core import system
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.emulation.hub import Hub
 from offbeat.runtime.emulation.machine import SETTINGS, TIMES, EmulationSettings
 from offbeat.runtime.emulation.protocol import (
@@ -47,7 +46,7 @@ class Emulator:
 
     def __init__(self, plan: FleetPlan) -> None:
         self._plan = plan
-        fleet, hang_timeout_s = plan.fleet, plan.options.get("hang_timeout_s", HANG_TIMEOUT_S)
+        fleet, hang_timeout_s = plan.fleet, plan.hang_timeout_s
         self._settings = EmulationSettings(fleet, fleet.law(), plan.seed or 0, hang_timeout_s)
         self._frozen_s = 2 * hang_timeout_s + FROZEN_S
         self.hub = Hub(fleet, self._settings.seed)

@@ -9,6 +9,7 @@ from typing import Any
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_limit
 from offbeat.core.registry import Unset
+from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation
 from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS
 from offbeat.runtime.experiment.engines import ENGINES, Ray
@@ -76,6 +77,11 @@ class FleetPlan:
             )
         self.names = [f"w{index}" for index in range(self.fleet.workers)]
         self.start_method = choose_start_method(self.given_start_method, self.is_local)
+
+    @property
+    def hang_timeout_s(self) -> float:
+        """The seconds after which a script counts as hung."""
+        return float(self.options.get("hang_timeout_s", HANG_TIMEOUT_S))
 
     @property
     def has_fork_server(self) -> bool:

@@ -1,4 +1,4 @@
-"""Machines that are Ray actors. Ray places them, and ZeroMQ carries their messages."""
+"""Machines that are Ray actors. Ray places them, but does not carry their messages."""
 
 import logging
 import math
@@ -70,6 +70,7 @@ class RayMachines(Machines):
         # Scripts inherit their actor's priority. At Ray's 15, any busy program would starve them.
         os.environ.setdefault("RAY_worker_niceness", "0")
         self._actors = ActorSupervisor(MachineActor, len(plan.names), plan.engine)
+        self._actors.device = "cuda"  # which a script may choose, so Ray must not hide it
         self._ray = self._actors.ray
         try:
             self._code = self._ray.put(code)
