@@ -7,7 +7,7 @@ import os
 import secrets
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import median_high
 from typing import Any
 
@@ -93,10 +93,10 @@ class PeerExchange:
         self._relay = None
         if isinstance(member.updates, GraphUpdates):
             self._relay = GraphRelay(member, member.updates, self._rounds)
-        self._woken = threading.Event() if emulation is None else emulation.woken
-        self._turns = (
-            nullcontext() if emulation is None else emulation.scheduler.expect_round_thread()
-        )
+        self._woken = threading.Event()
+        self._turns: AbstractContextManager[None] = nullcontext()
+        if emulation is not None:
+            self._woken, self._turns = emulation.woken, emulation.scheduler.expect_round_thread()
         self._began_s = member.mailbox.ended_s
         self._requested_s = math.inf
         self._sent_s = self._began_s  # its part of the last round

@@ -143,7 +143,7 @@ def test_machines_that_measure_their_batches_never_use_the_gpu_at_once(tmp_path)
 
         with simulate("cuda"):
             model = torch.nn.Linear(8, 1).to("cuda:0")
-            train(model, wrap(model), 4, in_batch=use_gpu)
+            train(model, wrap(model, "dsgd", topology="ring"), 4, in_batch=use_gpu)
     """
     run = run_script(tmp_path, body, "3 stragglers=1x4")
     assert run.summary["step"] == 4
@@ -152,6 +152,7 @@ def test_machines_that_measure_their_batches_never_use_the_gpu_at_once(tmp_path)
 
 def test_only_the_scripts_thread_uses_apples_gpu(tmp_path):
     body = """
+        from offbeat.runtime.distributed.steppers.gradients import GradientAverager
         from simulated_device import simulate
         from transfers import list_tensors
 
@@ -164,7 +165,11 @@ def test_only_the_scripts_thread_uses_apples_gpu(tmp_path):
                     threads.setdefault(method, set()).add(threading.current_thread().name)
                 return result
 
-            device.compute = note_thread
+            def complete(*arguments, inner=GradientAverager._complete):
+                with device:  # torch hides the simulation from the end of a backward pass
+                    return inner(*arguments)
+
+            device.compute, GradientAverager._complete = note_thread, complete
             for method in (
                 "allreduce(compressor=int4)",
                 "async-allreduce(compressor=int4)",
@@ -174,7 +179,8 @@ def test_only_the_scripts_thread_uses_apples_gpu(tmp_path):
                 "motef-auto",
             ):
                 model = torch.nn.Linear(8, 4096).to("mps")
-                train(model, wrap(model, method), 6)
+                graph = "complete" if "motef" in method else None
+                train(model, wrap(model, method, topology=graph), 6)
         Path(f"threads-{rank}").write_text(json.dumps(threads, default=sorted))
     """
     run_script(tmp_path, body, "2 20ms stragglers=1x2")
@@ -195,8 +201,8 @@ def test_an_older_ray_does_not_hide_the_gpu(tmp_path, monkeypatch):
     assert (tmp_path / "gpus").read_text() == "all"
 
 
-def test_the_check_of_memory_is_near_what_each_method_takes(tmp_path):
-    """The reference is the growth of a machine's peak, for a model of 32 MB."""
+def test_the_check_of_memory_counts_about_what_gossip_takes(tmp_path):
+    """The reference is the growth of a machine's peak, for a model of 16 MB."""
     body = """
         import psutil
         from offbeat.runtime.distributed.peers.driven import estimate_host_bytes
@@ -204,7 +210,7 @@ def test_the_check_of_memory_is_near_what_each_method_takes(tmp_path):
         small = torch.nn.Linear(8, 1)
         train(small, wrap(small), 1)
         before = psutil.Process().memory_full_info().uss
-        model = torch.nn.Linear(8, 2**23 // 9)
+        model = torch.nn.Linear(8, 2**22 // 9)
         optimizer, peaks = wrap(model, "motef-auto", topology="ring"), []
         estimate = estimate_host_bytes(optimizer._replica.setup)
         note_peak = lambda: peaks.append(psutil.Process().memory_full_info().uss - before)

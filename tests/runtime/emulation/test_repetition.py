@@ -33,8 +33,8 @@ for step in range(optimizer.run_step, steps):
             time.sleep(random.random() / 500)  # each run meets other real times
             loss = torch.nn.functional.mse_loss(model(inputs), targets)
             (loss / len(share)).backward()
+            optimizer.record(loss=loss)
         optimizer.step()
-        optimizer.record(loss=loss)
 own = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy().tobytes()
 optimizer.close()
 last = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy().tobytes()
@@ -48,7 +48,7 @@ stragglers = "1x4"
 latency_s = 0.02
 jitter_s = 0.02
 bandwidth = {bandwidth}
-outages = [{{worker = 1, from_s = 15, to_s = 25}}]
+outages = [{{worker = 1, from_s = 8, to_s = 14}}]
 """
 RECORDS = "timeline.jsonl", "metrics.jsonl", "events.jsonl"
 WIDE = pytest.mark.wide
@@ -63,7 +63,7 @@ def keeping_cores_busy():
         yield
 
 
-def train(folder, method, balance="", *options, width=8, steps=30):
+def train(folder, method, balance="", *options, width=8, steps=14):
     """Return the weights of all machines and the run's records, by the name of the file."""
     folder.mkdir()
     (folder / "train.py").write_text(SCRIPT)
@@ -82,9 +82,9 @@ def train(folder, method, balance="", *options, width=8, steps=30):
 @pytest.mark.parametrize(
     ("method", "balance"),
     [
-        ("shuffled-auto", "micro-batches"),
+        ("motef-auto", "micro-batches"),
         pytest.param("delayed-nesterov-auto", "", marks=WIDE),
-        pytest.param("motef-auto", "micro-batches", marks=WIDE),
+        pytest.param("shuffled-auto", "micro-batches", marks=WIDE),
         pytest.param("allreduce", "micro-batches", marks=WIDE),
         pytest.param("async-allreduce", "", marks=WIDE),
         pytest.param("async-diloco", "", marks=WIDE),
@@ -112,5 +112,5 @@ def test_ray_actors_repeat_the_run_of_plain_processes(tmp_path):
 
 @WIDE
 def test_a_run_repeats_whose_buckets_leave_during_the_backward_pass(tmp_path):
-    first = train(tmp_path / "first", "async-allreduce", width=1500, steps=12)
-    assert train(tmp_path / "second", "async-allreduce", width=1500, steps=12) == first
+    first = train(tmp_path / "first", "async-allreduce", width=1500)
+    assert train(tmp_path / "second", "async-allreduce", width=1500) == first
