@@ -67,7 +67,7 @@ def read_weights(model):
 
 
 def train(write, method, graph, steps, wrap="", own_step=False, bad_step=-1, **options):
-    size = dist.get_world_size() if wrap else 1
+    size, evaluates = dist.get_world_size() if wrap else 1, options.pop("evaluates", True)
     node, n = offbeat.get_rank() // size, offbeat.get_world_size() // size
     model = torch.nn.Linear(WIDTH, 2, bias=False, dtype=torch.float64)
     torch.nn.init.zeros_(model.weight)
@@ -98,7 +98,7 @@ def train(write, method, graph, steps, wrap="", own_step=False, bad_step=-1, **o
             if gossip is not None and method.startswith("motef"):
                 fields = {name: getattr(gossip.node, name).tolist() for name in "mv"}
                 write(step=step, nodes=gossip.n, batches=len(batches), **fields)
-        if step % 7 == 6:
+        if evaluates and step % 7 == 6:
             with optimizer.averaged():
                 write(evaluated=step, mean=read_weights(model))
     own, distance = read_weights(model), optimizer.consensus_distance()

@@ -109,6 +109,10 @@ def main(folder, name, options):
         if is_ordered("evaluate"):
             time.sleep(8)
             report("evaluated")
+        if is_ordered("pause"):
+            report("paused")
+            while not is_ordered("resume"):
+                time.sleep(0.1)
         if is_ordered("stop"):
             optimizer.request_stop()
         if (step + 1) % options.get("saves_every", 10**6) == 0:

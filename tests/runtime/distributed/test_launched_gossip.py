@@ -1,5 +1,6 @@
 """Gossip in a script under ``offbeat launch``: its recursion, and machines that come and go."""
 
+import itertools
 import json
 import os
 import random
@@ -17,8 +18,9 @@ from fleets import launch_fleet
 from forks import run_forked
 from machines import Machines, find_free_ports
 
+import offbeat
 from offbeat.runtime.distributed.settings import make_topology
-from offbeat.runtime.report.machines import describe_healing
+from offbeat.runtime.report.machines import describe_healing, tabulate_machines
 from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
 
 WIDE = pytest.mark.wide
@@ -120,6 +122,42 @@ def test_every_method_takes_the_same_steps_under_both_launchers(tmp_path):
         np.testing.assert_allclose(got, expected, atol=1e-9, err_msg=str(stage))
 
 
+RANDOM = "6 lognormal(1.0) latency_s=200ms"
+
+
+@pytest.mark.each(10)
+@pytest.mark.parametrize(
+    ("method", "graph", "fleet"),
+    [
+        ("motef-auto", "ring", "4 100ms latency_s=100ms"),
+        ("dsgd", "ring", "8 lognormal(1.0)"),
+        *itertools.product(
+            ["dsgd", "motef-auto"], ["ring", "star", "complete", "one-peer-exponential"], [RANDOM]
+        ),
+    ],
+)
+def test_a_step_takes_as_long_as_in_the_simulator(method, graph, fleet, tmp_path):
+    steps, n = 60, int(fleet.split()[0])
+    stage = {"method": method, "graph": graph, "steps": steps, "evaluates": False}
+    run = launch(tmp_path, fleet, [stage], "--pace", 0.001)
+    simulated = offbeat.run(
+        "quadratic", method, fleet, topology=graph, stop={"gradients": n * steps}, seed=0
+    )
+    print(run.summary["time_s"] / steps, simulated.final["time_s"] / steps)
+    assert run.summary["time_s"] == pytest.approx(simulated.final["time_s"], rel=0.05)
+
+
+@WIDE
+def test_the_report_names_the_neighbour_for_which_each_node_has_waited(tmp_path):
+    stage = {"method": "dsgd", "graph": "own path", "steps": 20, "evaluates": False}
+    run = launch(tmp_path, "4 100ms stragglers=1x4", [stage], "--pace", 0.01)
+    (table,) = (one for one in tabulate_machines(run.out, 0) if "neighbours" in one["title"])
+    assert [row[:2] for row in table["rows"]] == [["w0", "w1"], ["w1", "w2"], ["w2", "w3"]]
+    # All start together after the first batch. Then w2 waits 0.3 s in each of 19 steps, and each
+    # further node ends one such wait earlier.
+    assert [row[2] for row in table["rows"]] == pytest.approx([5.1, 5.4, 5.7])
+
+
 def write_fleet(folder, workers, outages):
     rows = ", ".join("{{worker = {}, from_s = {}, to_s = {}}}".format(*one) for one in outages)
     text = f"[fleet]\nworkers = {workers}\nspeeds = 0.1\nlatency_s = 0.03\noutages = [{rows}]"
@@ -201,6 +239,27 @@ def machines(tmp_path):
     machines = Machines(tmp_path)
     yield machines
     machines.kill([name for name, one in machines.processes.items() if one.poll() is None])
+
+
+@WIDE
+@pytest.mark.parametrize("method", ["dsgd", "motef-auto"])
+def test_the_opposite_node_goes_on_while_one_of_a_ring_pauses(method, machines):
+    def read_last_step(name):
+        return machines.read(name, "batch")[-1]["step"]
+
+    machines.configure("abcdefgh", "--timeout-s=100", method=method, topology="ring")
+    machines.start("abcdefgh")
+    machines.wait_for_batches("abcdefgh", 10)
+    machines.order("a", "pause")
+    machines.wait_until(lambda: machines.read("a", "paused"))
+    paused_at = read_last_step("a")
+    machines.wait_until(lambda: read_last_step("e") >= paused_at + 3)
+    assert read_last_step("b") <= paused_at + 1
+    assert read_last_step("a") == paused_at
+    machines.order("a", "resume")
+    machines.wait_for_batches("abcdefgh", 10)
+    machines.finish("abcdefgh")
+    assert "left" not in machines.read_log("e")
 
 
 LARGE = {"method": "motef-auto", "topology": "ring", "width": 20_000}  # its thread compresses
