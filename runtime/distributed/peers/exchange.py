@@ -324,7 +324,7 @@ class PeerExchange:
         if finished.mean is not None or finished.messages:
             journal.note(MeanArrived, key)
         before, self._workers = self._workers, finished.active - finished.unavailable
-        if self._workers != before and self._member.updates.restarts_with_workers:
+        if self._member.updates.voids_errors(finished, self._workers != before):
             self._rounds.clear_errors()
         if self._member.has_lost_all_models and not self._member.ledger.has_ended:
             self._rounds.end_view()

@@ -200,7 +200,10 @@ class WindowUpdates(ServerUpdates):
         grace_s: The length of the next window. None means that no speed is known yet. The first
             update then has one step, and the window lasts ``local_steps`` times as long as that.
         began_s: The time at which the script's job began.
+        corrects_drift: Whether the values also have the changes of the control variates.
     """
+
+    corrects_drift = False
 
     def __init__(self, layout: Layout, local_steps: int) -> None:
         super().__init__(layout)
@@ -213,6 +216,12 @@ class WindowUpdates(ServerUpdates):
 
     def _receive_values(self, finished: FinishedRound, results: list[JobResult]) -> Array | None:
         return finished.mean if results else None
+
+    def voids_errors(self, finished: FinishedRound, has_new_workers: bool) -> bool:
+        results = (_read_note(node, note) for node, note in finished.notes.items() if note.report)
+        return self.corrects_drift and (
+            has_new_workers or any(one.report.needs_rebase for one in results)
+        )
 
     def find_deadline_s(self, times: RoundTimes) -> float:
         opened_s = max(times.requested_s, times.ended_s)

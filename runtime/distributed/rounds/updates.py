@@ -33,15 +33,13 @@ class Updates(ABC, Generic[DetailT]):
         report_lengths: The valid lengths of a note's ``report``, unless the report is empty.
         late: The number of this replica's gradients that have joined a later step.
         dropped: The number of this replica's gradients that were too old to be used.
-        restarts_with_workers: Whether the replicas sum up some of the means, and restart that sum
-            when the workers change. Earlier rounding errors must then not be sent any more.
         has_rare_rounds: Whether the scripts take many steps without a round, and wait for none.
     """
 
     layouts: list[Layout]
     report_lengths: set[int]
     late = dropped = 0
-    restarts_with_workers = has_rare_rounds = False
+    has_rare_rounds = False
 
     def choose_layout(self, number: int) -> int:
         """Return the index of the layout of the round with this ``number``."""
@@ -81,6 +79,13 @@ class Updates(ABC, Generic[DetailT]):
     @abstractmethod
     def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[DetailT] | None:
         """Return what the script applies for a round that took ``transfer_s``, if anything."""
+
+    def voids_errors(self, finished: FinishedRound, has_new_workers: bool) -> bool:
+        """Return whether the rounding errors up to this round must not be sent any more.
+
+        That is so if the replicas sum up some of the means, and now rebuild that sum.
+        """
+        return False
 
     def take_held(self) -> Step[DetailT] | None:
         """Return a step on whatever the rounds have held back, since the replicas meet now."""

@@ -145,7 +145,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._has_dropped_controls = False  # whether those of a loaded state did not fit
         sizes = list(map(math.prod, self._processes.shapes)) * (2 if setup.corrects_drift else 1)
         self._updates = WindowUpdates(Layout(setup.method.compressor, sizes), setup.local_steps)
-        self._updates.restarts_with_workers = setup.corrects_drift
+        self._updates.corrects_drift = setup.corrects_drift
         rounds.use_updates(self._updates)
         self._detector = EditDetector(setup.parameters)
         self._reports: dict[int, JobReport] = {}  # each worker's latest report
