@@ -184,7 +184,7 @@ class RunMember:
         counted = int(ledger.batches) // self._launch.world_size
         # Steps that wait for every live machine have fewer batches while one is missing.
         passed = (ledger.statuses[node].run_step for node in ledger.sources)
-        return max(counted, min(passed, default=0))
+        return max(counted, min(passed, default=0), ledger.met)  # a resume counts as a meeting
 
     def add_event(self, event: str, node: int, why: str) -> None:
         """Log that a machine has left, joined, paused or resumed, or was rejected."""
