@@ -102,6 +102,10 @@ def launch(
             f"Restarts in a row after which the run has not advanced ({MAX_RESTARTS}).", 0
         ),
     ] = None,
+    grace_s: Annotated[
+        float | None,
+        _for_host_file("With --fleet, the time that scripts have to save after SIGTERM (90).", 0),
+    ] = None,
     start_method: Annotated[
         StartMethod | None,
         _for_host_file(
@@ -168,6 +172,7 @@ def launch(
             options=given,
             pace=pace,
             given_start_method=start_method,
+            grace_s=grace_s,
             seed=seed,
         )
         raise typer.Exit(run_fleet(plan))
@@ -177,6 +182,10 @@ def launch(
         raise ConfigError(
             "--seed selects the random draws of an emulated --fleet. If it is an argument of the "
             "script, put it after --."
+        )
+    if grace_s is not None:
+        raise ConfigError(
+            "--grace-s is for --fleet. A single machine waits for its script, so leave it out."
         )
     if engine is not None:
         raise ConfigError(
@@ -221,8 +230,8 @@ def _check_can_continue(address: str | None, fleet: str | None) -> None:
     """Raise ConfigError if this kind of launch has no saved state for ``--continue``."""
     if fleet is not None:
         raise ConfigError(
-            "--continue cannot be combined with --fleet, which always begins a new run. Leave it "
-            "out, and let the script load a checkpoint of its own."
+            "--continue cannot be combined with --fleet, which continues an unfinished run by "
+            "itself, and never a finished one. Leave it out."
         )
     if address is not None and not is_host_file(address):
         raise ConfigError(

@@ -103,11 +103,12 @@ def delay_exit() -> Iterator[None]:
 
 
 @contextmanager
-def exit_after_sigterm() -> Iterator[None]:
+def exit_after_sigterm(grace_s: float = 0.0) -> Iterator[None]:
     """End the process if the block still runs EXIT_LIMIT_S after a SIGTERM that has a handler.
 
     Python runs no handler while the main thread is in a C call, such as a hung CUDA kernel or a
     collective. It does write the signal's number to a descriptor, which another thread reads.
+    ``grace_s`` is added to the limit.
     """
     if not is_main_thread():
         yield
@@ -120,7 +121,7 @@ def exit_after_sigterm() -> Iterator[None]:
         _termination.has_wakeup_descriptor = True
     else:  # an event loop or an outer block needs it
         signal.set_wakeup_fd(previous)
-    thread = threading.Thread(target=_exit_if_stuck, args=(reader, ended), daemon=True)
+    thread = threading.Thread(target=_exit_if_stuck, args=(reader, ended, grace_s), daemon=True)
     thread.start()
     try:
         yield
@@ -134,14 +135,14 @@ def exit_after_sigterm() -> Iterator[None]:
         writer.close()
 
 
-def _exit_if_stuck(reader: socket.socket, ended: threading.Event) -> None:
+def _exit_if_stuck(reader: socket.socket, ended: threading.Event, grace_s: float) -> None:
     while numbers := reader.recv(64):
         if signal.SIGTERM not in numbers:
             continue
-        wait_s = EXIT_LIMIT_S
+        wait_s = limit_s = EXIT_LIMIT_S + grace_s
         while not ended.wait(wait_s):
             if not _termination.writers:
-                text = f"still busy {EXIT_LIMIT_S:g} s after SIGTERM; the last checkpoint stays"
+                text = f"still busy {limit_s:g} s after SIGTERM; the last checkpoint stays"
                 log_event("ended", text, WARNING, reason="interrupted")
                 os._exit(INTERRUPTED)
             wait_s = EVALUATION_LIMIT_S
@@ -171,12 +172,15 @@ def finish_after_interrupt() -> Iterator[None]:
 
 
 @contextmanager
-def defer_interrupts(interrupt: Callable[[], None] | None = None) -> Iterator[None]:
+def defer_interrupts(
+    interrupt: Callable[[], None] | None = None, grace_s: float = 0.0
+) -> Iterator[None]:
     """Within the block, Ctrl-C or SIGTERM calls ``interrupt``; a second Ctrl-C acts as usual.
 
     A repeated SIGTERM only checks the limit of ``abandon_after``: Slurm signals every process of a
     job, and supervisors forward the signal too. Without ``interrupt`` both signals are ignored,
-    which protects a shutdown from being left half done.
+    which protects a shutdown from being left half done. ``grace_s`` lengthens the time until the
+    process exits after SIGTERM.
     """
     if not is_main_thread():
         yield
@@ -207,7 +211,7 @@ def defer_interrupts(interrupt: Callable[[], None] | None = None) -> Iterator[No
     try:
         for number in STOP_SIGNALS:
             signal.signal(number, handler)
-        with nullcontext() if interrupt is None else exit_after_sigterm():
+        with nullcontext() if interrupt is None else exit_after_sigterm(grace_s):
             yield
     finally:
         ended.set()

@@ -51,11 +51,12 @@ for step in range(optimizer.run_step, steps):
         loss.backward()
         optimizer.step()
         optimizer.record(loss=loss, rank=rank)
-    if (notes / "stop").exists():
-        optimizer.request_stop()
+    if (notes / "stop").exists() or (notes / "pause").exists():
+        optimizer.request_stop(resumable=(notes / "pause").exists())
     if optimizer.should_stop:
         break
 optimizer.close()
+time.sleep(1000 * (notes / "slow-save").exists())
 Path(f"model-{rank}.txt").write_text(str([p.tolist() for p in model.parameters()]))
 """
 MARK = "OFFBEAT_TEST_FLEET"

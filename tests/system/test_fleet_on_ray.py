@@ -1,29 +1,46 @@
 """``offbeat launch --fleet`` on a Ray cluster of three nodes, all on the loopback interface."""
 
+import json
+import time
+from contextlib import contextmanager
+from types import SimpleNamespace
+
 import psutil
 import pytest
 from fleets import count_starts, launch_fleet
 from ray.cluster_utils import Cluster
 from ray_nodes import add_node
 
+from offbeat.runtime.engines.ray import nodes
+from offbeat.runtime.engines.ray.actors import place_actors
 from offbeat.runtime.engines.ray.loopback import loopback_only
+from offbeat.runtime.experiment.engines import Ray
+from offbeat.runtime.launch.fleet.states import FleetStates
 
 JOB = '{"runtime_env": {"env_vars": {"A": "1"}}, "metadata": {}}'  # as ray job submit sets it
 NODE = {"num_cpus": 1, "object_store_memory": 10**8}
+SAVE_EVERY_S = 5
+TRANSFER_S = 2  # for a state to be written, noticed and fetched
 
 
-@pytest.fixture
-def cluster(monkeypatch):
+@contextmanager
+def open_cluster():
     with loopback_only():
         made = Cluster()
         add_node(made, **NODE)
         try:
             add_node(made, **NODE)
             made.last = add_node(made, **NODE, resources={"last": 2})
-            monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", JOB)
             yield made
         finally:
             made.shutdown()
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    with open_cluster() as made:
+        monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", JOB)
+        yield made
 
 
 def kill_node(cluster, node):
@@ -58,10 +75,84 @@ def test_only_the_machine_of_a_dead_node_restarts_and_all_end_with_one_model(
     assert not list(tmp_path.glob("code/model-*"))
 
 
+def drain_node(cluster, node):
+    from ray._raylet import GcsClient
+    from ray.core.generated.autoscaler_pb2 import DRAIN_NODE_REASON_PREEMPTION as PREEMPTION
+
+    request = node.node_id, PREEMPTION, "preempted", int(1000 * (time.time() + 120))
+    assert GcsClient(address=cluster.address).drain_node(*request)[0]
+
+
+@pytest.mark.wide
+def test_a_run_outlasts_a_drained_node_and_the_loss_of_its_cluster(tmp_path):
+    options = "--fleet", 3, "--save-every-s", SAVE_EVERY_S, "--engine"
+    with open_cluster() as cluster:
+        engine = f"ray(address='{cluster.address}')"
+        with launch_fleet(tmp_path, *options, engine, method="shuffled-auto") as run:
+            run.wait_for(run.read_rows)
+            drain_node(cluster, cluster.last)
+            run.wait_for(
+                lambda: "joined" in [row["event"] for row in run.read_rows("events.jsonl")]
+            )
+            assert "Ray has drained its node" in run.output
+            assert len(list(run.out.glob("files/w?/model-*"))) == 1  # it has left in order
+            back_s = run.read_rows()[-1]["time_s"]
+            run.wait_for(lambda: run.read_rows()[-1]["time_s"] > back_s + 2 * SAVE_EVERY_S)
+            run.process.kill()  # it runs on the head
+            cluster.head_node.kill_all_processes(check_alive=False, allow_graceful=False)
+    rows, step = run.read_rows(), FleetStates(run.out, "").find_newest().point.step
+    lost_s = rows[-1]["time_s"] - max(row["time_s"] for row in rows if row["step"] <= step)
+    assert lost_s < SAVE_EVERY_S + TRANSFER_S
+    assert sorted(count_starts(tmp_path)) == [1, 1, 2]
+    with open_cluster() as cluster:
+        engine = f"ray(address='{cluster.address}')"
+        with launch_fleet(
+            tmp_path, *options, engine, method="shuffled-auto", steps=step + 30
+        ) as run:
+            run.check_end(0)
+    assert f"the run continues at step {step}." in run.output
+    assert step <= run.read_rows()[len(rows)]["step"] < run.summary["step"] == step + 30
+    models = [path.read_text() for path in run.out.glob("files/w?/model-*")]
+    assert models == models[:1] * 3
+    assert json.loads(models[0])[0][0] == pytest.approx([1] * 8, abs=0.05)
+    assert len(list(run.out.rglob("state.bin"))) == 1
+
+
 @pytest.mark.soak
-def test_a_run_that_has_lost_all_machines_does_not_begin_again(cluster, tmp_path):
+def test_a_fleet_waits_for_a_node_and_outlasts_the_loss_of_all_its_machines(cluster, tmp_path):
+    engine = f"ray(address='{cluster.address}', resources={{'new': 1}})"
+    with launch_fleet(tmp_path, "--fleet", 2, "--engine", engine, "--save-every-s", 1) as run:
+        run.wait_for(lambda: "with 1 new each: the cluster's nodes hold 0 of 2" in run.output)
+        node = add_node(cluster, **NODE, resources={"new": 2}, wait=False)
+        run.wait_for(lambda: len(run.read_rows()) > 100)
+        kill_node(cluster, node)
+        add_node(cluster, **NODE, resources={"new": 2}, wait=False)
+        (tmp_path / "stop").touch()
+        run.check_end(0)
+    assert count_starts(tmp_path) == [2, 2]
+    assert run.summary["step"] > 50
+
+
+def test_a_head_without_cpus_gets_no_machine_unless_it_is_the_whole_cluster(monkeypatch):
+    head = {"NodeID": "a" * 56, "Alive": True, "Resources": {nodes.HEAD: 1}}
+    worker = {"NodeID": "b" * 56, "Alive": True, "Resources": {"CPU": 1}}
+    monkeypatch.setattr(nodes, "list_draining_nodes", set)
+    monkeypatch.setattr("ray._private.state.state.get_cluster_config", lambda: None)
+
+    def place(*found):
+        context = SimpleNamespace(get_node_id=lambda: head["NodeID"])
+        ray = SimpleNamespace(nodes=lambda: found, get_runtime_context=lambda: context)
+        return place_actors(ray, 2, Ray(), waits_for_nodes=True)
+
+    assert [one["scheduling_strategy"].node_id for one in place(head, worker)] == ["b" * 56] * 2
+    assert [one["scheduling_strategy"].node_id for one in place(head)] == ["a" * 56] * 2
+    assert [one["num_cpus"] for one in place(head, worker | {"Alive": False})] == [1, 1]
+
+
+@pytest.mark.soak
+def test_without_saves_a_run_that_has_lost_all_machines_does_not_begin_again(cluster, tmp_path):
     engine = f"ray(address='{cluster.address}', resources={{'last': 1}})"
-    with launch_fleet(tmp_path, "--fleet", 2, "--engine", engine) as run:
+    with launch_fleet(tmp_path, "--fleet", 2, "--engine", engine, "--save-every-s", 0) as run:
         run.wait_for(run.read_rows)
         kill_node(cluster, cluster.last)
         add_node(cluster, **NODE, resources={"last": 2}, wait=False)

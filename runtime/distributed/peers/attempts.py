@@ -27,6 +27,7 @@ class Attempt(msgspec.Struct):
         has_ended: Whether the script has closed its optimiser, and has begun no further stage.
         own_batches: Those that these processes have finished.
         save_failure: Why the run folder lacks the last state; "" if it does not.
+        is_paused: Whether the script has ended after a stop that does not finish the run.
     """
 
     stage: int = 0
@@ -36,6 +37,7 @@ class Attempt(msgspec.Struct):
     has_ended: bool = False
     own_batches: int = 0
     save_failure: str = ""
+    is_paused: bool = False
 
 
 def overwrite_file(path: Path, data: bytes | memoryview) -> None:

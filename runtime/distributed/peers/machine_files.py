@@ -40,7 +40,6 @@ from offbeat.runtime.run.loop_folder import name_state_folder
 log = logging.getLogger("offbeat")
 
 NEW_RUN_ADVICE = "To keep that state and begin a new run, pass another --run or --out."
-STOPPED = "stopped.json"  # the stage and the step at which a stop has finished the run
 
 
 class CopyFailed(OffbeatError):
@@ -88,8 +87,7 @@ class MachineFiles:
     Attributes:
         is_new_launch: Whether the supervisor has not restarted the script yet.
         states: The saved state.
-        keeps_state: Whether that is in a run folder.
-        must_save: Whether that outlasts the launch, which then fails if it cannot save.
+        keeps_state: Whether that is in a run folder. The launch then fails if it cannot save.
         notes: The small files beside it.
         earlier: How far the earlier processes of this launch have come.
         loaders: The places of this process's own loaders.
@@ -102,7 +100,6 @@ class MachineFiles:
         self._island = island
         self.is_new_launch = os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
         self.keeps_state = history.folder is not None and launch.save_every_s > 0
-        self.must_save = self.keeps_state and not launch.has_driver
         parent = history.folder if history.folder and self.keeps_state else Path(launch.scratch)
         self.states = StateFolder(parent / name_state_folder(launch.run))
         self.notes = NoteFiles(Path(launch.scratch), self.states.path)
@@ -157,7 +154,7 @@ class MachineFiles:
         Raises:
             StorageError: The first save of a launch has shown that later ones would fail.
         """
-        if self.states.shortage and self.must_save and self.is_new_launch:
+        if self.states.shortage and self.keeps_state and self.is_new_launch:
             self.earlier.save_failure = self.states.shortage
             self.note_attempt(self.earlier)
             raise StorageError(self.states.shortage)

@@ -23,12 +23,12 @@ from offbeat.runtime.distributed.peers.joining import SAVED, Start, describe_sta
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.machine_files import (
     NEW_RUN_ADVICE,
-    STOPPED,
     MachineFiles,
     check_same_settings,
     pack_state,
 )
 from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.peers.state_files import STOPPED
 from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS, parse_algorithm
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
@@ -307,6 +307,7 @@ class MachineState:
             attempt.stage, attempt.step = self._position.stage or 0, self._position.step
             attempt.run, attempt.batches = self.applied.position.run, int(self.applied.batches)
         attempt.has_ended = has_ended
+        attempt.is_paused = has_ended and self._position.should_stop and not self.has_stopped
         self.files.note_attempt(attempt)
 
     # -- Copies ----------------------------------------------------------------------------------
@@ -408,7 +409,9 @@ class MachineState:
         find_digests = self.script.model.update_frozen_digests
 
         def read() -> dict[str, Any]:
-            return {"own": self._method.read_own()} | self._read(None)
+            own, state = self._method.read_own(), self._read(None)
+            point = [state["stage"], state["of step"]["step"], self.applied.batches]
+            return state | {"own": own, "point": point}
 
         self.files.save(read, frozen, find_digests, in_background, is_alone)
         self.files.has_own_state = states.is_writing or states.last_save is not None
@@ -436,7 +439,7 @@ class MachineState:
             return is_wanted and bool(files.states.failure)
 
         def tell_supervisor(failure: str) -> None:
-            files.earlier.save_failure = failure if files.must_save else ""
+            files.earlier.save_failure = failure if files.keeps_state else ""
             files.note_attempt(files.earlier)
 
         shortage = files.earlier.save_failure  # if that has ended the script

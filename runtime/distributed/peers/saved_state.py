@@ -6,6 +6,7 @@ file of that form, which is written again only if they have changed.
 Format 2 adds the script's setup, the history of its loop, the devices of the objects' tensors, and
 what a script needs to repeat the code after a step. Format 3 adds the meters of "motef-auto" and
 "shuffled-auto" to the method's state. A state without them continues with the fixed factor.
+It also has the machine's own control variate, and in its preamble how far the run has come.
 """
 
 import errno
@@ -27,6 +28,13 @@ from numpy.typing import NDArray
 
 from offbeat.core import system
 from offbeat.core.errors import PeerError, StorageError
+from offbeat.runtime.distributed.peers.state_files import (
+    FROZEN_FILES,
+    MAGIC,
+    PREAMBLE,
+    STATE_FILE,
+    SavePoint,
+)
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.formats.versions import LAUNCH_STATE_FORMAT, check_not_newer
 from offbeat.runtime.run.checkpoint import stream_atomically
@@ -34,9 +42,6 @@ from offbeat.runtime.run.loop_folder import LastSave
 
 log = logging.getLogger("offbeat")
 
-STATE_FILE = "state.bin"
-MAGIC = b"offbeat state"
-PREAMBLE = struct.Struct("<16sIIQ32x")  # the magic, the format, and the CRC and length of the rest
 PIECE_BYTES = 2**26  # after each, a save can be cancelled
 NO_ROOM = errno.ENOSPC, errno.EDQUOT, errno.EFBIG
 ROOM_ADVICE = (
@@ -50,12 +55,16 @@ class DamagedState(StorageError):
 
 
 def write_state_file(
-    path: Path, data: NDArray[np.uint8], cancelled: threading.Event | None = None
+    path: Path,
+    data: NDArray[np.uint8],
+    cancelled: threading.Event | None = None,
+    point: SavePoint | None = None,
 ) -> None:
     """Write a state atomically and durably. Raise InterruptedError once it is ``cancelled``."""
 
     def iterate_parts() -> Iterator[bytes | memoryview]:
-        yield PREAMBLE.pack(MAGIC, LAUNCH_STATE_FORMAT, zlib.crc32(data.data), len(data))
+        checksum = zlib.crc32(data.data)
+        yield PREAMBLE.pack(MAGIC, LAUNCH_STATE_FORMAT, checksum, len(data), *point or SavePoint())
         for start in range(0, len(data), PIECE_BYTES):
             if cancelled is not None and cancelled.is_set():
                 raise InterruptedError
@@ -73,7 +82,7 @@ def read_state_file(path: Path, checks_sum: bool = True) -> Any:
     """
     try:
         whole = map_file(path)
-        magic, version, checksum, length = PREAMBLE.unpack_from(whole.data)
+        magic, version, checksum, length, *_ = PREAMBLE.unpack_from(whole.data)
         if magic.rstrip(b"\0") != MAGIC:
             raise ValueError("it is not a state of offbeat")
         check_not_newer(path, "state", version, LAUNCH_STATE_FORMAT)
@@ -151,7 +160,7 @@ class StateFolder:
         """Rename a damaged state, so that no save replaces it, and return its new path."""
         target = self.path / f"{STATE_FILE}.damaged"
         system.replace_file(self.path / STATE_FILE, target)
-        for path in self.path.glob("frozen-*.bin"):
+        for path in self.path.glob(FROZEN_FILES):
             system.replace_file(path, path.with_suffix(".damaged"))
         return target
 
@@ -194,8 +203,9 @@ class StateFolder:
             return
         is_first, self._has_written = not self._has_written, True
         size = f"the state takes {len(data) / 1e6:,.0f} MB"
+        point = SavePoint(*state["point"])
         try:
-            self._write_files(data, frozen, self.find_frozen_path(model["digests"]))
+            self._write_files(data, frozen, self.find_frozen_path(model["digests"]), point)
             self.last_save, self.failure = LastSave(state["of step"]["step"], time.time()), ""
             usage = shutil.disk_usage(self.path)
             if is_first and usage.total and usage.free < len(data):  # a bucket may show no size
@@ -209,11 +219,15 @@ class StateFolder:
                 self.shortage = f"{self.path}: {size}, and does not fit. {ROOM_ADVICE}"
 
     def _write_files(
-        self, data: NDArray[np.uint8], frozen: NDArray[np.uint8] | None, frozen_path: Path
+        self,
+        data: NDArray[np.uint8],
+        frozen: NDArray[np.uint8] | None,
+        frozen_path: Path,
+        point: SavePoint,
     ) -> None:
         if frozen is not None:
             write_state_file(frozen_path, frozen)
             self._frozen_path = frozen_path
-        write_state_file(self.path / STATE_FILE, data, self._cancelled)
-        for path in set(self.path.glob("frozen-*.bin")) - {frozen_path}:
+        write_state_file(self.path / STATE_FILE, data, self._cancelled, point)
+        for path in set(self.path.glob(FROZEN_FILES)) - {frozen_path}:
             path.unlink()

@@ -13,6 +13,7 @@ from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.compute.shipment import report_warning
 from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.gpus import count_room, keep_gpus_visible, list_needs, reserve_gpus
+from offbeat.runtime.engines.ray.nodes import expects_workers, is_idle_head, list_open_nodes
 from offbeat.runtime.engines.ray.reservation import place_in_reservation
 from offbeat.runtime.engines.ray.start import last_line, load, start
 from offbeat.runtime.run import signals
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
 START_S = 60.0  # timeout for actors to start
 START_EACH_S = 10.0  # added to that for each starting actor
+NODE_WAIT_S = 3600.0  # in place of START_S, if an autoscaler may first have to start a node
 MIN_WAIT_S = 1e-3  # Ray waits in whole milliseconds
 POLL_S = 0.25
 HEARTBEAT_S = 1.0  # between two heartbeats of an actor,
@@ -67,6 +69,7 @@ class ActorSupervisor:
         actor_class: A subclass of ``SupervisedActor``.
         count: The number of actors.
         options: The Ray engine's options.
+        waits_for_nodes: Whether actors that do not fit wait, which asks an autoscaler for nodes.
 
     Attributes:
         options: The same, with the GPUs that each actor reserves.
@@ -77,8 +80,15 @@ class ActorSupervisor:
         ConfigError: Ray is unavailable, or the actors do not fit on the cluster.
     """
 
-    def __init__(self, actor_class: type[SupervisedActor], count: int, options: Ray) -> None:
+    def __init__(
+        self,
+        actor_class: type[SupervisedActor],
+        count: int,
+        options: Ray,
+        waits_for_nodes: bool = False,
+    ) -> None:
         self.ray = load()
+        self._waits_for_nodes = waits_for_nodes
         self.notes: list[str] = []
         self.device = "cpu"
         self._most_starting = 0  # at once, since none was starting
@@ -93,7 +103,7 @@ class ActorSupervisor:
                 self.options, self._placements = reserved
             else:
                 self.options = reserve_gpus(self.ray, count, options)
-                self._placements = place_actors(self.ray, count, self.options)
+                self._placements = place_actors(self.ray, count, self.options, waits_for_nodes)
             self._actor_class = self.ray.remote(concurrency_groups=CONCURRENCY_GROUPS)(actor_class)
         except BaseException:
             self.close()
@@ -110,7 +120,7 @@ class ActorSupervisor:
         """Start the actor of a slot with these arguments. ``wait`` reports when it is ready."""
         slot = self.slots[index]
         slot.actor, slot.ready = self._create_actor(index, *arguments, **options)
-        slot.limit_s = time.monotonic() + START_S
+        slot.limit_s = time.monotonic() + (NODE_WAIT_S if self._waits_for_nodes else START_S)
 
     def _create_actor(
         self, index: int, *arguments: Any, **options: Any
@@ -223,7 +233,9 @@ class ActorSupervisor:
         if self._is_reserved:  # Ray moves the bundles of a lost machine
             return True
         try:
-            self._placements = place_actors(self.ray, len(self.slots), self.options)
+            self._placements = place_actors(
+                self.ray, len(self.slots), self.options, self._waits_for_nodes
+            )
         except ConfigError:
             return False
         return True
@@ -258,24 +270,33 @@ class ActorSupervisor:
         self._session.stop()
 
 
-def place_actors(ray: ModuleType, count: int, options: Ray) -> list[dict[str, Any]]:
+def place_actors(
+    ray: ModuleType, count: int, options: Ray, waits_for_nodes: bool = False
+) -> list[dict[str, Any]]:
     """Return the Ray options (resources and placement) for each of ``count`` actors.
 
     Raises:
-        ConfigError: The actors do not fit on the cluster.
+        ConfigError: The actors do not fit on the cluster, unless it ``waits_for_nodes``.
     """
-    needs = list_needs(options)
-    nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
+    needs, nodes = list_needs(options), list_open_nodes(ray)
+    # The backend replaces dead actors itself, because it has to restore their state.
+    actor: dict[str, Any] = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
+    actor |= {"resources": options.resources, "max_restarts": 0}
+    if not needs:
+        workers = {node: has for node, has in nodes.items() if not is_idle_head(has)}
+        if not workers and waits_for_nodes and expects_workers(ray):
+            return [{**actor, "num_cpus": 1, "scheduling_strategy": "SPREAD"}] * count  # a demand
+        nodes = workers or nodes
     capacities = {node: count_room(has, needs, count) for node, has in nodes.items()}
     if (capacity := sum(capacities.values())) < count:
+        if waits_for_nodes:
+            strategy = "SPREAD" if options.placement == "spread" else "DEFAULT"
+            return [{**actor, "scheduling_strategy": strategy}] * count
         need = ", ".join(f"{amount:g} {name}" for name, amount in needs.items())
         raise ConfigError(
             f'engine = "ray": {count} actors with {need} each do not fit, there is room for '
             f"{capacity}; raise workers_per_actor or request fewer resources"
         )
-    # The backend replaces dead actors itself, because it has to restore their state.
-    actor: dict[str, Any] = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
-    actor |= {"resources": options.resources, "max_restarts": 0}
     if options.placement == "spread" and needs:
         # Ray's own strategy accounts for resources that other jobs use.
         return [{**actor, "scheduling_strategy": "SPREAD"}] * count

@@ -27,6 +27,7 @@ from offbeat.core.mapped_files import MappedFile
 from offbeat.core.script_state import Transfer
 from offbeat.core.user_pickle import has_helper_modules
 from offbeat.runtime.compute.shipment import Shipment, names_own_code
+from offbeat.runtime.engines.ray.job import read_job_environment
 from offbeat.runtime.engines.ray.loopback import loopback_only
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.signals import defer_interrupts, is_main_thread
@@ -127,7 +128,10 @@ def start(address: str = "local") -> Session:
         _check_reachable(address)
         with _keep_sigterm_handler():
             paths = list(offbeat.__path__)  # ray job submit fails on a module object
-            ray.init(address, runtime_env={"py_modules": paths}, **_make_quiet_options())
+            # Ray refuses a field that the job has too. The nodes then need offbeat installed.
+            has_modules = "py_modules" in (read_job_environment() or {})
+            upload = None if has_modules else {"py_modules": paths}
+            ray.init(address, runtime_env=upload, **_make_quiet_options())
     except Exception as error:  # Ray raises many different types
         raise ConfigError(
             f'engine = "ray": cannot join a cluster at "{address}" ({_first_line(error)}); '

@@ -14,6 +14,7 @@ import psutil
 from offbeat.core import system
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, read_line, write_line
 from offbeat.runtime.distributed.peers.launch_settings import ENDPOINTS
+from offbeat.runtime.distributed.peers.state_files import SavePoint
 from offbeat.runtime.distributed.reporting.journal import JOURNAL, START
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
 from offbeat.runtime.forking.programs import Process, Program, spawn_program
@@ -45,6 +46,7 @@ class Assignment(NamedTuple):
     sites: Mapping[str, Site]  # of all machines, by name
     command: Sequence[str]  # the script and its arguments
     directory: str
+    folder: str  # in which it keeps its state
     processes: int
     max_restarts: int | None
     options: Mapping[str, Any]
@@ -63,6 +65,9 @@ class News(NamedTuple):
     exit_code: int | None  # of its supervisor
     clock_s: float  # the host's monotonic clock
     offset_s: float = 0.0  # from that clock to the driver's
+    is_paused: bool = False  # whether its script has ended after a stop that leaves the run open
+    saved: SavePoint | None = None  # on another host, that of the state on its disk
+    is_drained: bool = False  # whether it leaves, because Ray is about to remove its node
 
 
 class JournalReader:
@@ -120,7 +125,7 @@ class MachineAgent:
             assignment.name,
             assignment.processes,
             scratch=str(self._scratch),
-            folder=str(self._scratch / assignment.name),
+            folder=assignment.folder,
             has_driver=True,
             **assignment.options,
         )
@@ -161,11 +166,15 @@ class MachineAgent:
         assert supervisor is not None
         code = supervisor.poll()  # first, so that the news with a code is complete
         stdout, stderr = map(_read_pipe, self._outputs)
-        return News(stdout, stderr, self._journal.read_lines(), code, clock_s)
+        is_paused = code == 0 and self._read_attempt().is_paused
+        return News(stdout, stderr, self._journal.read_lines(), code, clock_s, is_paused=is_paused)
+
+    def _read_attempt(self) -> Attempt:
+        return read_line(self._scratch / ATTEMPT, Attempt)
 
     def kill_script(self) -> None:
         """Kill the script, unless it has finished training. Its supervisor restarts it at once."""
-        if not read_line(self._scratch / ATTEMPT, Attempt).has_ended:
+        if not self._read_attempt().has_ended:
             self._kill_descendants()
 
     def _kill_descendants(self) -> None:
@@ -186,14 +195,18 @@ class MachineAgent:
         if self._supervisor is not None:
             self._supervisor.terminate()
 
+    def kill(self) -> None:
+        """Kill all processes of the machine. Its files stay."""
+        if self._supervisor is not None:
+            self._kill_descendants()  # some may have left the group
+            system.kill_process_group(self._supervisor.pid)
+            self._supervisor.wait()
+            self._supervisor = None
+
     def close(self) -> None:
-        """Kill all processes of the machine, and remove its files. It may be called again."""
+        """Kill them, and remove the machine's temporary files. It may be called again."""
         with self._resources:
-            if self._supervisor is not None:
-                self._kill_descendants()  # some may have left the group
-                system.kill_process_group(self._supervisor.pid)
-                self._supervisor.wait()
-                self._supervisor = None
+            self.kill()
 
 
 def _start_supervisor(program: Program, descriptors: Mapping[int, int], server: str) -> Process:

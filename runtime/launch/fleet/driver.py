@@ -10,19 +10,21 @@ from enum import IntEnum, auto
 from pathlib import Path
 
 from offbeat.core import system
-from offbeat.core.errors import ConfigError, OffbeatError
+from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.emulation.fleets import needs_emulation
+from offbeat.runtime.engines.ray.job import read_user_variable
 from offbeat.runtime.forking.server import ForkServer
 from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News, Site
 from offbeat.runtime.launch.fleet.display import Display, describe_step, describe_summary
 from offbeat.runtime.launch.fleet.emulator import Emulator
-from offbeat.runtime.launch.fleet.folder import LOGS, FleetFolder
+from offbeat.runtime.launch.fleet.folder import FINISHED, LOGS, FleetFolder
+from offbeat.runtime.launch.fleet.grace import choose_grace_s
 from offbeat.runtime.launch.fleet.machines import Lost, Machines, ProcessMachines
 from offbeat.runtime.launch.fleet.memory import check_fleet_fits, check_memory_left
 from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
-from offbeat.runtime.launch.fleet.records import FINISHED, FleetRecords
+from offbeat.runtime.launch.fleet.records import FleetRecords
 from offbeat.runtime.launch.start_method import PRELOADED
 from offbeat.runtime.launch.supervisor import INTERRUPTED, describe_exit
 from offbeat.runtime.run.signals import defer_interrupts
@@ -30,8 +32,7 @@ from offbeat.runtime.run.signals import defer_interrupts
 log = logging.getLogger("offbeat")
 
 TICK_S = 0.025
-STOP_S = 15.0  # from SIGTERM to SIGKILL, in which a script may save
-STOP_AFTER_ERROR_S = 5.0
+FETCH_S = 3600.0  # after the scripts' time to save, for their states and files to arrive
 SLOW_START_S = 120.0  # after which it asks whether the script has a DistributedOptimizer
 GROWING_STEPS = 3  # after which a script has allocated its memory
 MEMORY_S = 0.1  # between two looks at the free memory until then
@@ -80,7 +81,7 @@ def make_thread_variables(plan: FleetPlan, cores: float) -> dict[str, str]:
     """Return the variables that limit the threads of a machine whose share is so many cores."""
     if plan.engine is not None and plan.engine.num_cpus:
         cores = plan.engine.num_cpus
-    return {THREADS: os.environ.get(THREADS) or str(max(int(cores / plan.processes), 1))}
+    return {THREADS: read_user_variable(THREADS) or str(max(int(cores / plan.processes), 1))}
 
 
 def open_machines(plan: FleetPlan) -> Machines:
@@ -110,11 +111,13 @@ class FleetDriver:
         self._fork_server = fork_server
         self._emulator = emulator
         self._plan = plan
+        self._folder = folder
+        self._grace_s = choose_grace_s(plan.grace_s)
         self.records = FleetRecords(folder, plan.names)
         self.phases = [Phase.UNPLACED] * len(plan.names)
         self._display = Display(folder, plan.names)
         self._sites: dict[int, Site] = {}
-        self._has_started = self._is_interrupted = False
+        self._has_started = self._is_interrupted = self._is_paused = False
         self._code = 0
         self._failure = ""
         self._kill_s = math.inf  # when the scripts that are stopping have had their time
@@ -126,13 +129,15 @@ class FleetDriver:
     def run(self) -> int:
         """Return the exit code, once no process of the run is left."""
         self._announce()
+        limit_s = self._grace_s + (0 if self._plan.is_local else FETCH_S)
         try:
             # Ray's shutdown drops the handler of SIGTERM, which ``defer_interrupts`` keeps sending.
-            with ExitStack() as resources, defer_interrupts(self._interrupt):
+            with ExitStack() as resources, defer_interrupts(self._interrupt, limit_s):
                 self.machines = resources.enter_context(closing(open_machines(self._plan)))
                 while not self._is_over():
                     self._wait()
                     self._tick()
+                self._note_cut_saves()
         except KeyboardInterrupt:  # the second Ctrl-C
             self._code = self._code or INTERRUPTED
         except Exception:
@@ -151,7 +156,7 @@ class FleetDriver:
 
     def _tick(self) -> None:
         if self._is_interrupted:
-            self._stop(INTERRUPTED, STOP_S)
+            self._stop(INTERRUPTED)
         for index, event in self.machines.poll():
             if isinstance(event, Site):
                 self._sites[index], self.phases[index] = event, Phase.PLACED
@@ -212,6 +217,7 @@ class FleetDriver:
             sites=sites,
             command=[str(plan.script), *plan.arguments],
             directory=os.getcwd(),
+            folder=str(self._folder.states.path / plan.names[index]),
             processes=plan.processes,
             max_restarts=plan.max_restarts,
             options=options,
@@ -223,6 +229,9 @@ class FleetDriver:
 
     def _watch_start(self) -> None:
         now_s = time.monotonic()
+        if len(self._sites) < len(self.phases):  # Ray may be waiting for nodes
+            self._hint_due_s = now_s + SLOW_START_S
+            self._others_due_s = now_s + self._plan.hang_timeout_s
         if self._plan.is_local and self.records.step < GROWING_STEPS and now_s > self._memory_due_s:
             self._memory_due_s = now_s + MEMORY_S
             check_memory_left(self._plan)
@@ -246,6 +255,7 @@ class FleetDriver:
             else:
                 self._read_entry(index, entry, news.offset_s)
         if news.exit_code is not None:
+            self._is_paused |= news.is_paused
             self._note_exit(index, news.exit_code)
 
     def _read_entry(self, index: int, entry: journal.AnyEntry, offset_s: float) -> None:
@@ -280,11 +290,14 @@ class FleetDriver:
         phase, self.phases[index] = self.phases[index], Phase.EXITED
         if self._emulator is not None:
             self._emulator.note_exit(index)
+        script, name = self._plan.script, self._plan.names[index]
+        path = self._plan.out / LOGS / f"{name}.log"
+        if self._code == INTERRUPTED and code == StorageError.exit_code:
+            self._code, self._failure = code, f"{name} has failed to save. Its output is in {path}."
+            self._display.show_last_output(index)
         if self._code or (not code and self._has_started):
             return
-        script, name = self._plan.script, self._plan.names[index]
         if code:
-            path = self._plan.out / LOGS / f"{name}.log"
             self._failure = f"{name} has ended with {describe_exit(code)}. Its output is in {path}."
         elif phase is Phase.STARTED:
             self._failure = (
@@ -297,16 +310,16 @@ class FleetDriver:
                 'DistributedOptimizer. Train in "for batch in optimizer.batches(loader)".'
             )
         self._display.show_last_output(index)
-        self._stop(max(code, 1) if code else ConfigError.exit_code, STOP_AFTER_ERROR_S)
+        self._stop(max(code, 1) if code else ConfigError.exit_code)
 
     # -- The end ---------------------------------------------------------------------------------
 
     def _interrupt(self) -> None:
         self._is_interrupted = True
 
-    def _stop(self, code: int, grace_s: float) -> None:
+    def _stop(self, code: int) -> None:
         if not self._code:
-            self._code, self._kill_s = code, time.monotonic() + grace_s
+            self._code, self._kill_s = code, time.monotonic() + self._grace_s
             if self._emulator is not None:
                 self._emulator.stop()
             for index in range(len(self.phases)):
@@ -318,10 +331,21 @@ class FleetDriver:
             return time.monotonic() > self._kill_s
         return bool(self._code) or Phase.EXITED in self.phases
 
+    def _note_cut_saves(self) -> None:
+        """Fail if a script that has trained is about to be killed."""
+        pairs = zip(self._plan.names, self.phases, strict=True)
+        if running := ", ".join(name for name, phase in pairs if phase is Phase.JOINED):
+            self._code = StorageError.exit_code if self._code == INTERRUPTED else self._code
+            self._display.show_line(
+                f"offbeat: the script of {running} has not ended within {self._grace_s:g} s of "
+                "SIGTERM and is killed, which may cut off a save. Raise --grace-s."
+            )
+
     def _conclude(self) -> None:
         out, show = self._plan.out, self._display.show_line
         self._display.clear_progress()
-        reason = {0: FINISHED, INTERRUPTED: "interrupted"}.get(self._code, "failed")
+        reasons = {0: "paused" if self._is_paused else FINISHED, INTERRUPTED: "interrupted"}
+        reason = reasons.get(self._code, "failed")
         extra = {} if self._emulator is None else self._emulator.summarize()
         if (summary := self.records.finish(reason, extra)) is not None:
             print(describe_summary(summary, self.records.compute_means()), flush=True)
@@ -334,6 +358,10 @@ class FleetDriver:
             show(f"offbeat: the files that the scripts have written are in {out / FILES}.")
         if not self._code and (absent := self._name_machines_before(Phase.EXITED)):
             show(f"offbeat: the run has ended without {absent}, where the script has not finished.")
+        if reason == FINISHED:
+            self._folder.states.remove_older()
+        elif (state := self._folder.states.find_newest()) is not None:
+            show(f"offbeat: to continue at step {state.point.step}, run it again with --out {out}.")
         if self._failure:
             show(f"offbeat: {self._failure}")
 
@@ -346,6 +374,12 @@ class FleetDriver:
             f"offbeat: starting a fleet of {len(plan.names)} as {kind}. The output of "
             f"{plan.names[0]} follows, and {plan.out / LOGS} has that of all."
         )
+        if (state := self._folder.resumed) is not None:
+            self._display.show_line(f"offbeat: the run continues at step {state.point.step}.")
+        elif self._folder.has_records:
+            self._display.show_line(
+                f"offbeat: {plan.out} has no state yet, so the run begins again."
+            )
         if not plan.is_local and folder != Path.cwd():
             text = (
                 f"offbeat: each machine runs in a copy of {folder}, so relative paths start there."

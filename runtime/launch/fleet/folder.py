@@ -5,7 +5,8 @@ import logging
 import shlex
 import tomllib
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 
 import tomli_w
 
@@ -13,6 +14,7 @@ from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.launch.fleet.plan import FleetPlan
+from offbeat.runtime.launch.fleet.states import FleetStates, SavedState
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
@@ -21,14 +23,29 @@ from offbeat.runtime.run.records import AppendOnlyFile
 log = logging.getLogger("offbeat")
 
 LOGS = "logs"
+SUMMARY = "summary.json"
+FINISHED = "finished"
+TAIL_BYTES = 2**20  # in which a file's last line ends
 RAY_COPIES = "working_dir_files"  # where Ray unpacks the working directory of a job
+
+
+def _find_last_line_end(path: Path) -> int:
+    """Return the length of a file without a last line that a kill has cut off."""
+    with path.open("rb") as file:
+        start = file.seek(max(path.stat().st_size - TAIL_BYTES, 0))
+        return start + file.read().rfind(b"\n") + 1
 
 
 class FleetFolder:
     """Locks and writes ``plan.out``. A launch that has ended before its first step leaves no run.
 
+    Attributes:
+        states: The machines' saved states.
+        resumed: The state from which this launch continues, if there is one.
+        has_records: Whether the folder has those of an unfinished run, which go on.
+
     Raises:
-        ConfigError: It holds a run.
+        ConfigError: It holds a run that cannot be continued.
         Fenced: Another driver writes it.
         StorageError: It cannot be written.
     """
@@ -36,10 +53,14 @@ class FleetFolder:
     def __init__(self, plan: FleetPlan) -> None:
         self._plan = plan
         self.path = plan.out
-        if found := [name for name in FILES_OF_OTHER_RUNS if (self.path / name).exists()]:
+        self.states = FleetStates(plan.out, plan.options.get("run", ""))
+        self._keeps_state = plan.options.get("save_every_s") != 0
+        found = [name for name in FILES_OF_OTHER_RUNS if (self.path / name).exists()]
+        self.has_records = bool(found)
+        if found and (obstacle := self._find_obstacle()):
             raise ConfigError(
-                f"--out: {self.path} already holds a run (it has {found[0]}), and --fleet does not "
-                "continue one. Use another folder, or remove this one."
+                f"--out: {self.path} already holds a run (it has {found[0]}), which {obstacle}. "
+                "Use another folder, or remove this one."
             )
         try:
             (self.path / LOGS).mkdir(parents=True, exist_ok=True)
@@ -52,12 +73,40 @@ class FleetFolder:
         self._resources.enter_context(closing(RunLock(self.path, "driver")))
         self._files: dict[str, AppendOnlyFile] = {}
         self._has_warned = False
+        try:
+            self.resumed = self._prepare_states()
+        except BaseException:
+            self.close()
+            raise
+
+    def _find_obstacle(self) -> str:
+        """Return why the folder's run cannot be continued; "" if it can."""
+        if not self.states.path.is_dir():
+            return "has no saved state of a fleet"
+        with suppress(FileNotFoundError, ValueError):  # its driver was killed
+            if json.loads((self.path / SUMMARY).read_bytes()).get("reason") == FINISHED:
+                return "is finished"
+        if self.states.has_other_run:
+            return "has another --run"
+        return "" if self._keeps_state else "--save-every-s 0 would not continue"
+
+    def _prepare_states(self) -> SavedState | None:
+        """Return the state to resume from. Machines on this host then find it in their folders."""
+        if not self._keeps_state:
+            return None
+        try:
+            self.states.path.mkdir(exist_ok=True)
+            return self.states.prepare_resume(self._plan.names if self._plan.is_local else ())
+        except OSError as error:
+            raise StorageError(
+                f"--out: {error.filename} cannot be used ({error.strerror})"
+            ) from None
 
     def append(self, name: str, text: str) -> None:
-        """Add to a file, which the first call empties."""
+        """Add to a file. The first call empties it, unless it is one of a run that goes on."""
         if name not in self._files:
             file = self._resources.enter_context(closing(AppendOnlyFile(self.path / name)))
-            file.cut(0)
+            file.cut(_find_last_line_end(file.path) if self.has_records or self.resumed else 0)
             self._files[name] = file
         self._files[name].write(text)
 
@@ -93,6 +142,7 @@ class FleetFolder:
         }
         text = stamp_settings(tomli_w.dumps(table))
         self.replace("experiment.toml", text.encode(errors="replace"))
+        (self.path / SUMMARY).unlink(missing_ok=True)  # that of an earlier launch
 
     def close(self) -> None:
         """Close the files, and release the folder."""

@@ -1,6 +1,6 @@
 """Divides one machine's time into computing, communicating, waiting and being away."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from offbeat.runtime.run.loop_folder import ACTIVITIES, Activity
 
@@ -12,13 +12,15 @@ Interval = tuple[Activity, float, float]
 class Lane:
     """Takes a machine's events in their order, in seconds since the run's first step.
 
+    A resumed run's lane begins at ``from_s``, with the ``earlier_s`` totals.
+
     Attributes:
         totals_s: Those of the intervals that ``take_intervals`` has returned.
     """
 
-    def __init__(self) -> None:
-        self.totals_s = dict.fromkeys(ACTIVITIES, 0.0)
-        self._known_s = 0.0
+    def __init__(self, from_s: float = 0.0, earlier_s: Mapping[Activity, float] = {}) -> None:
+        self.totals_s = {activity: earlier_s.get(activity, 0.0) for activity in ACTIVITIES}
+        self._known_s = from_s
         self._open: list[Interval] = []  # whose waits may yet turn out to be transfers
         self._transfers: list[tuple[float, float]] = []
 

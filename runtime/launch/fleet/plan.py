@@ -41,6 +41,7 @@ class FleetPlan:
         max_restarts: None if an error of the script ends the run.
         options: Fields of every machine's ``LaunchSettings``.
         pace: The least real seconds per emulated second, if the user has set it.
+        grace_s: From SIGTERM to SIGKILL, if the user has set it.
         given_start_method: How the scripts' processes start, if the user has set it.
         seed: Selects the fleet's random draws, if the user has set it.
     """
@@ -57,6 +58,7 @@ class FleetPlan:
     pace: float | None = None
     given_start_method: StartMethod | None = None
     seed: int | None = None
+    grace_s: float | None = None
 
     def __post_init__(self) -> None:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")

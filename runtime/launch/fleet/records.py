@@ -12,17 +12,18 @@ from typing import Any, NamedTuple
 import msgspec
 
 from offbeat.runtime.distributed.reporting import journal
-from offbeat.runtime.launch.fleet.folder import FleetFolder
+from offbeat.runtime.launch.fleet.folder import FINISHED, SUMMARY, FleetFolder
 from offbeat.runtime.launch.fleet.lanes import Lane
 from offbeat.runtime.run import loop_folder
 from offbeat.runtime.run.loop_folder import TRAINING, Activity, Event, Machine
 from offbeat.runtime.run.loop_graphs import GRAPH
+from offbeat.runtime.run.records import read_lines
 
 SORTING_S = 0.5  # for which an entry waits for earlier ones of other machines
 PUBLISH_S = 2.0  # between two versions of machines.json
 MAX_OPEN_ROUNDS = 4096
-FINISHED = "finished"
 LEFT = "left"
+METRICS = "metrics.jsonl"
 
 
 class UnsortedEntry(NamedTuple):
@@ -78,6 +79,25 @@ class FleetRecords:
         self._step_offsets: dict[int, int] = {}  # by stage
         self._row_s = self._published_s = -math.inf
         folder.append(loop_folder.EVENTS, "")
+        self._earlier_row: dict[str, float] = {}  # the last of the launches before this one
+        self._earlier_s = 0.0
+        if folder.has_records:
+            self._continue_records()
+
+    def _continue_records(self) -> None:
+        """Go on with the times and the totals of the earlier launches."""
+        folder = self._folder
+        folder.append(METRICS, "")
+        self._earlier_row = next(reversed(read_lines(folder.path / METRICS)), {})
+        self._earlier_s = self.time_s = self._earlier_row.get("time_s", 0.0)
+        earlier = loop_folder.read_machines(folder.path)
+        for machine in self._machines:
+            totals = earlier.get(machine.name, Machine())
+            machine.totals = msgspec.structs.replace(totals, state=machine.totals.state)
+            machine.lane = Lane(self._earlier_s, totals.times_s or {})
+        step = 0 if folder.resumed is None else folder.resumed.point.step
+        event = Event(self.time_s, step, "all", "restarted", "the command was run again")
+        folder.append_row(loop_folder.EVENTS, msgspec.structs.asdict(event))
 
     def add(self, index: int, entry: journal.AnyEntry, time_s: float) -> None:
         """Take an entry of a machine, whose time is ``time_s`` on the driver's clock."""
@@ -99,7 +119,9 @@ class FleetRecords:
             if first.due_s > now_s if complete_s is None else first.time_s >= complete_s:
                 break
             heapq.heappop(self._unsorted)
-            self._read_entry(first.machine, first.entry, max(first.time_s - self.began_s, 0.0))
+            self._read_entry(
+                first.machine, first.entry, self._earlier_s + max(first.time_s - self.began_s, 0.0)
+            )
         if self.step and now_s > self._published_s + PUBLISH_S:
             self._published_s = now_s
             self._write_machines()
@@ -211,7 +233,7 @@ class FleetRecords:
             "alive": sum(one.is_training for one in totals),
         }
         self._row_s = self.time_s
-        self._folder.append_row("metrics.jsonl", row)
+        self._folder.append_row(METRICS, row)
         return row
 
     def _write_machines(self) -> None:
@@ -221,12 +243,12 @@ class FleetRecords:
     def finish(self, reason: str, extra: Mapping[str, object] = {}) -> dict[str, Any] | None:
         """Write summary.json, with ``extra`` keys, and return it; None if no step has ended."""
         self.write_due(complete_s=math.inf)
-        if not self.step:
+        if not (self.step or self._earlier_row):
             return None
         for index, machine in enumerate(self._machines):
             is_done = reason == FINISHED and machine.totals.is_training
             self._write_intervals(index, "waiting" if is_done else machine.activity, self.time_s)
-        row, workers = self._write_row(), []
+        row, workers = self._write_row() if self.step else self._earlier_row, []
         for machine in self._machines:
             if machine.totals.is_training:
                 machine.totals.state = FINISHED if reason == FINISHED else "stopped"
@@ -235,5 +257,5 @@ class FleetRecords:
         self._write_machines()
         self._folder.flush()
         summary = {"reason": reason, **row, **extra, "workers": workers}
-        self._folder.replace("summary.json", (json.dumps(summary, indent=1) + "\n").encode())
+        self._folder.replace(SUMMARY, (json.dumps(summary, indent=1) + "\n").encode())
         return summary

@@ -2,7 +2,7 @@
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
@@ -10,25 +10,28 @@ from offbeat.runtime.network.transport import keys
 
 MAX_SHIPPED_BYTES = 500 * 10**6
 SECRET = ".key_secret"
+IGNORE_FILE = ".rayignore"
 CACHE = "__pycache__"
 # A folder with one of these is a virtual environment or a run folder.
 MARKERS = ("pyvenv.cfg", "conda-meta", "driver.lock", "script.lock", "server.lock")
 
-Files = Mapping[str, tuple[bytes, int]]  # the contents and the mode, by relative path
+# The contents and the mode, by relative path. An empty folder has None for its contents.
+Files = Mapping[str, tuple[bytes | None, int]]
+IsIgnored = Callable[[Path], bool]
 
 
 def pack_script_folder(script: Path) -> Files:
     """Return the files beside and below a script, or raise ConfigError if they are too large."""
     folder, sizes, total = script.parent, {script: 0}, 0
     try:
-        for path in _walk_folder(folder):
-            sizes[path] = path.stat().st_size
+        for path in _walk_folder(folder, ()):
+            sizes[path] = path.stat().st_size if path.is_file() else 0
             if (total := total + sizes[path]) > MAX_SHIPPED_BYTES:
                 raise ConfigError(
                     f"--script: its folder {folder} is copied to each machine, but has more than "
                     f"{MAX_SHIPPED_BYTES / 1e6:g} MB, such as {max(sizes, key=sizes.__getitem__)}. "
-                    "Give the code a folder of its own, and read the data from a path that every "
-                    "node has."
+                    f"List such files in {IGNORE_FILE} or give the code a folder of its own, and "
+                    "read the data from a path that every node has."
                 )
         return _read_files(folder, list(sizes))
     except OSError as error:
@@ -38,15 +41,32 @@ def pack_script_folder(script: Path) -> Files:
         ) from None
 
 
-def _walk_folder(folder: Path) -> Iterator[Path]:
+def _read_ignore_file(folder: Path) -> IsIgnored:
+    """Return the test of a folder's .rayignore, whose patterns are those of .gitignore."""
+    from ray._private.thirdparty.pathspec import PathSpec
+
+    lines = (folder / IGNORE_FILE).read_text("utf-8-sig", "replace").splitlines()
+    patterns = PathSpec.from_lines("gitwildmatch", lines)
+    return lambda path: patterns.match_file(str(path.relative_to(folder)) + "/" * path.is_dir())
+
+
+def _walk_folder(folder: Path, tests: Sequence[IsIgnored]) -> Iterator[Path]:
+    """Yield the files to ship, and the folders in which there is none."""
+    if (folder / IGNORE_FILE).is_file():
+        tests = [*tests, _read_ignore_file(folder)]
     for path in sorted(folder.iterdir()):
         if path.name.startswith(".") or path.name == CACHE or path.suffix == SECRET:
+            continue
+        if any(is_ignored(path) for is_ignored in tests):
             continue
         if path.is_file():
             yield path
         elif path.is_dir() and not any((path / name).exists() for name in MARKERS):
-            is_cycle = any(path.samefile(parent) for parent in path.parents)
-            yield from () if is_cycle else _walk_folder(path)
+            if any(path.samefile(parent) for parent in path.parents):  # a link makes a cycle
+                continue
+            inner = _walk_folder(path, tests)
+            yield next(inner, path)
+            yield from inner
 
 
 def make_keys(names: Sequence[str]) -> list[Files]:
@@ -60,7 +80,13 @@ def make_keys(names: Sequence[str]) -> list[Files]:
 
 
 def _read_files(folder: Path, paths: Sequence[Path]) -> Files:
-    return {str(one.relative_to(folder)): (one.read_bytes(), one.stat().st_mode) for one in paths}
+    return {
+        str(one.relative_to(folder)): (
+            None if one.is_dir() else one.read_bytes(),
+            one.stat().st_mode,
+        )
+        for one in paths
+    }
 
 
 def unpack_files(files: Files, folder: Path) -> None:
@@ -68,8 +94,11 @@ def unpack_files(files: Files, folder: Path) -> None:
     for name, (data, mode) in files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(data)
-        path.chmod(mode)
+        if data is None:
+            path.mkdir()
+        else:
+            path.write_bytes(data)
+            path.chmod(mode)
 
 
 def read_dates(folder: Path) -> dict[str, int]:

@@ -168,6 +168,30 @@ def test_corrected_steps_reach_the_optimum_of_the_live_machines(back_s, optimum,
     assert ends[0]["final"] == pytest.approx([optimum] * 8, abs=1e-4)
 
 
+def launch_quadratic(folder, **options):
+    stage = {"name": "train_quadratic", "method": CORRECTED, **options}
+    folder.mkdir(exist_ok=True)
+    return launch(folder, "3 100ms", [stage], code=int("fails" in options))
+
+
+@WIDE
+def test_a_resume_of_all_machines_keeps_the_correction(tmp_path):
+    whole = launch_quadratic(tmp_path / "whole", steps=13, meets_at=9)[0][0]
+    launch_quadratic(tmp_path / "resumed", steps=9, fails=True)
+    resumed = launch_quadratic(tmp_path / "resumed", steps=13)[0][0]
+    assert resumed["first"] == 9
+    assert resumed["final"] == pytest.approx(whole["final"], abs=1e-6)
+    assert resumed["final"] != pytest.approx([8 / 6] * 8, abs=1e-3)  # it is in mid-run
+
+
+@WIDE
+def test_compressed_controls_add_up_again_after_a_resume(tmp_path):
+    launch_quadratic(tmp_path, method=CORRECTED_INT4, steps=9, fails=True)
+    resumed = launch_quadratic(tmp_path, method=CORRECTED_INT4, steps=130)[0][0]
+    assert resumed["first"] == 9
+    assert resumed["final"] == pytest.approx([8 / 6] * 8, abs=1e-4)
+
+
 def test_after_a_rebase_the_mean_control_is_that_of_the_remaining_replicas():
     models = [torch.nn.Linear(1, 1, bias=False, dtype=torch.float64) for _ in range(3)]
     drifts = [DriftCorrection(LoopParameters(model), blend=0.5) for model in models]

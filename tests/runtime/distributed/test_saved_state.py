@@ -69,7 +69,8 @@ def test_a_later_format_is_not_taken_for_damage(tmp_path, monkeypatch):
 
 def save_weight(folder, value, step):
     model = {"trainable": {"x": torch.tensor([value])}, "digests": {}}
-    folder.write(encode_state({"model": model, "of step": {"step": step}}), None, True)
+    state = {"model": model, "of step": {"step": step}, "point": [0, step, step]}
+    folder.write(encode_state(state), None, True)
     folder.wait()
 
 

@@ -7,18 +7,26 @@ import signal
 from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import pytest
 from fleets import count_starts, launch_fleet, write_script
 from typer.testing import CliRunner
 
 from offbeat import ConfigError
 from offbeat.core import system
+from offbeat.core.errors import StorageError
 from offbeat.runtime.cli.commands import app
+from offbeat.runtime.distributed.peers.saved_state import write_state_file
+from offbeat.runtime.distributed.peers.state_files import SavePoint
 from offbeat.runtime.emulation.fleets import parse_fleet
+from offbeat.runtime.engines.ray.job import JOB_CONFIG
 from offbeat.runtime.launch.fleet import shipping
-from offbeat.runtime.launch.fleet.driver import FleetDriver, Phase
+from offbeat.runtime.launch.fleet.driver import FleetDriver, Phase, make_thread_variables
 from offbeat.runtime.launch.fleet.folder import FleetFolder
+from offbeat.runtime.launch.fleet.grace import choose_grace_s
 from offbeat.runtime.launch.fleet.plan import FleetPlan, parse_engine
+from offbeat.runtime.launch.fleet.states import FleetStates
+from offbeat.runtime.report import report
 from offbeat.runtime.run.loop_folder import ACTIVITIES
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "porting"
@@ -102,6 +110,121 @@ def test_a_script_without_the_optimizer_is_told_so(tmp_path):
     assert "without creating a DistributedOptimizer" in run.output
 
 
+def read_loaded_steps(run):
+    logs = [path.read_text() for path in sorted(run.out.glob("logs/*"))]
+    return [re.findall(r"has loaded its state of step (\d+)", text)[-1:] for text in logs]
+
+
+@pytest.mark.wide
+def test_the_same_command_continues_after_a_kill_and_on_other_machines(tmp_path):
+    with launch_fleet(tmp_path, "--fleet", 2, "--save-every-s", 0.5) as run:
+        run.wait_for(lambda: len(run.read_rows()) > 40)
+        run.process.kill()
+        run.check_end(-signal.SIGKILL)
+    earlier, step = run.read_rows(), FleetStates(run.out, "").find_newest().point.step
+    with launch_fleet(tmp_path, "--fleet", 3, steps=step + 10) as run:
+        run.check_end(0)
+    assert f"the run continues at step {step}." in run.output
+    assert read_loaded_steps(run) == [[str(step)]] * 3
+    assert read_models(tmp_path) == read_models(tmp_path)[:1] * 3
+    rows = run.read_rows()
+    assert rows[: len(earlier)] == earlier
+    assert [row["step"] for row in rows[len(earlier) :]] == list(range(step + 1, step + 11))
+    assert rows[len(earlier)]["time_s"] > earlier[-1]["time_s"]
+    assert rows[len(earlier)]["loss"] < earlier[0]["loss"] / 5
+    assert len(list(run.out.rglob("state.bin"))) == 1
+    assert report.write([run.out], tmp_path / "report.html").exists()
+    with launch_fleet(tmp_path, "--fleet", 3) as run:
+        run.check_end(2)
+    assert "which is finished" in run.output
+
+
+@pytest.mark.wide
+def test_a_script_that_fails_after_its_training_need_not_train_again(tmp_path):
+    (tmp_path / "model-0.txt").mkdir()
+    with launch_fleet(tmp_path, "--fleet", 1, steps=20) as run:
+        run.check_end(1)
+    (tmp_path / "model-0.txt").rmdir()
+    with launch_fleet(tmp_path, "--fleet", 1, steps=20) as run:
+        run.check_end(0)
+    assert (run.summary["reason"], run.summary["step"]) == ("finished", 20)
+    assert run.summary["workers"][0]["batches"] == 20
+    assert json.loads(read_models(tmp_path)[0])[0][0] == pytest.approx([1] * 8, abs=0.4)
+
+
+@pytest.mark.wide
+def test_a_paused_run_continues(tmp_path):
+    (tmp_path / "pause").touch()
+    with launch_fleet(tmp_path, "--fleet", 2, steps=20) as run:
+        run.check_end(0)
+    assert run.summary["reason"] == "paused"
+    (tmp_path / "pause").unlink()
+    with launch_fleet(tmp_path, "--fleet", 2, steps=20) as run:
+        run.check_end(0)
+    assert [worker["batches"] for worker in run.summary["workers"]] == [20, 20]
+
+
+@pytest.mark.wide
+def test_a_save_that_outlasts_the_grace_time_is_reported(tmp_path):
+    (tmp_path / "slow-save").touch()
+    with launch_fleet(tmp_path, "--fleet", 1, "--grace-s", 3) as run:
+        run.wait_for(run.read_rows)
+        run.process.terminate()
+        run.check_end(StorageError.exit_code)
+    assert "Raise --grace-s" in run.output
+    assert FleetStates(run.out, "").find_newest().point.step >= run.summary["step"] - 1
+
+
+def write_state(states, machine, step):
+    folder = states.find_folder(machine)
+    folder.mkdir(parents=True)
+    write_state_file(folder / "state.bin", np.zeros(8, np.uint8), point=SavePoint(0, step, step))
+    return folder / "state.bin"
+
+
+def test_all_machines_resume_from_the_newest_state_that_is_not_damaged(tmp_path):
+    states = FleetStates(tmp_path, "")
+    paths = [write_state(states, f"w{index}", step) for index, step in enumerate([5, 9, 7])]
+    paths[1].write_bytes(paths[1].read_bytes()[:-1] + b"x")
+    assert states.prepare_resume(["w0", "w1"]).point.step == 7
+    assert [path.read_bytes() for path in paths] == [paths[2].read_bytes()] * 3
+    paths[2].write_bytes(paths[2].read_bytes()[:-1])  # and so its links
+    with pytest.raises(StorageError, match="no other state"):
+        states.prepare_resume(["w0", "w1"])
+
+
+@pytest.mark.parametrize(
+    ("variables", "given_s", "grace_s", "warns", "threads"),
+    [
+        ({}, None, 90, True, "2"),
+        ({"RAY_JOB_STOP_WAIT_TIME_S": "200", "OMP_NUM_THREADS": "1"}, None, 180, False, "1"),
+        ({"RAY_JOB_STOP_WAIT_TIME_S": "200"}, 300, 300, True, "2"),
+    ],
+)
+def test_a_ray_job_follows_its_own_variables_and_not_those_of_ray(
+    monkeypatch, caplog, variables, given_s, grace_s, warns, threads
+):
+    job = json.dumps({"runtime_env": {"env_vars": variables}})
+    for name, value in {"OMP_NUM_THREADS": "1", JOB_CONFIG: job, **variables}.items():
+        monkeypatch.setenv(name, value)
+    plan = FleetPlan(parse_fleet("1"), "1", parse_engine("ray(num_cpus=2)"), Path(), [], Path())
+    assert make_thread_variables(plan, 8) == {"OMP_NUM_THREADS": threads}
+    assert choose_grace_s(given_s) == grace_s
+    assert ("ray job stop kills" in caplog.text) == warns
+
+
+def test_shipping_keeps_empty_folders_and_obeys_rayignore(tmp_path):
+    script = write_script(tmp_path)
+    for name in "out/.gitkeep", "data/a.csv", "logs/a", "sub/a.pt", "sub/b.pt", "sub/own":
+        (script.parent / name).parent.mkdir(exist_ok=True)
+        (script.parent / name).touch()
+    (script.parent / ".rayignore").write_text("# large\ndata/\nlogs/*\n*.pt\n!b.pt\n")
+    (script.parent / "sub" / ".rayignore").write_text("/own\n")
+    shipping.unpack_files(shipping.pack_script_folder(script), copy := tmp_path / "copy")
+    found = sorted(str(path.relative_to(copy)) for path in copy.rglob("*"))
+    assert found == ["logs", "out", "sizes.py", "sub", "sub/b.pt", "train.py"]
+
+
 class KillingDriver(FleetDriver):
     """Kills the first machine twice in one batch. Once that is back, it loses the last for good."""
 
@@ -169,6 +292,7 @@ def test_the_scripts_of_frameworks_run_unchanged(tmp_path, name, package, steps)
     [
         ("", "pass --fleet 4"),
         ("--engine ray", "Add --fleet"),
+        ("hosts.toml --grace-s 5", "is for --fleet"),
         ("hosts.toml --fleet 2", "place of a host file"),
         ("--fleet 2 --name a", "--name cannot"),
         ("--fleet 2 --keys keys", "--keys cannot"),
@@ -218,7 +342,13 @@ def test_only_code_and_data_are_shipped(tmp_path, monkeypatch):
         (script.parent / name).parent.mkdir(parents=True, exist_ok=True)
         (script.parent / name).write_bytes(bytes(10_000))
     (script.parent / "data" / "cycle").symlink_to(script.parent)
-    assert sorted(shipping.pack_script_folder(script)) == ["data/a.csv", "sizes.py", "train.py"]
+    assert sorted(shipping.pack_script_folder(script)) == [
+        "data/a.csv",
+        "keys",
+        "runs",
+        "sizes.py",
+        "train.py",
+    ]
     monkeypatch.setattr(shipping, "MAX_SHIPPED_BYTES", 10_100)
     with pytest.raises(ConfigError, match=r"such as .*a\.csv"):
         shipping.pack_script_folder(script)
