@@ -91,6 +91,9 @@ Storage = Annotated[
         callback=_restore_default,
     ),
 ]
+TokenAuth = Annotated[
+    bool, typer.Option("--token-auth", help="Turn on Ray's token authentication (KubeRay 1.6).")
+]
 Grace = Annotated[
     int | None, typer.Option(min=1, help="Seconds for a stopped node to save (default: estimated).")
 ]
@@ -173,6 +176,7 @@ class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption, total
     script_args: Annotated[ScriptArguments, Default(ADDRESS)]
     nproc_per_node: Annotated[Processes, Default(1)]
     grace_s: Annotated[Grace, Default(None)]
+    token_auth: Annotated[TokenAuth, Default(False)]
 
 
 def _add_recipe(command: Command) -> Command:
@@ -309,7 +313,12 @@ def kuberay(
     )
     common_memory = _get_common_memory(memory, options["server_memory"])
     files = render.kuberay(
-        deployment, image=image(image_), cpus=cpus, memory=common_memory, storage=storage
+        deployment,
+        image=image(image_),
+        cpus=cpus,
+        memory=common_memory,
+        storage=storage,
+        token_auth=options["token_auth"],
     )
     _write_recipe(deployment, "kuberay", files, options, image_)
 

@@ -192,12 +192,15 @@ class Deployment:
         on = device or ("cuda:0" if self.cuda else "cpu")
         return self._launch(self.script, [*words, "--device", on])
 
-    def launch_fleet(self, cpus: float) -> list[str]:
-        """Return the arguments of ``offbeat`` that run the script on Ray, on ``cpus`` per node."""
+    def launch_fleet(self, cpus: float, *, options: Sequence[str] = ()) -> list[str]:
+        """Return the arguments of ``offbeat`` that run the script on Ray, on ``cpus`` per node.
+
+        ``options`` are further ones of ``offbeat launch``.
+        """
         assert self.script is not None
         gpus = f", num_gpus={self.processes}" if self.cuda else ""
         engine = f"ray(address=auto, num_cpus={cpus:g}{gpus})"
-        words = ["--fleet", str(len(self.participants)), "--engine", engine]
+        words = ["--fleet", str(len(self.participants)), "--engine", engine, *options]
         return self._launch(self.script, [*words, *self._list_launch_options()])
 
     def _list_launch_options(self) -> list[str]:

@@ -334,6 +334,7 @@ def kuberay(
     cpus: float = DEFAULT_CPUS,
     memory: str = "",
     storage: str = DEFAULT_STORAGE,
+    token_auth: bool = False,
 ) -> Files:
     """Return a RayJob manifest and a Dockerfile. Ray uses the cluster's network, without keys.
 
@@ -343,11 +344,16 @@ def kuberay(
         cpus: CPUs per pod. The default is raised to ``plan.cores``.
         memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
         storage: The size of the run folder's volume.
+        token_auth: Whether Ray accepts only requests with a token that KubeRay generates.
     """
+    ray = version("ray")
+    if token_auth and tuple(map(int, ray.split(".")[:2])) < (2, 52):
+        raise ConfigError(f"--token-auth needs Ray 2.52 or newer, not {ray}. Upgrade it here.")
     values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     if plan.launch_options:  # KubeRay rounds a pod's CPUs up, and a machine takes them all
-        values["command"] = plan.launch_fleet(math.ceil(float(values["cpus"])))
-    document = _render("kuberay/rayjob.yaml", **values, ray=version("ray"))
+        options = "--out", f"/run-folder/{plan.name}", "--grace-s", str(values["grace_s"])
+        values["command"] = plan.launch_fleet(math.ceil(float(values["cpus"])), options=options)
+    document = _render("kuberay/rayjob.yaml", **values, ray=ray, token_auth=token_auth)
     return _render_dockerfile(plan, image) | {"rayjob.yaml": document}
 
 

@@ -62,6 +62,17 @@ def test_a_ray_job_launches_the_script_with_one_machine_in_each_pod():
     assert group["replicas"] == 3
     assert group["template"]["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"] == 2
     assert "ray[default]" in (out / "wheels" / "requirements.txt").read_text()
+    assert "authOptions" not in job["spec"]["rayClusterSpec"]
+
+
+def test_a_ray_job_retries_in_the_same_folder_and_can_require_a_token():
+    out = deploy("kuberay", "--token-auth", "--grace-s", "200")
+    config, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    given = deploying.parses(shlex.split(config["data"]["entry.sh"].splitlines()[-1])[2:])
+    assert (str(given["out"]), given["grace_s"]) == ("/run-folder/train", 200)
+    variables = yaml.safe_load(job["spec"]["runtimeEnvYAML"])["env_vars"]
+    assert variables == {"RAY_JOB_STOP_WAIT_TIME_S": "400"}
+    assert job["spec"]["rayClusterSpec"]["authOptions"] == {"mode": "token"}
 
 
 @pytest.mark.parametrize(

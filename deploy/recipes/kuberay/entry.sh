@@ -1,6 +1,6 @@
 #!/bin/sh
 {% if plan.launch_options %}
-# The Ray job's entry point. A retry starts the script again, with a new folder in runs/.
+# The Ray job's entry point. A retry continues from the run folder, which outlives the cluster.
 set -eu
 
 cd /run-folder

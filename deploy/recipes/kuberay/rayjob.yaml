@@ -50,6 +50,10 @@ kind: RayJob
 metadata: {{ metadata() }}
 spec:
   entrypoint: sh /config/entry.sh
+{% if plan.launch_options %}
+  runtimeEnvYAML: |  # after ray job stop, the scripts' time to save and as much again to fetch that
+    env_vars: {RAY_JOB_STOP_WAIT_TIME_S: "{{ 2 * grace_s }}"}
+{% endif %}
   submissionMode: K8sJobMode
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
@@ -70,6 +74,9 @@ spec:
             limits: {cpu: "1", memory: 1Gi}
   rayClusterSpec:
     rayVersion: "{{ ray }}"
+{% if token_auth %}
+    authOptions: {mode: token}  # KubeRay keeps the token in a Secret of the cluster's name
+{% endif %}
     headGroupSpec:
       rayStartParams: {dashboard-host: 0.0.0.0, num-cpus: "0"}  # the head only runs the server
       template:
