@@ -23,7 +23,6 @@ from offbeat.runtime.distributed.data.workers import protect_loader_workers
 from offbeat.runtime.distributed.loop.backend import Backend
 from offbeat.runtime.distributed.loop.batch_loop import BatchLoop
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.model.buffer_age import weigh_by_age
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.settings import Setup
@@ -31,6 +30,7 @@ from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.background import BackgroundThread
 from offbeat.runtime.distributed.steppers.base import Closure
+from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
 BackendClass = Callable[[Setup, GroupConnection, OptimizerSet, RunPosition], Backend]
 

@@ -2,9 +2,7 @@
 
 from torch import nn
 
-from offbeat.workers.tasks.torch.buffer_age import find_norm_momentum, weigh_by_age
-
-__all__ = ["BufferAge", "weigh_by_age"]
+from offbeat.workers.tasks.torch.buffer_age import find_norm_momentum
 
 
 class BufferAge:

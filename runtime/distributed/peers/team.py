@@ -26,7 +26,6 @@ from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.loop.backend import Scope
-from offbeat.runtime.distributed.model.buffer_age import weigh_by_age
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.peers.ledger import GATHER_BYTES, Gathered
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
@@ -40,6 +39,7 @@ from offbeat.runtime.distributed.reporting.records import merge_statuses
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.gossip.quorum.rounds import decode_item
+from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
 log = logging.getLogger("offbeat")
 
