@@ -15,21 +15,24 @@ POLL_S = 0.05
 log = logging.getLogger("offbeat.fast_paths")
 
 
-def compile_loop(loop: Callable[..., Any], signature: tuple[Any, ...]) -> Callable[..., Any]:
-    """Return ``loop`` as machine code for these argument types. It releases the GIL."""
+def compile_loop(
+    loop: Callable[..., Any], signatures: list[tuple[Any, ...]], **options: object
+) -> Callable[..., Any]:
+    """Return ``loop`` as machine code for each list of argument types. It releases the GIL."""
     import numba
 
-    options = {"nogil": True, "error_model": "numpy"}
+    options |= {"nogil": True, "error_model": "numpy"}
     if not numba.config.BOUNDSCHECK:  # the cache does not record whether a loop has those checks
         try:
             cached: Any = numba.njit(loop, cache=True, **options)
             with _wait_for_lock(Path(cached.stats.cache_path, "numba.lock")):
-                cached.compile(signature)
+                for signature in signatures:
+                    cached.compile(signature)
             cached.disable_compile()
             return cached
         except Exception as error:  # no folder is writable, the disk is full or a file is damaged
             log.info("%s is compiled without numba's cache: %r", loop.__name__, error)
-    return numba.njit([signature], **options)(loop)
+    return numba.njit(signatures, **options)(loop)
 
 
 def _wait_for_lock(path: Path) -> AbstractContextManager[object]:

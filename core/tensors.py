@@ -59,6 +59,17 @@ def concatenate(parts: Sequence[ArrayT]) -> ArrayT:
     return get_namespace(parts[0]).concatenate(parts)
 
 
+def count_memory_users(x: Array) -> int | None:
+    """Return a number that grows with each view of the memory of ``x``; None if it is unknown.
+
+    For an array it also counts the references to ``x`` itself, which must own its memory.
+    """
+    if not is_tensor(x):
+        return sys.getrefcount(x) if x.flags.owndata else None
+    count_users = getattr(sys.modules["torch"]._C, "_storage_Use_Count", None)
+    return None if count_users is None else int(count_users(x.untyped_storage()._cdata))
+
+
 @cache
 def has_float64(device: torch.device) -> bool:
     """Return whether ``device`` computes in float64. Apple's GPUs and some of Intel's do not."""

@@ -33,8 +33,10 @@ from offbeat.algorithms.compression.arrays import (
 from offbeat.algorithms.compression.coding import BitReader, packed_size
 from offbeat.algorithms.compression.compiled import (
     MAX_BLOCK,
+    MIN_ENTRIES,
     NO_FLOATS,
     Kernels,
+    find_decoder,
     find_kernels,
     load_kernels,
 )
@@ -140,14 +142,15 @@ class Steps(Coded):
 
     def _decode_compiled(self, out: Any, scale: float | None) -> bool:
         """Write the values to ``out [n, d]`` or add ``scale`` times them, if a loop suits that."""
-        kernels = find_kernels("levels", out[0], self.most) if _suits_kernels(self.block) else None
-        if kernels is None:
+        if self.d < MIN_ENTRIES or not _suits_kernels(self.block):
+            return False
+        if (decode := find_decoder("levels", out[0], self.most, scale)) is None:
             return False
         codes, per_byte = self._get_codes()
         layout = self.block, STEPS[self.bits], per_byte
         for row_codes, most, row in zip(codes, self.most, out, strict=True):
             row_bytes = np.ascontiguousarray(row_codes).view(np.uint8)
-            kernels.decode(row_bytes, most, *layout, row, scale or 0.0, scale is not None)
+            decode(row_bytes, most, *layout, row, scale or 0.0, scale is not None)
         return True
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
@@ -269,15 +272,23 @@ def _unpack_nibbles(codes: Any) -> Any:
 
 
 def _read_nibbles(source: BitReader, d: int, dtype: np.dtype, block: int) -> Nibbles:
-    source = BitReader(source.take(_count_bytes(d, dtype, 4, block)))
-    codes, most = np.empty((d + 1) // 2, np.int8), np.empty(-(-d // block), dtype)
-    for entries, blocks in _iter_spans(d, block):
-        most[blocks] = source.array(dtype.newbyteorder("<").str, len(most[blocks]))
-        part = codes[_find_bytes(entries)]
-        part[:] = source.array("|i1", len(part))
+    data = source.array("|i1", _count_bytes(d, dtype, 4, block))
+    codes, most = np.empty((d + 1) // 2, np.int8), np.empty(-(-d // block), dtype.newbyteorder("<"))
+    entries, blocks = next(_iter_spans(d, block))
+    whole = d // entries.stop  # spans, which are copied together
+    code_bytes, scale_bytes = (entries.stop + 1) // 2, most[blocks].nbytes
+    spans, rest = np.split(data, [whole * (scale_bytes + code_bytes)])
+    spans = spans.reshape(whole, -1)
+    for out, part in (most.view(np.int8), spans[:, :scale_bytes]), (codes, spans[:, scale_bytes:]):
+        out[: part.size].reshape(part.shape)[...] = part
+        out[part.size :], rest = np.split(rest, [len(out) - part.size])
+    if not is_finite(most):
+        raise PeerError("A frame carries a number that is not finite.")
+    for start in range(0, len(codes), SPAN):
+        part = codes[start : start + SPAN]
         if min(part.min(), (part * np.int8(16)).min()) < -16 * STEPS[4]:
             raise PeerError(f"A frame has level -8, beyond its {STEPS[4]} steps.")
-    return Nibbles(d, codes, most, block)
+    return Nibbles(d, codes, most.astype(dtype, copy=False), block)
 
 
 def _read_spans(source: BitReader, d: int, dtype: np.dtype, bits: int, block: int) -> Steps:

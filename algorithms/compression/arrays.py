@@ -112,9 +112,14 @@ def scale_by_powers_of_two(x: ArrayT, exponent: NDArray) -> ArrayT:
 
 
 def add_values(target: Array, values: Array, scale: float) -> None:
-    """Add ``scale * values`` to ``target`` of the same shape, without modifying ``values``."""
+    """Add ``scale * values`` to ``target`` of the same shape, without modifying ``values``.
+
+    With a NumPy float64 as the ``scale``, the product is not rounded to float32, also on a device.
+    """
     if scale == 1:
         target += values
+    elif is_tensor(target) and is_tensor(values) and type(scale) is np.float64:
+        target.add_(values, alpha=scale)
     elif is_tensor(target) or target.ndim != 2 or target.size <= CHUNK:
         target += scale * values
     else:
@@ -127,6 +132,8 @@ def add_entries(target: Array, positions: NDArray, values: Array, scale: float) 
     if is_tensor(target):
         index = move_positions(positions, target.numel(), target.device)
         values = values if is_tensor(values) else to_device(values, target.device)
+        if type(scale) is np.float64:  # as in ``add_values``
+            values = values.to(target.dtype)
         target.reshape(-1)[index] += values if scale == 1 else scale * values
     else:
         # Unlike +=, this fetches each entry from memory only once.

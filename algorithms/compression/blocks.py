@@ -11,7 +11,7 @@ from typing import cast
 
 import numpy as np
 
-from offbeat.algorithms.compression.arrays import CHUNK
+from offbeat.algorithms.compression.arrays import choose_piece_size
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.compiled import BLOCK, load_kernels
 from offbeat.algorithms.compression.contract import (
@@ -35,7 +35,6 @@ from offbeat.algorithms.compression.sign import Sign, compress_blocks_compiled
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
-from offbeat.core.tensors import is_tensor
 
 __all__ = ["Blocks", "Blockwise", "blocks"]
 
@@ -144,11 +143,12 @@ class Blockwise(Compressor):
                     end = signs.n * BLOCK
                     rest = [self.compress(x[end:] - h[end:])] if end < len(x) else []
                     return _join_blocks([Blocks([signs]), *rest])
-        step = max(CHUNK // self.size, 1) * self.size
-        if self.draws or is_tensor(x) or len(x) <= step or type(self) is not Blockwise:
+        step = max(choose_piece_size(x) // self.size, 1) * self.size
+        if self.draws or len(x) <= step or type(self) is not Blockwise:
             return super()._compress_difference(x, h, rng)
+        # A piece's difference stays in the cache, or takes little of a device's memory.
         pieces = (slice(start, start + step) for start in range(0, len(x), step))
-        return _join_blocks([self.compress(x[one] - h[one]) for one in pieces])  # in the cache
+        return _join_blocks([self.compress(x[one] - h[one]) for one in pieces])
 
     def _compress_row(self, x: Array, rng: np.random.Generator) -> Blocks:
         whole = len(x) - len(x) % self.size

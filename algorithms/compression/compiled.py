@@ -1,8 +1,8 @@
 """Decides when the loops of ``kernels`` replace the array code, and compiles them.
 
-numba takes half a second and 100 MB to import, so only a long row loads it. It compiles a family
-of loops in a few seconds, caches the result, and starts no thread. Both paths give the same bits,
-so nodes need not agree on one.
+numba takes half a second and 100 MB to import, so only a long row loads it. It compiles a loop
+in a second or two, caches the result, and starts no thread. Both paths give the same bits, so nodes
+need not agree on one.
 """
 
 import logging
@@ -25,6 +25,7 @@ NO_FLOATS = np.empty(0, np.float32)
 NO_BYTES = np.empty(0, np.uint8)
 
 Family = Literal["levels", "signs", "rows"]
+Loop = Callable[..., Any]
 
 log = logging.getLogger("offbeat")
 
@@ -32,34 +33,57 @@ log = logging.getLogger("offbeat")
 class Kernels(NamedTuple):
     """The compiled ``encode_`` and ``decode_`` loops of one family."""
 
-    encode: Callable[..., Any]
-    decode: Callable[..., None]
+    encode: Loop
+    decode: Loop
 
 
-_loaded: dict[Family, Kernels | None] = {}
+_loaded: dict[str, Loop | None] = {}  # by name
+
+
+def load_loop(
+    name: str, entries: int, dtype: np.dtype, loading_entries: int = LOADING_ENTRIES
+) -> Loop | None:
+    """Return a loop for so many ``entries`` on the host, or None if the array code serves."""
+    if entries < MIN_ENTRIES or dtype != np.float32 or is_reference_path_forced():
+        return None
+    if name not in _loaded and entries >= loading_entries:
+        _loaded[name] = _compile_by_name(name)
+    return _loaded.get(name)
 
 
 def load_kernels(family: Family, entries: int, dtype: np.dtype) -> Kernels | None:
-    """Return the loops for so many ``entries`` on the host, or None if the array code serves."""
-    if entries < MIN_ENTRIES or dtype != np.float32 or is_reference_path_forced():
-        return None
-    if family not in _loaded and entries >= LOADING_ENTRIES:
-        _loaded[family] = _compile_family(family)
-    return _loaded.get(family)
+    """Like ``load_loop``, for both loops of a ``family``."""
+    encode = load_loop(f"encode_{family}", entries, dtype)
+    decode = encode and load_loop(f"decode_{family}", entries, dtype)
+    return Kernels(encode, decode) if encode and decode else None
+
+
+def is_plain(vector: Any, dtype: type = np.float32) -> bool:
+    """Return whether ``vector`` is an array of ``dtype`` whose layout suits the loops."""
+    is_array = type(vector) is np.ndarray and vector.dtype == dtype
+    return is_array and vector.flags.c_contiguous and vector.flags.aligned
 
 
 def find_kernels(family: Family, first: Any, *others: Any) -> Kernels | None:
     """Return the loops if they suit these vectors, of which the ``first`` decides by its length."""
     if not isinstance(first, np.ndarray) or first.size < MIN_ENTRIES:
         return None
-    for vector in (first, *others):
-        is_array = type(vector) is np.ndarray and vector.dtype == np.float32
-        if not (is_array and vector.flags.c_contiguous and vector.flags.aligned):
-            return None
-    return load_kernels(family, first.size, first.dtype)
+    is_possible = all(map(is_plain, (first, *others)))
+    return load_kernels(family, first.size, first.dtype) if is_possible else None
 
 
-def _compile_family(family: Family) -> Kernels | None:
+def find_decoder(family: Family, out: Any, scales: Any, weight: float | None) -> Loop | None:
+    """Return the loop that writes a message with these ``scales`` to ``out``, or adds to it.
+
+    A sum of float64 has one only if the ``weight`` is a NumPy float64; see ``add_values``.
+    """
+    is_wide = type(weight) is np.float64
+    if not (is_plain(out, np.float64 if is_wide else np.float32) and is_plain(scales)):
+        return None
+    return load_loop(f"decode_{family}", out.size, scales.dtype)
+
+
+def _compile_by_name(name: str) -> Loop | None:
     try:
         import numba
 
@@ -73,7 +97,16 @@ def _compile_family(family: Family) -> Kernels | None:
             )
         return None
     obstacle = "NUMBA_DISABLE_JIT is set" if numba.config.DISABLE_JIT else None
-    if not use_fast_path(f"compiled {family}", obstacle):
+    if not use_fast_path(f"compiled {name}", obstacle):
         return None
-    loops = [getattr(kernels, f"{verb}_{family}") for verb in Kernels._fields]
-    return Kernels(*(compile_loop(loop, kernels.SIGNATURES[loop]) for loop in loops))
+    loop = getattr(kernels, name)
+    try:
+        return compile_loop(loop, kernels.SIGNATURES[loop], **kernels.OPTIONS.get(loop, {}))
+    except Exception as error:  # LLVM's errors have no common class
+        log.warning(
+            "numba %s cannot compile %s (%s), so slower code gives the same results.",
+            numba.__version__,
+            name,
+            error,
+        )
+        return None

@@ -7,8 +7,12 @@ Compiled code checks no index. So every loop first checks the sizes of its argum
 depends on their contents. numba widens arithmetic to 64 bits, and the casts to 32 undo that.
 """
 
+from typing import Any
+
 import numpy as np
-from numba import boolean, float32, float64, int32, int64, njit, types, uint8, uint32
+from llvmlite import ir
+from numba import boolean, float32, float64, int32, int64, njit, types, uint8, uint32, uint64
+from numba.extending import intrinsic
 from numpy.typing import NDArray
 
 __all__: list[str] = []
@@ -22,9 +26,32 @@ EXPONENT = 23
 MAX_BOOST = 22
 BOOST_MASK = 31
 READY = 32
+PREFETCH_AHEAD, CACHE_LINE = 512, 16  # entries
+MAX_VECTORS = 24
+ADD, SUBTRACT, MULTIPLY, DIVIDE, COPY, NARROW = range(6)
 WRONG_SIZES = "a compiled loop was given arrays whose sizes do not fit"
 
 inlined = njit(inline="always")
+
+
+@intrinsic
+def _prefetch(typing_context: Any, vector: Any, start: Any) -> Any:
+    """Ask for the block of ``vector`` that is some way beyond ``start``. No address can fault.
+
+    Otherwise the memory would be idle while a loop computes on a block in the cache.
+    """
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        data = context.make_array(vector)(context, builder, arguments[0]).data
+        address, number = ir.IntType(8).as_pointer(), ir.IntType(32)
+        kind = ir.FunctionType(ir.VoidType(), [address, number, number, number])
+        prefetch = builder.module.declare_intrinsic("llvm.prefetch", [address], kind)
+        for offset in range(PREFETCH_AHEAD, PREFETCH_AHEAD + BLOCK, CACHE_LINE):
+            entry = builder.gep(data, [builder.add(arguments[1], ir.IntType(64)(offset))])
+            builder.call(prefetch, [builder.bitcast(entry, address), *map(number, (0, 3, 1))])
+        return context.get_dummy_value()
+
+    return types.void(vector, int64), generate
 
 
 @inlined
@@ -89,6 +116,8 @@ def encode_levels(
     gap, levels = np.empty(block, np.float32), np.empty(block, np.uint8)
     pairs, size = levels.view(np.uint16), block // per_byte
     for b in range(len(most)):
+        _prefetch(x, b * block)
+        _prefetch(h if len(h) else x, b * block)
         _read_difference(x[b * block : (b + 1) * block], h[b * block : (b + 1) * block], gap)
         largest = _find_largest(gap)
         if largest >= INFINITY:
@@ -123,7 +152,10 @@ def decode_levels(
         raise ValueError(WRONG_SIZES)
     levels = np.empty(block, np.int8)
     pairs, size = levels.view(np.uint16), block // per_byte
-    divisor = float32(top if per_byte == 1 else 16 * top)
+    # A level times the first part is exact. With the second, it rounds as a slow division does.
+    inverse = 1 / (top if per_byte == 1 else 16 * top)
+    high = _from_bits(_to_bits(inverse) & -256)
+    low = float32(inverse - high)
     for b in range(len(most)):
         packed, scale = codes[b * size : (b + 1) * size], most[b]
         if per_byte == 2:  # 16 times a level needs no extension of its sign
@@ -132,13 +164,16 @@ def decode_levels(
         else:
             for i in range(len(packed)):
                 levels[i] = packed[i]
+        _prefetch(out, b * block)
         values = out[b * block : (b + 1) * block]
         if adds:
             for i in range(len(values)):
-                values[i] += float32(levels[i]) / divisor * scale * weight
+                level = float32(levels[i])
+                values[i] += (level * high + level * low) * scale * weight
         else:
             for i in range(len(values)):
-                values[i] = float32(levels[i]) / divisor * scale
+                level = float32(levels[i])
+                values[i] = (level * high + level * low) * scale
 
 
 # -- Signs ---------------------------------------------------------------------------------------
@@ -152,6 +187,8 @@ def encode_signs(x: NDArray, h: NDArray, words: NDArray, scales: NDArray) -> boo
     is_positive = np.empty(BLOCK, np.uint8)
     octets, out = is_positive.view(np.uint64), words.view(np.uint8)
     for b in range(len(scales)):
+        _prefetch(x, b * BLOCK)
+        _prefetch(h if len(h) else x, b * BLOCK)
         _read_difference(x[b * BLOCK : (b + 1) * BLOCK], h[b * BLOCK : (b + 1) * BLOCK], gap)
         for lane in range(len(sums)):
             sums[lane] = 0
@@ -258,6 +295,8 @@ def encode_rows(
     code_pairs, mark_pairs = codes.view(np.uint16), marks.view(np.uint16)
     for b in range(len(rows)):
         start, stop = b * BLOCK, (b + 1) * BLOCK
+        _prefetch(x, start)
+        _prefetch(old_errors, start)
         given, old, own_entries = x[start:stop], old_errors[start:stop], entries[start:stop]
         for i in range(len(given)):
             values[i] = given[i] * factor
@@ -326,6 +365,7 @@ def decode_rows(
                 codes[i] = rows[b, i]
         else:
             _unpack_nibbles(rows[b, :size], pairs)
+        _prefetch(out, b * BLOCK)
         values = out[b * BLOCK : (b + 1) * BLOCK]
         if adds:
             for i in range(len(values)):
@@ -335,6 +375,58 @@ def decode_rows(
                 values[i] = steps[i] * float32(np.int8((codes[i] if codes[i] else zero) - offset))
 
 
+# -- A gossip method's arithmetic ----------------------------------------------------------------
+
+
+def run_program(
+    program: NDArray, vectors: tuple[NDArray, ...], long_count: int, wide: NDArray, size: int
+) -> None:
+    """Make the calls of ``compute_together`` on pieces that stay in the fastest cache.
+
+    A line of the ``program`` has an operation and the indices of its two operands and its result.
+    The first ``long_count`` of the ``vectors`` have ``size`` entries, and the others those of one
+    piece. NARROW rounds the vector ``wide``, which has float64.
+    """
+    piece = len(vectors[MAX_VECTORS - 1])
+    for index in range(MAX_VECTORS):
+        if len(vectors[index]) != (size if index < long_count else piece):
+            raise ValueError(WRONG_SIZES)
+    if program.shape[1] != 4 or not piece:
+        raise ValueError(WRONG_SIZES)
+    for line in range(len(program)):
+        for column in range(1, 4):
+            if not 0 <= program[line, column] < MAX_VECTORS:
+                raise ValueError(WRONG_SIZES)
+        if program[line, 0] == NARROW and len(wide) != size:
+            raise ValueError(WRONG_SIZES)
+    for start in range(0, size, piece):
+        count = uint64(min(piece, size - start))
+        for line in range(len(program)):
+            operation = program[line, 0]
+            first, second, result = program[line, 1], program[line, 2], program[line, 3]
+            a, at_a = vectors[first], uint64(start if first < long_count else 0)
+            b, at_b = vectors[second], uint64(start if second < long_count else 0)
+            out, at_out = vectors[result], uint64(start if result < long_count else 0)
+            if operation == ADD:
+                for i in range(count):
+                    out[at_out + i] = a[at_a + i] + b[at_b + i]
+            elif operation == SUBTRACT:
+                for i in range(count):
+                    out[at_out + i] = a[at_a + i] - b[at_b + i]
+            elif operation == MULTIPLY:
+                for i in range(count):
+                    out[at_out + i] = a[at_a + i] * b[at_b + i]
+            elif operation == DIVIDE:
+                for i in range(count):
+                    out[at_out + i] = a[at_a + i] / b[at_b + i]
+            elif operation == COPY:
+                for i in range(count):
+                    out[at_out + i] = a[at_a + i]
+            elif operation == NARROW:
+                for i in range(count):
+                    out[at_out + i] = wide[uint64(start) + i]
+
+
 def _given(dtype: types.Type, ndim: int = 1) -> types.Array:
     """Return the type of a contiguous argument that is only read."""
     return types.Array(dtype, ndim, "C", readonly=True)
@@ -342,15 +434,22 @@ def _given(dtype: types.Type, ndim: int = 1) -> types.Array:
 
 _FLOATS, _BYTES, _ROWS = _given(float32), _given(uint8), _given(uint8, 2)
 _OUT = float32[::1]
+_SUMS = float32, float64
 
 SIGNATURES = {
-    encode_levels: (_FLOATS, _FLOATS, int64, int64, int64, uint8[::1], _OUT),
-    decode_levels: (_BYTES, _FLOATS, int64, int64, int64, _OUT, float32, boolean),
-    encode_signs: (_FLOATS, _FLOATS, uint32[::1], _OUT),
-    decode_signs: (_given(uint32), _FLOATS, _OUT, float32, boolean),
-    encode_rows: (
-        *(_FLOATS, float32, _FLOATS, _OUT, uint8[:, ::1], boolean, _BYTES, _ROWS),
-        *(boolean, boolean, boolean),
-    ),
-    decode_rows: (_ROWS, boolean, _BYTES, boolean, _OUT, boolean),
+    encode_levels: [(_FLOATS, _FLOATS, int64, int64, int64, uint8[::1], _OUT)],
+    decode_levels: [
+        (_BYTES, _FLOATS, int64, int64, int64, one[::1], one, boolean) for one in _SUMS
+    ],
+    encode_signs: [(_FLOATS, _FLOATS, uint32[::1], _OUT)],
+    decode_signs: [(_given(uint32), _FLOATS, one[::1], one, boolean) for one in _SUMS],
+    encode_rows: [
+        (_FLOATS, float32, _FLOATS, _OUT, uint8[:, ::1], boolean, _BYTES, _ROWS, *[boolean] * 3)
+    ],
+    decode_rows: [(_ROWS, boolean, _BYTES, boolean, _OUT, boolean)],
+    run_program: [
+        (_given(int64, 2), types.UniTuple(_OUT, MAX_VECTORS), int64, _given(float64), int64)
+    ],
 }
+# It allocates nothing, and counting the references to its vectors would take most of its time.
+OPTIONS = {run_program: {"_nrt": False}}

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import add_values, allocate_like, iter_pieces
 from offbeat.algorithms.compression.coding import BitReader
-from offbeat.algorithms.compression.compiled import BLOCK, NO_FLOATS, find_kernels
+from offbeat.algorithms.compression.compiled import BLOCK, NO_FLOATS, find_decoder, find_kernels
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
     PURE,
@@ -93,12 +93,11 @@ class Signs(Coded):
 
     def _decode_compiled(self, out: Any, scale: float | None) -> bool:
         """Write the values to ``out [n, d]`` or add ``scale`` times them, if a loop suits that."""
-        kernels = find_kernels("signs", out, self.scale) if self.d == BLOCK else None
-        if kernels is None:
+        if self.d != BLOCK or (decode := find_decoder("signs", out, self.scale, scale)) is None:
             return False
         words = np.require(self.bits.view(np.uint32), requirements="CA").reshape(-1)
         weight = 1.0 if scale is None else scale
-        kernels.decode(words, self.scale, out.reshape(-1), weight, scale is not None)
+        decode(words, self.scale, out.reshape(-1), weight, scale is not None)
         return True
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
@@ -109,14 +108,13 @@ class Signs(Coded):
         return rows
 
     def _add_rows(self, rows: Array, scale: float) -> None:
-        if is_tensor(rows):
-            return super()._add_rows(rows, scale)
         if self._decode_compiled(rows, scale):
             return
-        for some, columns in pieces(self.n, self.d):
+        for some, columns in iter_pieces(rows):
             target = rows[some, columns]
             bits = self.bits[some, columns.start // 8 : (columns.stop + 7) // 8]
-            add_values(target, Signs(target.shape[1], bits, self.scale[some])._rows(), scale)
+            piece = Signs(target.shape[1], bits, self.scale[some])
+            add_values(target, piece._rows_like(target), scale)
 
     def _join_payloads(self) -> bytes:
         scale = np.ascontiguousarray(self.scale, self.dtype.newbyteorder("<"))

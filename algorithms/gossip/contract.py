@@ -234,6 +234,7 @@ class Gossip(ABC):
     # Built-in methods name the channels whose messages can leave sooner or arrive later than usual.
     _published_in_ask: Sequence[str] = ()  # and nowhere else after the start, and read in ``ask``
     _read_in_tell: Sequence[str] = ()  # and not in ``ask``
+    _may_sum_copies = False  # whether only a conserved channel's mix is added up over the rounds
     # The runtime has loops of its own for these, which ``runtime.experiment.training`` tells apart.
     _carried_fields: Sequence[str] = ()  # that ``begin`` finds if it starts again on a new graph
     _family: Literal["all-reduce", "outer rounds", "gradient rounds"] | None = None

@@ -59,6 +59,7 @@ class MoTEF(Tracking):
     _published_in_ask = ("x",)
     _read_in_tell = ("v",)
     _carried_fields = ("m",)
+    _may_sum_copies = True
 
     def __init__(self, lr: float, gamma: float, lam: float, compressor: str | Compressor) -> None:
         channels = {"x": Channel(gain=gamma), "v": Channel(gain=gamma, conserved=True)}

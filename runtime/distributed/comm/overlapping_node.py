@@ -1,6 +1,7 @@
 """A node whose compressed messages are encoded, sent and decoded during its next gradient.
 
-None of that needs the gradient, so the numbers are bitwise those of a ``DistributedNode``.
+None of that needs the gradient, so it changes no bit. The node of a large model also keeps one sum
+in place of its neighbours' copies, which rounds differently from a ``DistributedNode``.
 """
 
 from collections.abc import Sequence
@@ -9,10 +10,14 @@ from typing import Any
 from offbeat.core.array_types import Array
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.distributed.comm.node import DistributedNode, NodeTransport
-from offbeat.runtime.gossip.node.effects import Effect
-from offbeat.runtime.gossip.node.formulas import SLICE_SIZE
+from offbeat.runtime.gossip.node.channels import NodeChannels
+from offbeat.runtime.gossip.node.effects import Effect, RoundDone
+from offbeat.runtime.gossip.node.formulas import SLICE_SIZE, Formula, is_sliced
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
+from offbeat.runtime.gossip.node.vectors import NOTHING
+
+MIN_SUMMED_SIZE = 2**17  # a smaller model keeps a copy of each neighbour, as the simulator does
 
 
 def can_overlap(network: Network) -> bool:
@@ -37,7 +42,8 @@ class OverlappingNode(DistributedNode):
             retain_memory_of_threads(share_heaps=False)
 
     def _create_node(self, x: Array, *, common: bool) -> None:
-        super()._create_node(x, common=common)
+        sums_copies = len(x) > MIN_SUMMED_SIZE
+        self.node = NodeChannels(self.network, self.i, x, common, False, sums_copies)
         if self.postpones:
             self.node.postpone_compression()
 
@@ -48,6 +54,18 @@ class OverlappingNode(DistributedNode):
             return super()._send_parts(k, view, parts)
         self._queued.append((k, view, parts))
         return [], 0
+
+    @property
+    def accepts_formulas(self) -> bool:
+        """Whether the gradient of the next ``accept`` may be a formula. It is used at once."""
+        return self.is_initialized and self.network.is_elementwise and is_sliced(self.node.x)
+
+    def _load_gradient(self, gradient: Any) -> Any:
+        return gradient if isinstance(gradient, Formula) else super()._load_gradient(gradient)
+
+    def _finish_round(self) -> RoundDone:
+        """Leave out the model, which nobody reads, so that the next ``ask`` may overwrite it."""
+        return super()._finish_round()._replace(model=NOTHING)
 
     def send_queued(self) -> None:
         """Encode and post what the method has published."""

@@ -14,7 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.modules import unwrap_names
-from offbeat.core.parameter_vector import ParameterVector, get_local
+from offbeat.core.parameter_vector import ParameterVector, get_dense, get_local
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.flat import list_trainable
 from offbeat.runtime.distributed.torch_internals import get_buffer_table, get_version
@@ -202,11 +202,12 @@ class LoopParameters(ParameterVector):
         out = torch.empty(self.dim, dtype=self.dtype, device=self.copy_device)
         return self.read_parameters(out)
 
-    def read_since(self, start: Array) -> Tensor:
+    def read_since(self, start: Array, out: Tensor | None = None) -> Tensor:
         """Return the parameters, with the digits of ``start`` that writing it has rounded away."""
         if not self.is_rounded:
-            return self.read_parameters()
-        return self.as_tensor(start) - self.subtract_from(start)
+            return self.read_parameters(out)
+        change = self.subtract_from(start, out)
+        return torch.sub(self.as_tensor(start), change, out=change)
 
     def replace_pieces(
         self, vector: Array, indices: Collection[int], source: Array | None
@@ -226,6 +227,19 @@ class LoopParameters(ParameterVector):
         """Return the memory of the gradients that exist, of the ``selected`` parameters or all."""
         gradients = [p.grad for p in selected or self.trainable.values() if p.grad is not None]
         return [g if g.is_sparse else get_local(g) for g in gradients]
+
+    def view_gradient(self) -> list[Array]:
+        """Return the pieces of what ``read_gradient`` returns, as views wherever that is possible.
+
+        On the CPU they are arrays.
+        """
+        pieces = [
+            torch.zeros(size, dtype=self.dtype, device=self.device)
+            if p.grad is None
+            else get_dense(p.grad).reshape(-1).to(self.dtype)
+            for p, size in zip(self.parameters(), self.sizes, strict=True)
+        ]
+        return [to_numpy(piece) if self.device.type == "cpu" else piece for piece in pieces]
 
     def differ_from(self, vector: Array) -> bool:
         """Return whether the parameters differ from ``vector``.

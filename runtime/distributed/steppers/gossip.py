@@ -4,6 +4,7 @@ Between two rounds, the parameters hold the *point* at which the method wants it
 Messages that the method does not need yet travel during the next forward and backward pass.
 """
 
+import operator
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy
@@ -50,6 +51,7 @@ from offbeat.runtime.distributed.steppers.gossip_transport import (
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.tracked_step import TrackedStep
 from offbeat.runtime.experiment.momentum import find_step_changes
+from offbeat.runtime.gossip.node.formulas import Formula, join_pieces, list_vectors
 from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 
@@ -78,6 +80,17 @@ OTHER_LAUNCHER = (
     "change between torchrun and offbeat launch, start from a model saved in averaged()."
 )
 EDIT_CHECK_ROUNDS = 50  # on a GPU, the flag for modified parameters is read only this often
+
+Gradients = Sequence[Any]  # a tensor or a ``Formula`` for each of the method's points
+
+
+def _list_pieces(gradients: Gradients) -> list[Any]:
+    """Return the arrays or tensors that hold the entries of the ``gradients``."""
+    return [
+        piece
+        for gradient in gradients
+        for piece in (list_vectors(gradient) if isinstance(gradient, Formula) else [gradient])
+    ]
 
 
 class GossipStepper(RoundStepper):
@@ -233,15 +246,15 @@ class GossipStepper(RoundStepper):
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
         return super().step(wrapper, number, self._weigh_gradients(closure))
 
-    def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+    def _run_round(self, gradients: Gradients | None, weight: float | None = None) -> None:
         """Run the node's round on ``gradients``, or on zeros, without touching the parameters."""
         node = self.node
-        if self._transport.rejects_update(gradients or ()):
+        if self._transport.rejects_update(_list_pieces(gradients or ())):
             gradients = None
             self._load_point()
         gradients = gradients or [self._parameters.allocate().zero_() for _ in self.points]
         if weight is not None:
-            gradients = [gradient.mul_(weight) for gradient in gradients]
+            gradients = [operator.imul(gradient, weight) for gradient in gradients]
         lr, has_optimizer = self._optimizers.lr, self._setup.has_optimizer
         if lr is not None and (not has_optimizer or node.method.needs_work_lr):
             node.network.override_rate("work_lr" if has_optimizer else "lr", float(lr))
@@ -251,7 +264,7 @@ class GossipStepper(RoundStepper):
             self._wait_for_exchange()
             node.accept(tuple(gradients))
         except ConfigError:
-            if all(map(is_finite, (node.node.x, *gradients))):
+            if all(map(is_finite, (node.node.x, *_list_pieces(gradients)))):
                 raise
             what = f"the model or the gradient of rank {dist.get_rank()}"
             raise make_divergence_error(what, f"in round {node.round}") from None
@@ -466,7 +479,7 @@ class LocalStepGossipStepper(GossipStepper):
         self._run_round([self._parameters.subtract_from(self.points[0])], weight)
         self._load_point()
 
-    def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+    def _run_round(self, gradients: Gradients | None, weight: float | None = None) -> None:
         super()._run_round(gradients, weight)
         if (anchors := self.anchors) is None:
             return
@@ -530,12 +543,18 @@ class GradientGossipStepper(GossipStepper):
         others = self._compute_other_gradients(closure)
         loss = evaluate_closure(closure)
         is_valid = unscale_gradients(wrapper, self._parameters)
-        gradients = [self._parameters.read_gradient(), *others] if is_valid else None
+        gradients = [self._read_gradient(), *others] if is_valid else None
         with self._leaving_outdated_graph():
             self.finish_round(gradients, self._optimizers.get_weight())
         if not self._has_node:
             self._transport.count_dropped_gradient()
         return loss
+
+    def _read_gradient(self) -> Tensor | Formula:
+        """Return the gradient as a vector, without a copy if the method can read it in place."""
+        if self.node.accepts_formulas:
+            return join_pieces(self._parameters.view_gradient())
+        return self._parameters.read_gradient()
 
     def _compute_other_gradients(self, closure: Closure | None) -> list[Tensor]:
         """Return the gradient at each point but the first, which ``closure`` leaves in ``.grad``.
@@ -555,7 +574,7 @@ class GradientGossipStepper(GossipStepper):
                 parameters.module.zero_grad()
         return gradients
 
-    def finish_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+    def finish_round(self, gradients: Gradients | None, weight: float | None = None) -> None:
         """Give the method a gradient for each point, or None for zeros, and load the next point.
 
         Raises:
@@ -574,7 +593,7 @@ class GradientGossipStepper(GossipStepper):
         self._catch_up()
         self.finish_round(None)
 
-    def _run_round(self, gradients: Sequence[Tensor] | None, weight: float | None = None) -> None:
+    def _run_round(self, gradients: Gradients | None, weight: float | None = None) -> None:
         if self._tracked_step is not None:
             self._tracked_step.frozen = self._optimizers.frozen
             self._tracked_step.is_enabled = self._held_point is None

@@ -2,16 +2,18 @@
 
 import weakref
 from collections.abc import Collection
-from typing import TypeVar, cast
+from typing import TypeVar
 
 import torch
 from torch.optim import Optimizer
 
+from offbeat.algorithms.compression.arrays import allocate_like
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import is_tensor, to_numpy
+from offbeat.core.tensors import count_memory_users, dtype_of
 from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.distributed.state.shards import is_sharded
 from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 
 State = TypeVar("State")
@@ -58,18 +60,57 @@ class TrackedStep:
         momentum: ArrayT | None = None,
     ) -> ArrayT:
         """Return ``x`` after the optimiser's step on ``gradient``."""
+        return self._step(x, gradient, momentum, may_overwrite=False)
+
+    def step_overwriting(
+        self,
+        x: ArrayT,
+        gradient: ArrayT,
+        state: object,
+        index: int | None = None,
+        *,
+        momentum: ArrayT | None = None,
+    ) -> ArrayT:
+        """Like ``step_in_place``, but it may overwrite ``x``, and then allocates no vector.
+
+        While the parameters hold the model, ``x`` holds the copy of the gradient that the optimiser
+        gets and may change. A model in lower precision needs the further digits of ``x``.
+        """
+        may_overwrite = not self._parameters.is_rounded and count_memory_users(x) is not None
+        return self._step(x, gradient, momentum, may_overwrite)
+
+    def _step(
+        self, x: ArrayT, gradient: ArrayT, momentum: ArrayT | None, may_overwrite: bool
+    ) -> ArrayT:
+        self._result = None
         if not self.is_enabled:
             return x
-        optimizer = self._optimizer
         parameters = self._parameters
         parameters.write(x, self.frozen)
+        users = count_memory_users(x) if may_overwrite else None
+        self._step_optimizer(gradient, momentum, x if may_overwrite else None)
+        if may_overwrite and count_memory_users(x) == users:  # no hook has kept a gradient
+            parameters.read_parameters(parameters.as_tensor(x))
+            result = x
+        else:
+            result = allocate_like(x, [len(x)], dtype_of(x))  # so that it owns its memory
+            parameters.read_since(x, parameters.as_tensor(result))
+        self._result = None if parameters.is_rounded else weakref.ref(result)
+        return result
+
+    def _step_optimizer(self, gradient: Array, momentum: Array | None, spare: Array | None) -> None:
+        """Step on a copy of ``gradient``, which is in the ``spare`` vector if there is one."""
+        optimizer, parameters = self._optimizer, self._parameters
         own_gradients = [(p, p.grad) for p in parameters.trainable.values()]
         if any(own is not None for _, own in own_gradients):  # else the rank has had no batch
             self._unused = [p for p, own in own_gradients if own is None]
+        places = [] if spare is None else parameters.split(spare)
         try:
-            for p, piece in parameters.pair_with(gradient):
-                p.grad = torch.empty_like(p) if p.requires_grad else None
-                if p.grad is not None:
+            for index, (p, piece) in enumerate(parameters.pair_with(gradient)):
+                p.grad = None
+                if p.requires_grad:
+                    has_place = places and p.is_contiguous() and not is_sharded(p)
+                    p.grad = places[index] if has_place else torch.empty_like(p)
                     get_local(p.grad).copy_(piece)
             drop_zero_gradients(self._unused)
             if self._changed_steps is None:
@@ -80,10 +121,6 @@ class TrackedStep:
         finally:
             for p, own in own_gradients:
                 p.grad = own
-        stepped = parameters.read_since(x)
-        result = cast(ArrayT, stepped if is_tensor(x) else to_numpy(stepped))
-        self._result = None if parameters.is_rounded else weakref.ref(result)
-        return result
 
     def has_loaded(self, point: Array) -> bool:
         """Return whether the last step has left this very ``point`` in the parameters."""

@@ -19,11 +19,20 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from offbeat.algorithms.compression.arrays import allocate_like
 from offbeat.algorithms.gossip import Channel, NeighbourChannel
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
-from offbeat.core.tensors import dtype_of, get_device, get_namespace, is_tensor
-from offbeat.runtime.gossip.node.formulas import Formula, Targets, compute, compute_together, defer
+from offbeat.core.tensors import dtype_of, get_device, get_namespace, has_float64, is_tensor
+from offbeat.runtime.gossip.node.formulas import (
+    Formula,
+    Targets,
+    compute,
+    compute_together,
+    defer,
+    is_sliced,
+    load_program_loop,
+)
 from offbeat.runtime.gossip.node.items import (
     DecodedItem,
     Item,
@@ -36,6 +45,8 @@ from offbeat.runtime.gossip.node.items import (
 from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
+
+WEIGHT_STEPS = 2**22  # multiples of its inverse add up exactly in float32
 
 Compress = Callable[..., tuple[PackedVector, bytes]]
 """Takes a value, a message index, and optionally a receiver and a vector ``minus`` to subtract.
@@ -182,8 +193,8 @@ class ValueChannel(ChannelEnd):
 class PublicCopyChannel(ChannelEnd):
     """Compressed differences on a fixed graph, with public copies of this node and its neighbours.
 
-    Every message goes to all neighbours and is added to all copies in the same way, in place. One
-    weighted sum would save memory, but could not give up the share of a link that closes.
+    Every message goes to all neighbours and is added to all copies in the same way, in place.
+    Unlike a ``SummedCopyChannel``, it can give up the share of a link that closes.
 
     Args:
         compress: Compresses the differences.
@@ -282,6 +293,64 @@ class PublicCopyChannel(ChannelEnd):
     def close(self, j: int) -> None:
         super().close(j)
         self.copies[j] = NOTHING
+
+
+class SummedCopyChannel(PublicCopyChannel):
+    """Like its base class, but with one vector for all neighbours. Its links must never close.
+
+    ``total`` is the mix, sum_j w_j (h_j - h), to which each message is added with its weight. Its
+    rounding errors stay for good. In the mix of models they are a negligible bias of each step. A
+    conserved channel would add them up again in every round, so its total has float64.
+
+    Args:
+        compress: Compresses the differences.
+        total_dtype: The type of the total.
+    """
+
+    def __init__(self, compress: Compress, total_dtype: np.dtype) -> None:
+        super().__init__(compress, conserved=False, damping=1.0, returns_copy=False)
+        self._total_dtype = total_dtype
+        self.total: Any = None  # until the first round with messages
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Also load the state of a ``PublicCopyChannel``, whose copies the next round adds up."""
+        super().restore({"total": None, **state})
+
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
+        self.mixed = NOTHING
+        if self.q is None:  # all nodes of a built-in method publish in the same rounds
+            return
+        weights = self._round_weights(view)
+        if self.total is None:
+            self._add_up_copies(weights)
+        self.total = self._make_private("total", self.total, self.total)
+        for j, weight in weights.items():
+            add_vector(self.total, received[j].value, weight)
+        add_vector(self.total, self.q, -sum(weights.values()))
+        _, self.h = self._add_difference("own", self.h, self.q)
+        self.q = self.frame = None
+        is_wider = self._total_dtype != dtype_of(self.h)
+        self.mixed = Formula(self.total).convert(dtype_of(self.h)) if is_wider else self.total
+        if not is_sliced(self.h):
+            self.mix()
+
+    def _round_weights(self, view: LocalView) -> dict[int, float]:
+        """Return the neighbours' weights, such that their sum is exact in the total's type."""
+        if self._total_dtype == np.float64:
+            return {j: np.float64(weight) for j, weight in view.takes.items()}
+        return {j: round(weight * WEIGHT_STEPS) / WEIGHT_STEPS for j, weight in view.takes.items()}
+
+    def _add_up_copies(self, weights: Mapping[int, float]) -> None:
+        """Replace the neighbours' copies by the total. In a new run they all equal this node's."""
+        self.total = allocate_like(self.h, [len(self.h)], self._total_dtype)
+        self.total[:] = 0
+        mine = Formula(self.h).convert(self._total_dtype)
+        for j, weight in weights.items():
+            theirs = self.copies.pop(j, self.first)
+            if theirs is not self.h:
+                compute(Formula(self.total) + weight * (theirs - mine), self.total)
+        self.copies, self.first = {}, NOTHING
+        self._private.add("total")
 
 
 class LinkCopyChannel(ChannelEnd):
@@ -439,6 +508,17 @@ class NeighbourEnd(ChannelEnd):
         self.publish(NOTHING)
 
 
+def _choose_total_dtype(network: Network, i: int, channel: Channel, x: Array) -> np.dtype | None:
+    """Return the type of a sum of the copies of node ``i``, or None if it keeps them apart."""
+    if not (network.fixed and network.is_builtin and network.method._may_sum_copies):
+        return None
+    dtype = np.dtype(np.float64) if channel.conserved else dtype_of(x)
+    if is_tensor(x) and dtype == np.float64 and not has_float64(x.device):
+        return None
+    neighbours = len(LocalView.of(network.graph_for_key(network.graph_key(0)), i).takes)
+    return dtype if dtype.itemsize < neighbours * x.itemsize else None
+
+
 class NodeChannels(MethodNode):
     """The node that a method sees in a synchronous run on separate processes.
 
@@ -448,12 +528,19 @@ class NodeChannels(MethodNode):
         x: Its starting model ``[d]``.
         common: Whether all nodes start from the same model.
         closes: Whether links may close, so that conserved channels must track their flows.
+        sums_copies: Whether to use a ``SummedCopyChannel`` where that needs less memory.
     """
 
     _lines: Mapping[str, ChannelEnd]
 
     def __init__(
-        self, network: Network, i: int, x: Array, common: bool, closes: bool = True
+        self,
+        network: Network,
+        i: int,
+        x: Array,
+        common: bool,
+        closes: bool = True,
+        sums_copies: bool = False,
     ) -> None:
         method = network.method
         n = network.topology.n
@@ -462,6 +549,8 @@ class NodeChannels(MethodNode):
         self._is_elementwise = network.is_elementwise
         if not is_tensor(x):
             method.compressor._prepare(len(x), x.dtype)
+            if network.is_elementwise:
+                load_program_loop(len(x), x.dtype)
 
         def make_end(name: str, channel: Channel) -> ChannelEnd:
             def compress(
@@ -481,6 +570,8 @@ class NodeChannels(MethodNode):
                 return PushChannel()
             if method.exact or not channel.memory:
                 return ValueChannel(None if method.exact else compress, conserved)
+            if sums_copies and (dtype := _choose_total_dtype(network, i, channel, x)) is not None:
+                return SummedCopyChannel(compress, dtype)
             if network.fixed:
                 return PublicCopyChannel(
                     compress, conserved, channel.damping, returns_copy=not self._is_builtin

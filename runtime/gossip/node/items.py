@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor, Message
+from offbeat.algorithms.compression.arrays import add_values
 from offbeat.algorithms.compression.contract import HEADER, decode
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
@@ -88,12 +89,16 @@ def load_vector(value: Array | PackedVector, device: "torch.device | None") -> A
     return value if device is None or is_tensor(value) else to_device(value, device)
 
 
-def add_vector(target: Array, value: Array | PackedVector) -> None:
-    """Add ``value`` to ``target`` in place. A sparse message is added by index."""
-    if isinstance(value, PackedVector):
-        value.message.add_to(target)
-    else:
-        target += load_vector(value, get_device(target))
+def add_vector(target: Array, value: Array | PackedVector, weight: float = 1.0) -> None:
+    """Add ``weight * value`` to the contiguous ``target``. A sparse message is added by index.
+
+    The ``weight`` keeps its type, which decides the precision of the product; see ``add_values``.
+    """
+    with np.errstate(all="ignore"):
+        if isinstance(value, PackedVector):
+            value.message._add_rows(target[None], weight)
+        else:
+            add_values(target[None], load_vector(value, get_device(target))[None], weight)
 
 
 def compress_message(

@@ -6,13 +6,22 @@ together. This needs a built-in method that declares ``Capabilities(elementwise=
 """
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
 from offbeat.algorithms.gossip.contract import MeanStepper
-from offbeat.runtime.gossip.node.formulas import Formula, Targets, compute, compute_together, defer
+from offbeat.core.tensors import count_memory_users, is_tensor
+from offbeat.runtime.gossip.node.formulas import (
+    Formula,
+    Operation,
+    Targets,
+    compute,
+    compute_together,
+    defer,
+    list_vectors,
+)
 from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.vectors import Vectors
 
@@ -60,6 +69,32 @@ class RecordingNode:
     pushed = mix
 
 
+class PendingStep(Formula):
+    """The model after an optimiser's step, which is taken only once its result is needed.
+
+    By then it is usually known that the step may overwrite the old model.
+
+    Args:
+        take_step: Takes the step, given the vector that it may overwrite or None.
+        operands: The model before it, and its other arguments.
+    """
+
+    def __init__(self, take_step: Callable[[Any], Any], operands: Sequence[Any]) -> None:
+        self._take_step: Callable[[Any], Any] | None = take_step
+        self.operands = operands
+
+    def finish(self, target: Any = None) -> Any:
+        """Take the step unless that is done, and return its result."""
+        if self._take_step is not None:
+            take_step, self._take_step, self.operands = self._take_step, None, ()
+            self._result = take_step(target)
+        return self._result
+
+    @property
+    def source(self) -> Any:  # type: ignore[override]
+        return self.finish()
+
+
 class FormulaStepper:
     """Lets a run's optimiser, which needs whole vectors, step on formulas."""
 
@@ -80,8 +115,18 @@ class FormulaStepper:
         momentum: Any = None,
     ) -> Any:
         """Return the model after a step, and update ``state``."""
-        x, gradient, momentum = compute(x), compute(gradient), compute(momentum)
-        return self._optimizer.step_in_place(x, gradient, state, index, momentum=momentum)
+        optimizer = self._optimizer
+
+        def take_step(target: Any) -> Any:
+            given, given_momentum = compute(gradient), compute(momentum)
+            step = optimizer.step_in_place
+            if isinstance(x, Formula) and isinstance(x.source, Operation) and target is not None:
+                step = getattr(optimizer, "step_overwriting", step)
+            return step(compute(x, target), given, state, index, momentum=given_momentum)
+
+        if isinstance(x, Formula):
+            return PendingStep(take_step, (x, gradient, momentum))
+        return take_step(None)
 
 
 def call_in_slices(hook: Callable[..., Any], node: MethodNode, *arguments: Vectors) -> Any:
@@ -89,7 +134,9 @@ def call_in_slices(hook: Callable[..., Any], node: MethodNode, *arguments: Vecto
     unshared = _list_unshared_fields(node)
     record = RecordingNode(node)
     returned = hook(record, *(_map_vectors(defer, argument) for argument in arguments))
-    compute_together({**node._take_updates(), **_choose_targets(record, returned, unshared)})
+    updates, results = node._take_updates(), _list_results(record, returned)
+    _finish_steps(record, [*results, *updates], unshared)
+    compute_together({**updates, **_choose_targets(record, results, unshared)})
     record._mixes.clear()  # frees the vectors that they read
     for field, value in record._assigned.items():
         setattr(node, field, compute(value))
@@ -114,23 +161,52 @@ def _list_unshared_fields(node: MethodNode) -> list[str]:
     return [
         name
         for name in fields
-        if isinstance(fields[name], np.ndarray)
-        and fields[name].flags.owndata
-        and fields[name].flags.writeable
-        and sys.getrefcount(fields[name]) == sys.getrefcount(probe["unshared"])
+        if sys.getrefcount(fields[name]) == sys.getrefcount(probe["unshared"])
+        and _owns_memory(fields[name])
     ]
 
 
-def _choose_targets(record: RecordingNode, returned: Any, unshared: list[str]) -> Targets:
-    """Return the method's results. A field's new value overwrites an old one that nobody needs."""
+def _owns_memory(vector: object) -> bool:
+    """Return whether ``vector`` may be written to. A tensor must also have no other view."""
+    if isinstance(vector, np.ndarray):
+        return vector.flags.owndata and vector.flags.writeable
+    if not is_tensor(vector) or not vector.untyped_storage().resizable():  # as an array's is not
+        return False
+    users = count_memory_users(vector)
+    return users is not None and users == count_memory_users(vector.new_empty(1))
+
+
+def _list_results(record: RecordingNode, returned: Any) -> list[Formula]:
     results = [*record._assigned.values(), *record._published.values(), *record._contributions]
     results += returned if isinstance(returned, tuple) else [returned]
-    targets = dict.fromkeys(result for result in results if isinstance(result, Formula))
+    return [result for result in results if isinstance(result, Formula)]
+
+
+def _fits(new: Formula, old: Any) -> bool:
+    return (new.make_empty().dtype, new.size) == (old.dtype, len(old))
+
+
+def _finish_steps(record: RecordingNode, results: list[Formula], unshared: list[str]) -> None:
+    """Take the optimiser's step in the memory of the old model, if nothing else reads that."""
+    for field in unshared:
+        old, step = getattr(record._node, field), record._assigned.get(field)
+        if not isinstance(step, PendingStep) or not step.operands:
+            continue
+        x, *others = step.operands
+        readers = [one for one in (*others, *results) if isinstance(one, Formula)]
+        read = [vector for one in readers if one is not step for vector in list_vectors(one)]
+        is_needed = any(one is old or one is x for one in (*read, *others, *results))
+        if _fits(x, old) and not is_needed:
+            step.finish(old)
+
+
+def _choose_targets(record: RecordingNode, results: list[Formula], unshared: list[str]) -> Targets:
+    """Return the method's results. A field's new value overwrites an old one that nobody needs."""
+    targets = dict.fromkeys(results)
     for field in unshared:
         old = getattr(record._node, field)
         new = record._assigned.get(field)
         is_passed_on = any(result.source is old for result in targets)
         if isinstance(new, Formula) and not is_passed_on:
-            fits = (new.source.dtype, new.source.size) == (old.dtype, old.size)
-            targets[new] = old if fits else None
+            targets[new] = old if _fits(new, old) else None
     return targets

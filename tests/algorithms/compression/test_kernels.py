@@ -17,33 +17,30 @@ from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.fast_paths import reference_path
 
 FLOAT32 = np.dtype(np.float32)
-FAMILIES = "levels", "signs", "rows"
+LOOPS = [f"{verb}_{one}" for verb in ("encode", "decode") for one in ("levels", "signs", "rows")]
 NAMES = ["int4", "int8", "int1", "absmax(4, 1024)", "absmax(8, 6)"]
 
 
-def install_counted(patch, by_family):
+def install_counted(patch, loops):
     """Use these loops for all rows of ``MIN_ENTRIES``, and return the counts of their calls."""
     calls = Counter()
 
-    def count(verb, loop):
+    def count(name):
         def call(*arguments):
-            calls[verb] += 1
-            return loop(*arguments)
+            calls[name.partition("_")[0]] += 1
+            return loops[name](*arguments)
 
         return call
 
-    for family, loops in by_family.items():
-        counted = compiled.Kernels(*map(count, loops._fields, loops))
-        patch.setitem(compiled._loaded, family, counted)
+    patch.setattr(compiled, "_loaded", {name: count(name) for name in loops})
     return calls
 
 
 @pytest.fixture
 def calls(monkeypatch):
-    monkeypatch.setattr(compiled, "_loaded", {})
     with reference_path(False):
         size = compiled.LOADING_ENTRIES
-        loops = {family: compiled.load_kernels(family, size, FLOAT32) for family in FAMILIES}
+        loops = {name: compiled.load_loop(name, size, FLOAT32) for name in LOOPS}
         yield install_counted(monkeypatch, loops)
 
 
@@ -206,13 +203,9 @@ def test_a_simulated_all_reduce_has_the_bits_of_the_array_code(calls, name):
 def checked_loops():
     """The loops with bounds checks, which raise IndexError."""
 
-    def compile_checked(name):
-        loop = getattr(kernels, name)
-        return numba.njit([kernels.SIGNATURES[loop]], boundscheck=True, error_model="numpy")(loop)
-
     return {
-        family: compiled.Kernels(*map(compile_checked, [f"encode_{family}", f"decode_{family}"]))
-        for family in FAMILIES
+        loop.__name__: numba.njit(signatures, boundscheck=True, error_model="numpy")(loop)
+        for loop, signatures in kernels.SIGNATURES.items()
     }
 
 
@@ -282,10 +275,9 @@ def test_random_rows_are_averaged_and_decoded_as_by_the_array_code(
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("name", [loop.__name__ for loop in kernels.SIGNATURES])
+@pytest.mark.parametrize("name", [*LOOPS, "run_program"])
 def test_a_loop_refuses_arrays_of_other_sizes_before_it_reads_them(checked_loops, name):
-    verb, family = name.split("_")
-    loop, rng = getattr(checked_loops[family], verb), np.random.default_rng(5)
+    loop, rng = checked_loops[name], np.random.default_rng(5)
     x, most, words = np.ones(256, np.float32), np.ones(2, np.float32), np.ones(8, np.uint32)
     codes, entries, rows = np.ones(128, np.uint8), np.ones(256, np.uint8), np.ones((2, 66), "u1")
     valid = {
@@ -295,6 +287,13 @@ def test_a_loop_refuses_arrays_of_other_sizes_before_it_reads_them(checked_loops
         "decode_signs": (words, most, x, 1.0, True),
         "encode_rows": (x, 1.0, x, x, rows, True, entries, rows, True, True, True),
         "decode_rows": (rows, True, entries, True, x, True),
+        "run_program": (
+            np.array([[code, 0, 1, 23] for code in range(6)]),
+            (x, x, *np.ones((22, 100), np.float32)),
+            2,
+            np.ones(256),
+            256,
+        ),
     }[name]
 
     def vary(argument):
@@ -312,7 +311,7 @@ def test_a_loop_refuses_arrays_of_other_sizes_before_it_reads_them(checked_loops
             loop(*arguments)
         except ValueError:
             refused += 1
-    assert 200 < refused < 1900
+    assert 200 < refused < 2000
 
 
 # -- Loading -------------------------------------------------------------------------------------
@@ -333,7 +332,7 @@ assert "numba" not in sys.modules
 {before}
 error = abs(made("int4").compress(x).dense() - x).max()
 assert 0 < error <= 1 / 14 and threading.active_count() == 1
-loops = compiled._loaded["levels"]
+loops = compiled.load_kernels("levels", len(x), x.dtype)
 print(loops and [sum(loop.stats.cache_hits.values()) for loop in loops])
 """
 
@@ -359,7 +358,7 @@ def test_the_loops_are_cached_and_a_damaged_cache_is_ignored(tmp_path):
     for path in tmp_path.rglob("*.nbc"):
         path.write_bytes(b"damaged")
     hits.append(run_script(NUMBA_CACHE_DIR=str(tmp_path)).stdout.strip())
-    assert hits == ["[0, 0]", "[1, 1]", "[0, 0]"]
+    assert hits == ["[0, 0]", "[1, 2]", "[0, 0]"]
 
 
 @pytest.mark.wide

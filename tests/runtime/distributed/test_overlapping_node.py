@@ -10,7 +10,9 @@ import torch
 from gossip_ranks import flatten, make_problem
 
 import offbeat
+from offbeat.runtime.distributed.comm import overlapping_node
 from offbeat.runtime.distributed.steppers import group_gossip
+from offbeat.runtime.gossip.node import formulas
 
 
 def train(rank, method, graph, overlaps):
@@ -71,3 +73,45 @@ def test_a_stored_state_of_format_5_continues(pool):
     states = Path(__file__).parents[2] / "compat/optimizer_states/format-5-overlap.pt"
     resumed = pool.run(train_tiny_model, 8, states)
     np.testing.assert_allclose(resumed, pool.run(train_tiny_model, 8), atol=1e-9)
+
+
+def resume_with_sums(rank, steps, states):
+    with patch.object(overlapping_node, "MIN_SUMMED_SIZE", 0):
+        return train_tiny_model(rank, steps, states)
+
+
+def test_a_stored_state_of_format_5_continues_with_a_sum_of_its_copies(pool):
+    states = Path(__file__).parents[2] / "compat/optimizer_states/format-5-overlap.pt"
+    resumed = pool.run(resume_with_sums, 8, states)
+    np.testing.assert_allclose(resumed, pool.run(train_tiny_model, 8), atol=1e-5)
+
+
+def train_with_hook(rank, slice_size, keeps_gradients):
+    """Return the weights, and copies of the gradients that the optimiser got or has kept."""
+    torch.manual_seed(0)
+    model, seen = torch.nn.Linear(40, 41), []
+    inner = torch.optim.AdamW(model.parameters(), 0.01)
+
+    def note_and_change_gradient(*_):
+        gradient = model.weight.grad.mul_(2)
+        seen.append(gradient if keeps_gradients else gradient.clone())
+
+    inner.register_step_pre_hook(note_and_change_gradient)
+    generator = torch.Generator().manual_seed(rank)
+    with (
+        patch.object(formulas, "SLICE_SIZE", slice_size),
+        offbeat.DistributedOptimizer(model, inner, "motef-auto", "ring") as optimizer,
+    ):
+        for _ in range(6):
+            optimizer.zero_grad()
+            (model(torch.randn(4, 40, generator=generator)) - rank).square().mean().backward()
+            own = model.weight.grad.clone()
+            optimizer.step()
+            assert torch.equal(model.weight.grad, own)
+        return np.append(flatten(model), torch.stack(seen))
+
+
+@pytest.mark.parametrize("keeps_gradients", [False, True])
+def test_a_step_in_the_memory_of_the_model_changes_no_bit(keeps_gradients, pool):
+    whole = pool.run(train_with_hook, 10**6, keeps_gradients)
+    np.testing.assert_array_equal(pool.run(train_with_hook, 100, keeps_gradients), whole)

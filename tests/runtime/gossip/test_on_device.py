@@ -16,6 +16,7 @@ from offbeat.algorithms.gossip import ALGORITHMS, Channel, Gossip
 from offbeat.core.state import deserialize_tree, serialize_tree
 from offbeat.core.tensors import is_tensor
 from offbeat.runtime.experiment.settings import Stop
+from offbeat.runtime.gossip.node import formulas
 
 N = 4
 STEPS = 7
@@ -116,6 +117,22 @@ def restart_from_checkpoints(live):
     for i, old in list(live.nodes.items()):
         live.nodes[i] = live._made(i, 0, False)
         live._do(i, live.nodes[i].restore(deserialize_tree(serialize_tree(old.state()))))
+
+
+@pytest.mark.each(29)
+@pytest.mark.parametrize(
+    ("case", "fault"), [row for row in TABLE if row[1] in ("none", "asynchronous")]
+)
+def test_slices_on_a_device_give_bitwise_the_numbers_of_whole_vectors(case, fault, monkeypatch):
+    def train():
+        live = make_live(make_task("cpu:0"), make_settings(case, fault))
+        restart_from_checkpoints(live.run(until_s=5.0))
+        assert all(is_tensor(node.node.x) for node in live.nodes.values())
+        return read_models(live.run())
+
+    whole = train()
+    monkeypatch.setattr(formulas, "DEVICE_SLICE_SIZE", 40)
+    np.testing.assert_array_equal(train(), whole)
 
 
 @pytest.mark.cover("fault name")

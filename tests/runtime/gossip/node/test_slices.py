@@ -71,6 +71,34 @@ def test_a_vector_is_overwritten_only_if_nothing_else_refers_to_it(hold, monkeyp
     assert node.x.ctypes.data == address
 
 
+@pytest.mark.parametrize(
+    "hold", [lambda x: x, lambda x: x[:], torch.Tensor.detach, torch.Tensor.numpy]
+)
+def test_a_tensor_is_overwritten_only_if_nothing_else_refers_to_it(hold, monkeypatch):
+    def double(node):
+        node.x = 2 * node.x
+
+    monkeypatch.setattr(formulas, "DEVICE_SLICE_SIZE", 7)
+    node = MethodNode(torch.ones(20), {}, common=False)
+    held = hold(node.x)
+    call_in_slices(double, node)
+    address = node.x.data_ptr()
+    call_in_slices(double, node)
+    assert (held.tolist(), node.x.tolist()) == ([1] * 20, [4] * 20)
+    assert node.x.data_ptr() == address
+
+
+def test_a_tensor_in_the_memory_of_an_array_is_not_overwritten(monkeypatch):
+    def double(node):
+        node.x = 2 * node.x
+
+    monkeypatch.setattr(formulas, "DEVICE_SLICE_SIZE", 7)
+    array = np.ones(20)
+    node = MethodNode(torch.from_numpy(array), {}, common=False)
+    call_in_slices(double, node)
+    assert (array.tolist(), node.x.tolist()) == ([1] * 20, [2] * 20)
+
+
 def test_a_vector_that_the_method_passes_on_is_not_overwritten(monkeypatch):
     def step(node):
         node.before = node.x
