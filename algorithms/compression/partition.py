@@ -22,7 +22,7 @@ import typing
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -210,6 +210,13 @@ class Partition:
         return segments
 
 
+class PartialEncoding(NamedTuple):
+    """An encoding in steps: ``add`` takes values and a slice, and ``finish`` returns the bytes."""
+
+    add: Callable[[NDArray, slice], None]
+    finish: Callable[[], NDArray]
+
+
 class PartReducer(Stateful):
     """A node's three steps of the all-reduce, its two errors, and the scales that all nodes share.
 
@@ -301,6 +308,30 @@ class PartReducer(Stateful):
         if dtype_of(values) != self._format.dtype:
             values = cast(values, self._format.dtype)
         return self._encode_blocks(self.partition.split_blocks(values), "sender")
+
+    @property
+    def can_encode_partly(self) -> bool:
+        """Whether it has the compiled loops, which ``begin_encoding`` needs."""
+        return self._load_kernels(self.partition.d) is not None
+
+    def begin_encoding(self) -> PartialEncoding:
+        """Begin an ``encode`` on the host, whose tensors become final in any order.
+
+        Its ``add`` takes the contiguous vector, and the entries of some of its tensors.
+        """
+        kernels = self._load_kernels(self.partition.d)
+        assert kernels is not None
+        by_blocks = self._begin_compiled(kernels, 1.0, self.partition.block_count, "sender", ())
+        runs = self.partition.list_runs()
+
+        def add(values: NDArray, entries: slice) -> None:
+            for run, blocks in runs:
+                start, stop = max(run.start, entries.start), min(run.stop, entries.stop)
+                if start < stop:
+                    first = blocks.start + (start - run.start) // BLOCK
+                    by_blocks.add(values[start:stop], slice(first, first - (start - stop) // BLOCK))
+
+        return by_blocks._replace(add=add)
 
     @np.errstate(all="ignore")
     def average_parts(self, parts: Sequence[NDArray | None]) -> NDArray:
@@ -478,21 +509,35 @@ class PartReducer(Stateful):
         received: Sequence[NDArray] = (),
     ) -> NDArray:
         """Like ``_encode_pieces``, for ``factor`` times the values of some blocks after another."""
+        add, finish = self._begin_compiled(kernels, factor, count, role, received)
+        for values, blocks in pieces:
+            add(values, blocks)
+        return finish()
+
+    def _begin_compiled(
+        self, kernels: Kernels, factor: float, count: int, role: str, received: Sequence[NDArray]
+    ) -> PartialEncoding:
+        """Return an encoding whose ``add`` takes the values of some blocks, and those blocks."""
         rows = np.empty((count, self._format.nbytes), np.uint8)
         old, new = self._open_error(role, rows, count)
         scales = self._find_scales(role, rows, count)
         is_scaled = self.partition.scales_entries
         marks_zeros = is_scaled and is_update(scales)
         rules = marks_zeros, has_stale_errors(scales), self.partition.may_be_clipped
-        for values, blocks in pieces:
+
+        def add(values: NDArray, blocks: slice) -> None:
             active = rows[:0]
             if marks_zeros and received:
                 active = functools.reduce(operator.or_, (theirs[blocks] for theirs in received))
             errors = old[blocks].reshape(-1), new[blocks].reshape(-1)
             scaling = is_scaled, _flatten_entries(scales, blocks), np.ascontiguousarray(active)
             kernels.encode(values, factor, *errors, rows[blocks], *scaling, *rules)
-        self._keep_error(role, new, rows)
-        return rows.reshape(-1)
+
+        def finish() -> NDArray:
+            self._keep_error(role, new, rows)
+            return rows.reshape(-1)
+
+        return PartialEncoding(add, finish)
 
     def _encode_blocks(self, blocks: Array, role: str, received: Any = None) -> Array:
         if self._format.is_exact:

@@ -42,6 +42,7 @@ from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
+from offbeat.runtime.distributed.steppers.early_encoder import EarlyEncoder
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
@@ -91,6 +92,13 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         rounds.mailbox.max_means = max(queue_bytes // round_bytes, MIN_QUEUE)
         rounds.use_updates(GatherUpdates(rounds.replicas, partition.nbytes))
         self._full_weight = FullWeight(setup.parameters, divider)
+        # A GPU would encode on the stream of the backward pass. ``balance`` and an island change
+        # the gradient at its end.
+        is_final = divider is None and not connection.ranks.is_in_island
+        is_worthwhile = setup.parameters.device.type == "cpu" and len(self._copy.buckets) > 1
+        self._early: EarlyEncoder | None = None
+        if is_final and is_worthwhile and self._encoder.can_encode_partly:
+            self._early = EarlyEncoder(self._copy)
         self._forget_jobs()
 
     # -- Jobs ------------------------------------------------------------------------------------
@@ -182,15 +190,25 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         if self.divider is not None:
             self.divider.keep_gradient()
 
+    def on_gradient(self, index: int) -> None:
+        super().on_gradient(index)
+        if self._early is not None:
+            self._early.add_gradient(index, self._encoder)
+
     def _check_gradient(self, indices: set[int]) -> None:
         self._full_weight.prepare_step(indices)
+        if self._early is not None:
+            self._early.wait()
 
     def _hand_over(self, is_in_batch: bool = False) -> None:
         rounds, divider = self.rounds, self.divider
         if divider is not None:
             divider.end_work()
+        if self._early is not None:
+            self._early.wait()
         values = self._processes.collect(self._copy.complete_vector().to(self._device))
-        self._copy.discard()
+        data = self._encode(values)
+        self._copy.end_batch(has_same_weight=True)
         info = self._take_batch_info(counts_samples=False)
         self._restore_exact()
         job = self._find_next_job()
@@ -201,9 +219,9 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         speed = UNKNOWN_SPEED if divider is None else divider.own_speed
         empty = JobPayload(values=None, report=JobReport(job, start, info.run_step), speed=speed)
         source = UpdateSource(values, list(map(get_local, self._trainable)), replacement=empty)
-        payload = empty._replace(values=self._encode(values), info=info)
+        payload = empty._replace(values=data, info=info)
         needed = rounds.hand_over(Handover(payload), source)
-        del values, source, payload
+        del values, data, source, payload
         self._sample = self._sample_model()  # an edit before this batch is part of the model by now
         must_wait = is_in_batch or job == NO_JOB or self._loop_thread is None
         if must_wait:
@@ -218,7 +236,11 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         """
         if self._processes.rank:
             return None
-        data, rows = to_numpy(self._encoder.encode(view_on_host(values))), self._partition.format
+        if self._early is not None and (done := self._early.finish(values)) is not None:
+            data, self._encoder = done
+        else:
+            data = to_numpy(self._encoder.encode(view_on_host(values)))
+        rows = self._partition.format
         may_overflow = len(data) > 0 and not rows.is_exact
         with np.errstate(all="ignore"):
             if may_overflow and rows.has_overflow(data.reshape(-1, rows.nbytes)):
@@ -258,6 +280,11 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         super().finish_meeting()
         self._starts.clear()
 
+    def _clear_errors(self) -> None:
+        if self._early is not None:
+            self._early.discard()
+        self._encoder.clear_errors()
+
     def state(self) -> Entry:
         errors = {name: torch.from_numpy(error) for name, error in self._encoder.state().items()}
         return {"server": {"jobs": self._server.state()}, "errors": errors, **self._read_meters()}
@@ -265,7 +292,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def restore(self, state: Entry) -> None:
         super().restore(state)
         self._forget_jobs()
-        self._encoder.clear_errors()
+        self._clear_errors()
         self._load_meters(state if "server" in state else None)  # else it is a checkpoint of DDP
         is_same_size = "server" in state and self._server.restore(state["server"]["jobs"])
         if is_same_size and state["index"] == self._connection.transport.index:
@@ -279,7 +306,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def load_shared(self, state: dict[str, Any] | None) -> None:
         super().load_shared(state)
         self._forget_jobs()
-        self._encoder.clear_errors()
+        self._clear_errors()
         self._load_meters(state)
         if state is not None:
             self._server.restore(state["jobs"])
@@ -287,5 +314,9 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def close(self) -> None:
         super().close()
         self._forget_jobs()
-        self._encoder.clear_errors()
+        self._clear_errors()
         self._full_weight.close()
+        if self._early is not None:
+            self._early.close()
+            self._early = None
+        self._copy.discard()
