@@ -34,7 +34,7 @@ import torch.distributed as dist
 from torch import nn
 
 from offbeat import DistributedOptimizer
-from offbeat.algorithms.gossip import ALGORITHMS
+from offbeat.algorithms.base import ALGORITHMS
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
@@ -68,8 +68,10 @@ ROWS = [
     ("local-sgd(allreduce=ring)", {}),
     *((name, {}) for name in ("dsgd", "noloco", "slowmo", "choco", "dsgt", "motef")),
     ("motef-auto", {}),
+    ("motef-auto(compressor=int1)", {}),
     ("shuffled-auto(compressor=int4)", {}),
     ("delayed-nesterov-auto(compressor=int4)", {}),
+    ("delayed-nesterov-auto(compressor=int4, correct_drift=true)", {}),
 ]
 
 
@@ -213,7 +215,7 @@ def main():
         if not re.search(arguments.only, name) or (method == "torchft" and not arguments.torchft):
             continue
         estimate = ""
-        if not method.startswith(("DDP", "torchft", "shuffled", "delayed")):
+        if not method.startswith(("DDP", "torchft")):
             expected = estimate_loop_memory(ALGORITHMS.parse(method), **options)
             estimate = f"{expected.gpu:g} + {expected.host:g}"
         for parameters in map(int, arguments.parameters):

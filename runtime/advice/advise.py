@@ -184,7 +184,9 @@ def _choose_device(workload: Workload, given: str | None) -> str | None:
 def _write_advice(search: Search, workload: Workload, path: Path, device: str | None) -> Advice:
     """Write the user's whole job with the best method so far, and return the advice."""
     winner, looped = search.winner, choose_for_loop(search)
-    needs_loop = looped is not winner or winner.settings[0].balance == DIVIDED
+    # AsGrad and delayed Nesterov were timed as a script runs them, without a server.
+    is_gossip = isinstance(ALGORITHMS.parse(winner.settings[0].algorithm), Gossip)
+    needs_loop = looped is not winner or winner.settings[0].balance == DIVIDED or not is_gossip
     verdict = describe_verdict(search, workload)
     table = workload.describe_run(winner.settings[0], winner.steps, workload.seed)
     head = "".join(f"# {line}\n" for line in textwrap.wrap(verdict, 98))
@@ -201,15 +203,10 @@ def _write_advice(search: Search, workload: Workload, path: Path, device: str | 
     ranking.sort(key=lambda one: (one is not looped, one is not winner, one.seconds, one.batch_s))
     command = format_loop_command(workload.fleet)
     if not needs_loop:
-        command = first + format_command(table, path, workload.fleet, device)
+        command = first + format_command(path, workload.fleet, device)
     notes = [describe_memory(looped, workload)] if workload.parameters >= LARGE_MODEL else []
     if looped.settings[0].balance == DIVIDED and workload.fleet.fixed_cost is None:
         notes.insert(0, FREE_MICRO_BATCHES)
-    if not isinstance(ALGORITHMS.parse(looped.settings[0].algorithm), Gossip):
-        notes.append(
-            f"{looped.name} is timed with one server, as offbeat serve runs it. In the loop every "
-            "rank takes the server's steps; offbeat launch --fleet emulates that loop's links."
-        )
     return Advice(
         verdict,
         ranking,

@@ -70,6 +70,16 @@ RIVALS = [
         local_steps=MIN_LOCAL_STEPS,
     ),
 ]
+# If the workers have different data, delayed Nesterov tries these first.
+DRIFT_CORRECTED = [
+    Setting(
+        "delayed-nesterov",
+        "delayed-nesterov-auto(compressor={}, correct_drift=true)",
+        MIN_LOCAL_STEPS,
+        balance,
+    )
+    for balance in (DIVIDED, None)
+]
 
 
 @dataclass
@@ -146,6 +156,8 @@ def time_rival(trials: Trials, variants: Sequence[Setting]) -> Candidate:
     workload = trials.workload
     if workload.has_shuffled_data:
         variants = [one for one in variants if "weights=equal" not in one.algorithm]
+    elif variants[0].name == DRIFT_CORRECTED[0].name:
+        variants = [*DRIFT_CORRECTED, *variants]
     if not (has_unequal_workers(workload.fleet) and workload.count_micro_batches(variants[0]) > 1):
         variants = [one for one in variants if one.balance != DIVIDED]
     try:

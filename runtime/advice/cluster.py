@@ -1,4 +1,4 @@
-"""The user's fleet as each method meets it: its path, a server's link, and machines."""
+"""The user's fleet as each method meets it: the path of its messages, and machines."""
 
 import math
 from dataclasses import replace
@@ -9,11 +9,11 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.experiment.components import component_to_table, fleet_table, make_fleet
-from offbeat.runtime.experiment.exchange_paths import Deployment, charge_path
+from offbeat.runtime.experiment.exchange_paths import Deployment, charge_path, count_replicated_s
+from offbeat.runtime.experiment.training import has_replicated_server
 from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.fleet.fleet import Fleet
-from offbeat.workers.fleet.fleet_file import LINK_SETTINGS
-from offbeat.workers.fleet.links import MACHINE, Links, describe_switch
+from offbeat.workers.fleet.links import MACHINE, Links
 
 SAMPLED_STEPS = 64
 SHARDED_PASSES = 3  # of the model in a step of fully_shard: two all-gathers, one reduce-scatter
@@ -22,6 +22,9 @@ SHARDED_PASSES = 3  # of the model in a step of fully_shard: two all-gathers, on
 def adapt_fleet(fleet: Fleet, algorithm: str, deployment: Deployment) -> Fleet:
     """Return the fleet on which ``algorithm`` is simulated."""
     method = ALGORITHMS.parse(algorithm)
+    if not isinstance(method, Gossip):
+        assert has_replicated_server(method)
+        return _replace_server(fleet, count_replicated_s(fleet, method, deployment))
     name = get_method_name(method)
     given = fleet.costs or Costs()
     if name not in given.methods:  # it must not win because it seems to cost nothing
@@ -31,12 +34,25 @@ def adapt_fleet(fleet: Fleet, algorithm: str, deployment: Deployment) -> Fleet:
     if name not in ("allreduce", "async-allreduce"):  # the others send after the backward pass
         costs = replace(costs, backward_share=0.0)
     table = fleet_table(replace(fleet, costs=costs))
-    if isinstance(method, Gossip) and not name.startswith("async-"):
+    if not name.startswith("async-"):
         table["on_outage"] = "pause"  # the others wait for a failed node
-    if "bandwidth" in table and not isinstance(method, Gossip):  # or a server's link is unlimited
-        link = {key: table.pop(key) for key in LINK_SETTINGS if key in table}
-        table["links"] = describe_switch(link["bandwidth"]) | link
     return make_fleet(table)
+
+
+def _replace_server(fleet: Fleet, exchange_s: float) -> Fleet:
+    """Return a fleet whose server is free, and whose workers pay ``exchange_s`` after each job.
+
+    A round includes all ranks, so it has the latency of the worst route.
+    """
+    costs = (fleet.costs or Costs()).for_method("allreduce")  # a calibrated server's do not apply
+    table = fleet_table(fleet)
+    table["costs"] = {"staging_s": exchange_s, "compute_factor": costs.compute_factor}
+    if fleet.links is not None:
+        routes = [fleet.links.route(0, other) for other in range(1, fleet.workers)]
+        table |= {
+            key: max(getattr(one, key) for one in routes) for key in ("latency_s", "jitter_s")
+        }
+    return make_fleet({key: one for key, one in table.items() if key not in ("links", "bandwidth")})
 
 
 def count_machines(fleet: Fleet) -> int:

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip import Gossip
 from offbeat.core.registry import Reads
 from offbeat.runtime.advice.cluster import count_machines
 from offbeat.runtime.advice.workload import DIVIDED, Setting, Workload
@@ -26,31 +25,17 @@ def make_relative(text: str, reads: Reads) -> str:
     return text
 
 
-def format_command(table: Table, path: Path, fleet: Fleet, device: str | None) -> str:
-    """Return the command that runs the experiment in ``path`` on real processes.
+def format_command(path: Path, fleet: Fleet, device: str | None) -> str:
+    """Return the command that runs the gossip experiment in ``path`` on real processes.
 
     ``device`` is the kind that they compute on; None for a task that has no choice.
     """
     workers = fleet.workers
     file = shlex.quote(make_relative(str(path), Reads()))
     has_gpus = device not in (None, "cpu")
-    if isinstance(ALGORITHMS.parse(table["algorithm"]), Gossip):
-        ranks, comment = _format_ranks(fleet)
-        engine = f'"torch(device={device})"' if has_gpus else "torch"
-        command = (
-            f'torchrun {ranks} -m offbeat run {file} --engine {engine} --fleet "{workers} real"'
-        )
-    else:
-        code = [name for name in files.find_file_options(table) if name.endswith(".py")]
-        options = "".join(f" --task {shlex.quote(Path(name).name)}" for name in code)
-        command = f'offbeat serve {file} --set "fleet={workers} real" --processes {workers}'
-        if has_gpus:
-            command += f' --set "engine=zmq(device={device})"'
-            options += f" --device {device}"
-        comment = (
-            '# On several machines, replace --processes by --bind "tcp://*:5555" --keys FOLDER, and'
-            f"\n# start on each: offbeat join tcp://SERVER:5555 --keys FOLDER{options}"
-        )
+    ranks, comment = _format_ranks(fleet)
+    engine = f'"torch(device={device})"' if has_gpus else "torch"
+    command = f'torchrun {ranks} -m offbeat run {file} --engine {engine} --fleet "{workers} real"'
     if device == "cpu":
         comment += "\n# This trains on CPUs. For GPUs, pass --device cuda to advise."
     return f"{command}\n{comment}"

@@ -5,14 +5,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.advice.candidates import MIN_GAIN, Candidate
 from offbeat.runtime.advice.search import Search
 from offbeat.runtime.advice.trials import find_metric
 from offbeat.runtime.advice.workload import DIVIDED, REFERENCE, Setting, Workload
+from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.experiment.fitting import needs_topology
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
-from offbeat.runtime.experiment.memory import estimate_memory
+from offbeat.runtime.experiment.memory import count_neighbours
 from offbeat.runtime.studies.plan import format_gigabytes
+from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
 
 
@@ -85,15 +87,15 @@ def choose_for_loop(search: Search) -> Candidate:
 
 
 def describe_memory(candidate: Candidate, workload: Workload) -> str:
-    """Return the memory that a candidate adds to a rank's loop, or that its server needs."""
+    """Return the memory that a candidate adds to a rank's loop."""
     method = ALGORITHMS.parse(candidate.settings[0].algorithm)
     workers = workload.fleet.workers
-    if not isinstance(method, Gossip):
-        server = estimate_memory("server", method, workload.parameters, workers=workers)
-        return f"The server of {candidate.name} needs about {format_gigabytes(server)} GB."
     shard_bytes = 4 * workload.parameters * (candidate.replicas or workers) / workers
-    neighbours = math.ceil(math.log2(workers))  # in the default graph
-    memory = estimate_loop_memory(method, neighbours=neighbours)
+    neighbours, is_fixed = 0, True
+    if needs_topology(method):
+        graph = make_part(TOPOLOGIES, workload.topology, n=workers)
+        neighbours, is_fixed = count_neighbours(graph), graph.period == 1
+    memory = estimate_loop_memory(method, neighbours=neighbours, is_fixed=is_fixed)
     gpu, host = (format_gigabytes(shard_bytes * models) for models in (memory.gpu, memory.host))
     return f"In a rank's loop, {candidate.name} adds {gpu} GB on the GPU and {host} GB on the host."
 

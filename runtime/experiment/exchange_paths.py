@@ -16,7 +16,12 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.runtime.experiment.training import has_gradient_rounds, has_outer_rounds
+from offbeat.runtime.experiment.training import (
+    ASGRAD_METHODS,
+    corrects_drift,
+    has_gradient_rounds,
+    has_outer_rounds,
+)
 from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.rates import Rates
@@ -26,6 +31,8 @@ BUCKET_BYTES = 25 * 2**20  # DDP's default
 ROUND_BUCKET_BYTES, MAX_ROUND_BUCKETS = 2**23, 16  # those of the round thread
 GLOO_PIECE_BYTES = 2**20
 PINNED = 0.1  # the time of a copy through pinned memory, as a share of that of ``gpu_copy``
+MAX_SENDERS = 64  # whose routes stand for those of a larger fleet
+QUANTISERS = "int8", "int4", "int1"
 NEGLIGIBLE_SHARE = 0.005  # of a gradient's time; without costs, the simulator has faster paths
 
 # How often a whole model passes at each of the ``Rates``. "own" is where the model is.
@@ -41,12 +48,14 @@ class ExchangePath:
         blocking: The steps that the script, or a server, does between two jobs.
         staged: Those on the way to the link and from it.
         overlaps: Whether buckets are sent during the backward pass.
+        per_worker: The steps of a script for each worker's update, if it is its own server.
     """
 
     transport: Literal["group", "gloo", "zeromq"]
     blocking: Steps
     staged: Steps = field(default_factory=dict)
     overlaps: bool = False
+    per_worker: Steps = field(default_factory=dict)
 
 
 # A gradient's copy is compared with it. The device weighs, encodes and decodes, and the host adds.
@@ -83,6 +92,20 @@ PATHS = {
     "gossip": (  # for each vector that a node sends
         ExchangePath("group", {"own_pass": 4}),
         ExchangePath("group", {"own_pass": 6, "own_compress": 1}),
+    ),
+    "asgrad in a script": (  # it also swaps in the model from which a job started
+        ExchangePath(
+            "gloo", {"own_pass": 5, "gpu_copy": 1}, per_worker={"own_pass": 2, "gpu_copy": 1}
+        ),
+        ExchangePath(
+            "gloo",
+            {"own_pass": 5, "own_compress": 0.5},
+            per_worker={"own_pass": 1, "own_compress": 0.2, "gpu_copy": PINNED / 2},
+        ),
+    ),
+    "delayed nesterov in a script": (  # its server's model is on the host
+        ExchangePath("gloo", {"gpu_copy": 2, "host_pass": 7}),
+        ExchangePath("gloo", {"gpu_copy": 2, "host_pass": 7, "host_compress": 1}),
     ),
     "server": (
         ExchangePath("zeromq", {"host_pass": 3}, {"gpu_copy": 2}),
@@ -125,10 +148,17 @@ def _name_path(method: Algorithm | Gossip, is_launched: bool) -> str:
     return "allreduce" if method.optimizer_use == "mean" else "diloco"
 
 
+def _count_vectors(method: Algorithm | Gossip) -> int:
+    """Return how many vectors of the model's size a node or a worker sends after a job."""
+    if isinstance(method, Gossip):
+        return max(1, len(method.channels))
+    return 2 if corrects_drift(method) else 1
+
+
 def _count_seconds(steps: Steps, rates: Rates, compressor: Compressor, has_gpu: bool) -> float:
     """Return the time of ``steps`` for each byte of the model."""
     kind = compressor.spec.name if compressor.spec else ""
-    compress = {"int4": "quantise", "int8": "quantise", "bf16": "pass"}.get(kind, "sparsify")
+    compress = {"bf16": "pass"}.get(kind, "quantise" if kind in QUANTISERS else "sparsify")
     seconds = 0.0
     for step, models in steps.items():
         name = step.replace("own", "gpu" if has_gpu else "host").replace("compress", compress)
@@ -161,7 +191,7 @@ def charge_path(
     path = PATHS[_name_path(method, deployment.is_launched)][is_compressed]
     rates = fleet.rates or Rates()
     nbytes = 4 * deployment.parameters / deployment.shards
-    vectors = max(1, len(method.channels)) if isinstance(method, Gossip) else 1
+    vectors = _count_vectors(method)
     blocking_s, staged_s = (
         vectors * nbytes * _count_seconds(steps, rates, compressor, deployment.has_gpu)
         for steps in (path.blocking, path.staged)
@@ -201,6 +231,43 @@ def charge_path(
         methods = costs.methods | {name: costs.methods[name] | changes}
         return replace(fleet, costs=replace(costs, methods=methods))
     return replace(fleet, costs=Costs(**costs.table() | changes))
+
+
+def count_replicated_s(fleet: Fleet, method: Algorithm, deployment: Deployment) -> float:
+    """Return what a job costs a script that has a copy of the server, apart from the latency.
+
+    AsGrad sends each gradient to every other rank, and delayed Nesterov all-reduces its updates.
+    """
+    from offbeat.algorithms.compression.partition import Partition
+
+    compressor = COMPRESSORS.parse(getattr(method, "update_compressor", None) or "identity")
+    is_asgrad = get_method_name(method) in ASGRAD_METHODS
+    paths = PATHS["asgrad in a script" if is_asgrad else "delayed nesterov in a script"]
+    path, rates, n = paths[not is_identity(compressor)], fleet.rates or Rates(), fleet.workers
+    entries = _count_vectors(method) * deployment.parameters
+    own_s, each_s = (
+        4 * entries / deployment.shards * _count_seconds(one, rates, compressor, deployment.has_gpu)
+        for one in (path.blocking, path.per_worker)
+    )
+    nbytes = Partition(compressor, [entries], np.dtype(np.float32), 1).nbytes
+    pair_bytes = nbytes if is_asgrad else 2 * nbytes / n
+    gloo_s = (n - 1) * pair_bytes / (rates.gloo * deployment.shards)
+    return own_s + n * each_s + max(gloo_s, pair_bytes * _time_all_to_all(fleet))
+
+
+def _time_all_to_all(fleet: Fleet) -> float:
+    """Return the seconds in which every worker sends one byte to each of the others."""
+    n, links = fleet.workers, fleet.links
+    if links is None:
+        return (n - 1) / fleet.bandwidth if fleet.bandwidth else 0.0
+    senders = range(0, n, -(-n // MAX_SENDERS))
+    own_s, shared_s = [], [0.0] * len(links.capacity)
+    for sender in senders:
+        routes = [links.route(sender, other) for other in range(n) if other != sender]
+        own_s.append(sum(1 / route.bandwidth for route in routes))
+        for index in (index for route in routes for index in route.shared):
+            shared_s[index] += n / len(senders) / links.capacity[index]
+    return max(own_s + shared_s)
 
 
 def _find_shortest_step_s(fleet: Fleet) -> float:

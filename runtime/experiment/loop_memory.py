@@ -6,9 +6,12 @@ It counts "models": vectors of the trainable parameters in float32, also if they
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip.contract import Gossip
-from offbeat.runtime.experiment.memory import ADAM_STATES, count_peer_models
+from offbeat.runtime.experiment.memory import ADAM_STATES, COMPRESSION_MODELS, count_peer_models
 from offbeat.runtime.experiment.training import (
+    ASGRAD_METHODS,
+    corrects_drift,
     has_gradient_rounds,
     has_outer_rounds,
     is_all_reduce_sgd,
@@ -16,6 +19,7 @@ from offbeat.runtime.experiment.training import (
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.allreduce import AllReduceSGD
+    from offbeat.algorithms.server import Algorithm
 
 QUANTISATION_ERRORS = 1.5  # of the vector, and of the part that a rank adds: at most half
 QUANTISATION_BUFFERS = 2  # the blocks with their padding, and the bytes
@@ -24,6 +28,12 @@ ENCODED = 0.5  # their bytes
 QUEUED_MEANS = 3  # and the messages, on their way between the link, the thread and the script
 LOOK_AHEAD = 4  # the exact model, the one before it, and two temporaries
 LOCAL_SGD = 5  # its model, the update, the mean, the step and the next model
+TRACKING_VECTORS = 5  # X, M, V, and the node's own public copies of X and V
+SLICES = 0.75  # temporaries and messages, which are a smaller share of a model beyond 16M entries
+ASGRAD_VECTORS = 3  # a gradient, the model from which a job starts, and the server's meanwhile
+OUTER_VECTORS = 3  # the server's model, its momentum, and its sum of updates
+DRIFT_GPU_VECTORS = 2  # the correction, and the sum of a job's gradients
+DRIFT_HOST_VECTORS = 3  # the two control variates, and the change that is on its way
 
 
 class LoopMemory(NamedTuple):
@@ -34,12 +44,22 @@ class LoopMemory(NamedTuple):
 
 
 def estimate_loop_memory(
-    method: Gossip, *, offload: bool | None = None, fragments: int = 1, neighbours: int = 2
+    method: "Algorithm | Gossip",
+    *,
+    offload: bool | None = None,
+    fragments: int = 1,
+    neighbours: int = 2,
+    is_fixed: bool = True,
 ) -> LoopMemory:
     """Return what a rank needs for ``method``, if its model is on a GPU and the group is NCCL.
 
-    ``offload`` and ``fragments`` are those of ``DistributedOptimizer``.
+    ``offload`` and ``fragments`` are those of ``DistributedOptimizer``. A gossip node has so many
+    ``neighbours`` in all rounds together, on a graph that ``is_fixed`` or changes.
     """
+    if not isinstance(method, Gossip):
+        return _estimate_replicated_server(method)
+    if method._may_sum_copies and is_fixed and not method.exact:
+        return LoopMemory(_count_tracking_models(method, neighbours), 0)
     if has_gradient_rounds(method):
         # A round that may be repeated holds the errors from before it too.
         vectors = ROUND_VECTORS + (0 if method.exact else 2 * QUANTISATION_ERRORS + ENCODED)
@@ -61,6 +81,24 @@ def estimate_loop_memory(
     if method.is_plain_sgd and method.lr == 1 and not method.momentum:
         return LoopMemory(LOCAL_SGD, 0)
     return _place(_count_outer_state(method) + 1 / fragments, bool(offload))
+
+
+def _count_tracking_models(method: Gossip, neighbours: int) -> float:
+    """Return what MoTEF holds. The neighbours' copies of X take one sum, and those of V two."""
+    vectors = TRACKING_VECTORS + min(neighbours, 1) + min(neighbours, 2) + 2 * (method.points - 1)
+    name = method.compressor.spec and method.compressor.spec.name
+    return vectors + (SLICES if name in ("int4", "int1") else COMPRESSION_MODELS)
+
+
+def _estimate_replicated_server(method: "Algorithm") -> LoopMemory:
+    """Return what AsGrad or delayed Nesterov needs, with a copy of the server on every rank."""
+    is_exact = getattr(method, "update_compressor", None) in (None, "identity")
+    if get_method_name(method) in ASGRAD_METHODS:
+        return LoopMemory(ASGRAD_VECTORS + (0 if is_exact else 1 + SLICES), QUEUED_MEANS)
+    messages = ROUND_VECTORS + (0 if is_exact else 2 * QUANTISATION_ERRORS + ENCODED)
+    if corrects_drift(method):
+        return LoopMemory(DRIFT_GPU_VECTORS, OUTER_VECTORS + DRIFT_HOST_VECTORS + 2 * messages)
+    return LoopMemory(0, OUTER_VECTORS + messages)
 
 
 def _count_outer_state(outer: "AllReduceSGD") -> float:

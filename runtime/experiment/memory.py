@@ -137,7 +137,7 @@ def estimate_experiment_memory(experiment: Experiment, role: Role) -> int:
             states += _count_bytes(experiment.mean_optimizer.init_state(x)) / x.nbytes
     neighbours = 0
     if isinstance(experiment.algorithm, Gossip) and experiment.topology is not None:
-        neighbours = _count_neighbours(experiment.algorithm.select_topology(experiment.topology))
+        neighbours = count_neighbours(experiment.algorithm.select_topology(experiment.topology))
     frozen_bytes = 0
     if isinstance(task, TorchTask):
         tensors = [*task.module.parameters(), *task.module.buffers()]
@@ -195,7 +195,7 @@ def _count_bytes(state: WorkerState) -> int:
     return sum(rows.nbytes for rows in state.values())
 
 
-def _count_neighbours(topology: Topology) -> int:
+def count_neighbours(topology: Topology) -> int:
     """Return the most neighbours that a node has in all rounds together."""
     if topology.period is None:
         return topology.n - 1

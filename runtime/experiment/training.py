@@ -124,6 +124,11 @@ def corrects_drift(method: object) -> TypeGuard["CorrectedDelayed"]:
     return bool(getattr(method, "corrects_drift", False))
 
 
+def has_replicated_server(method: Algorithm | Gossip) -> bool:
+    """Return whether a script can run the method, with a copy of its server on every rank."""
+    return get_method_name(method) in (*ASGRAD_METHODS, *NESTEROV_METHODS)
+
+
 def can_divide_steps(method: Algorithm | Gossip) -> bool:
     """Return whether ``method`` takes balance="micro-batches": its nodes keep one pace."""
     if not (isinstance(method, Gossip) and method.synchronous):

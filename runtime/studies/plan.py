@@ -26,7 +26,11 @@ from offbeat.runtime.experiment.fitting import Method, fit_settings, needs_topol
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.experiment.memory import ADAM_STATES, LOOP_MODELS, estimate_memory
 from offbeat.runtime.experiment.method_costs import describe_calibration_gaps
-from offbeat.runtime.experiment.training import find_optimizer_use
+from offbeat.runtime.experiment.training import (
+    corrects_drift,
+    find_optimizer_use,
+    has_replicated_server,
+)
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.bottleneck import find_bottleneck
 from offbeat.runtime.studies.lines import Line, Table
@@ -196,6 +200,8 @@ def _list_settings(
 
                 usable = [one for one in compressors if can_partition(COMPRESSORS.parse(one))]
                 own_compressors = usable or ["identity"]
+        elif own := getattr(method, "update_compressor", None):
+            own_compressors = [own]
         settings += [Setting(text, *rest) for rest in product(own_steps, own_compressors)]
     return settings
 
@@ -204,8 +210,14 @@ def _takes_single_gradients(method: Method) -> bool:
     return isinstance(method, Gossip) and find_optimizer_use(method) not in ("step", "outer")
 
 
+def _compresses_itself(method: Method) -> bool:
+    """Return whether a compressor must be an option of the method, and not of its work."""
+    has_own = bool(getattr(method, "update_compressor", None))
+    return isinstance(method, Gossip) or has_own or corrects_drift(method)
+
+
 def _describe_method(setting: Setting, topology: str | None, balance: str | None) -> Table:
-    """Return a setting's ``algorithm``, ``topology`` and ``balance``. Gossip compresses itself."""
+    """Return a setting's ``algorithm``, ``topology`` and ``balance``."""
     method = ALGORITHMS.parse(setting.algorithm)
     table: Table = {"algorithm": setting.algorithm}
     if topology is not None and needs_topology(method):
@@ -213,7 +225,7 @@ def _describe_method(setting: Setting, topology: str | None, balance: str | None
     if balance is not None:
         table["balance"] = balance
     own_compressor = method.spec.options.get("compressor") or "identity"
-    if own_compressor != setting.compressor and isinstance(method, Gossip):
+    if own_compressor != setting.compressor and _compresses_itself(method):
         table["algorithm"] = component_to_table(method) | {"compressor": setting.compressor}
     return table
 
@@ -321,17 +333,20 @@ def describe_memory(algorithm: str, parameters: int, workers: int) -> str:
         line = f"memory of {algorithm}: node with Adam {node} GB"
         if not method.synchronous:
             return line
-        added = estimate_loop_memory(method)
-        gpu, host = (
-            format_gigabytes(round(4 * parameters * models))
-            for models in (LOOP_MODELS + ADAM_STATES + added.gpu, added.host)
+    else:
+        server, worker = (
+            format_gigabytes(estimate_memory(role, method, parameters, workers=workers))
+            for role in ("server", "worker")
         )
-        return f"{line}; under DistributedOptimizer {gpu} GB on the GPU and {host} GB on the host"
-    server, worker = (
-        format_gigabytes(estimate_memory(role, method, parameters, workers=workers))
-        for role in ("server", "worker")
+        line = f"memory of {algorithm}: server {server} GB, worker with Adam {worker} GB"
+        if not has_replicated_server(method):
+            return line
+    added = estimate_loop_memory(method)
+    gpu, host = (
+        format_gigabytes(round(4 * parameters * models))
+        for models in (LOOP_MODELS + ADAM_STATES + added.gpu, added.host)
     )
-    return f"memory of {algorithm}: server {server} GB, worker with Adam {worker} GB"
+    return f"{line}; under DistributedOptimizer {gpu} GB on the GPU and {host} GB on the host"
 
 
 def write_experiment(
@@ -347,7 +362,7 @@ def write_experiment(
     work = f"local-steps(sgd, steps={prediction.steps})"
     if _takes_single_gradients(method):
         work = "gradient"
-    elif prediction.compressor != "identity" and not isinstance(method, Gossip):
+    elif prediction.compressor != "identity" and not _compresses_itself(method):
         work = f"compressed({prediction.compressor}, {work})"
     parts = _describe_method(Setting(*prediction[:3]), topology, balance)
     parts |= {"work": work, "fleet": fleet_table(fleet)}

@@ -17,7 +17,11 @@ from offbeat.core.fast_paths import reference_path
 from offbeat.core.randomness import rng
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.experiment.fitting import fit_settings
-from offbeat.runtime.experiment.training import has_gradient_rounds, has_outer_rounds
+from offbeat.runtime.experiment.training import (
+    corrects_drift,
+    has_gradient_rounds,
+    has_outer_rounds,
+)
 from offbeat.runtime.gossip.node.gradient_round import Report
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.studies.lines import Table
@@ -90,8 +94,14 @@ def build_stand_in(
         nbytes = estimate_message_bytes(compressor, parameters) / scale
         task = f"quadratic({size})"
         work = f"costless({nbytes!r}, steps={steps}, value=1e-15)"
-        if "micro-batches" in settings.get("balance", "") and compressor == "identity":
-            task, work = f"quadratic({size}, spread=0)", "gradient"  # only that can be divided
+        has_exact_sizes = compressor == "identity" or not (fleet.bandwidth or fleet.links)
+        if "micro-batches" in settings.get("balance", "") and has_exact_sizes:
+            task = f"quadratic({size}, spread=0)"  # only real work can be divided
+            work = f"local-steps(steps={steps})" if corrects_drift(method) else "gradient"
+        elif corrects_drift(method):  # the plain method, with messages that are twice as long
+            algorithm = method.spec.table() | {"correct_drift": False}
+            algorithm.pop("compressor", None)
+            scale *= 2
     changes = {"task": task, "work": work, "fleet": _scale_bandwidths(fleet_table(fleet), scale)}
     table = fit_settings(settings | changes, algorithm).table
     if "work" not in table:

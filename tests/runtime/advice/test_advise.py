@@ -9,6 +9,7 @@ import shlex
 import subprocess
 import sys
 import tomllib
+from contextlib import closing, contextmanager
 from pathlib import Path
 from statistics import fmean
 from types import SimpleNamespace
@@ -21,15 +22,17 @@ from typer.testing import CliRunner
 import offbeat
 from offbeat import ConfigError
 from offbeat.extend import ALGORITHMS
-from offbeat.runtime.advice.candidates import RIVALS, Candidate, choose_candidate
+from offbeat.runtime.advice.candidates import RIVALS, Candidate, choose_candidate, time_rival
 from offbeat.runtime.advice.comparison import Comparison
 from offbeat.runtime.advice.recipe import format_command
+from offbeat.runtime.advice.timing import time_batch
+from offbeat.runtime.advice.trials import Trials
 from offbeat.runtime.advice.workload import Setting, Workload
 from offbeat.runtime.api.api import execute
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.loading import read
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
-from offbeat.runtime.studies.lines import read_cells
+from offbeat.runtime.studies.lines import CellsFile, read_cells
 from offbeat.workers.fleet.rates import Rates
 
 TASK = "logistic:digits"
@@ -385,21 +388,58 @@ def test_it_measures_the_model_but_charges_no_costs_of_this_machine(advise):
     assert fleet.costs is None
 
 
+@contextmanager
+def open_trials(folder, fleet, task="250M"):
+    rates = dict.fromkeys(vars(Rates()), 1e30)
+    workload = Workload({"task": task, "fleet": fleet | {"rates": rates}})
+    with closing(CellsFile(folder)) as file:
+        yield Trials(workload, file, math.inf, lambda share, label: None)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "steps", "seconds"),
+    [
+        ("pure(compressor=int4)", 1, 1 + 7 * 66 / 512),
+        ("delayed-nesterov-auto", 8, 1 + 1.75 / 8),
+        ("delayed-nesterov-auto(correct_drift=true)", 8, 1 + 3.5 / 8),
+    ],
+)
+def test_a_scripts_core_methods_are_timed_without_a_server(algorithm, steps, seconds, tmp_path):
+    """A model takes a second on a link. A server's link would carry eight of them each way."""
+    with open_trials(tmp_path, {"workers": 8, "speeds": 1.0, "bandwidth": 1e9}) as trials:
+        batch_s = time_batch(trials, Setting(algorithm, algorithm, steps))
+    assert batch_s == pytest.approx(seconds, rel=0.05)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("partition", ["iid", "'dirichlet(0.1)'"])
+def test_drift_correction_is_tried_first_if_the_workers_have_different_data(partition, tmp_path):
+    fleet = {"workers": 4, "speeds": [1, 1, 1, 4], "bandwidth": 500}
+    with open_trials(tmp_path, fleet, f"logistic(digits, partition={partition})") as trials:
+        rival = time_rival(trials, RIVALS[-1])
+        first = rival.settings[0]
+        result = execute(
+            trials.workload.build_experiment(trials.workload.describe_run(first, 64, 0))
+        )
+    is_corrected = partition != "iid"
+    assert not rival.reason
+    assert ("correct_drift=true" in first.algorithm) == is_corrected
+    assert (first.balance == "micro-batches") == is_corrected
+    assert result.final["loss"] < result.rows[0]["loss"]
+
+
 @pytest.mark.soak
-@pytest.mark.parametrize("name", ["pure", "delayed-nesterov", "balanced allreduce"])
-def test_the_printed_command_trains_on_real_processes(name, tmp_path):
+def test_the_printed_command_trains_on_real_processes(tmp_path):
     settings = {"task": TASK, "fleet": "2 100", "optimizer": "AdamW(lr=0.1)"}
-    setting = next(one[0] for one in RIVALS if one[0].name == name)
+    setting = next(one[0] for one in RIVALS if one[0].name == "balanced allreduce")
     table = {"task": TASK} | Workload(settings).describe_run(setting, 40, seed=0)
     path = tmp_path / "winner.toml"
     path.write_text(tomli_w.dumps(table))
     program, *words = shlex.split(
-        format_command(table, path, offbeat.Fleet(workers=2), None), comments=True
+        format_command(path, offbeat.Fleet(workers=2), None), comments=True
     )
-    if program == "torchrun":
-        words = ["torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", *words]
-    else:
-        words = [program, *words, "--bind", "tcp://127.0.0.1:0"]
+    assert program == "torchrun"
+    words = ["torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", *words]
     environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
     command = [sys.executable, "-m", *words, "--out", str(tmp_path / "run")]
     subprocess.run(command, env=environment, check=True, timeout=150)

@@ -19,6 +19,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import offbeat
+from offbeat.algorithms.compression import arrays
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.runtime.distributed.comm import transport
 from offbeat.runtime.distributed.model import fragments
@@ -26,6 +27,7 @@ from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.steppers.anchors import EditDetector
 from offbeat.runtime.distributed.steppers.step_timer import CudaStepTimer
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
+from offbeat.runtime.gossip.node import formulas
 
 GPU = "cuda:1"
 PAIRS = [[3, 2], [4, 0], [1, 1], [2, 3]]
@@ -252,6 +254,35 @@ def test_the_gpu_holds_the_stated_models_and_a_few_slices(
     for peak, after_closing in pool.run(measure_peak, method, options, dtype):
         assert models <= peak < models + 10 / 32
         assert after_closing < 1 / 32
+
+
+def measure_motef(rank, method, graph):
+    """Return the models that MoTEF adds on the GPU at its peak."""
+    with (
+        simulate_cuda() as device,
+        open_strict_group() as group,
+        patch.object(formulas, "DEVICE_SLICE_SIZE", 2**13),
+        patch.object(arrays, "DEVICE_CHUNK", 2**13),
+    ):
+        model = nn.ParameterList(torch.ones(size, device=GPU) for size in (2**18 - 99, 99))
+        for p in model:
+            p.grad = torch.rand_like(p)
+        before = device.live_bytes
+        inner = torch.optim.SGD(model.parameters(), foreach=False)
+        with offbeat.DistributedOptimizer(model, inner, method, graph, group=group) as optimizer:
+            for _ in range(5):
+                optimizer.step()
+            return (device.peak_bytes - before) / 2**20
+
+
+@pytest.mark.each(4)
+@pytest.mark.parametrize("method", ["motef-auto", "motef-auto(compressor=int1)"])
+@pytest.mark.parametrize(("graph", "neighbours"), [("ring", 2), ("complete", 3)])
+def test_motef_holds_eight_models_on_any_fixed_graph(method, graph, neighbours, pool):
+    models = estimate_loop_memory(ALGORITHMS.parse(method), neighbours=neighbours).gpu
+    assert models <= 10
+    for peak in pool.run(measure_motef, method, graph):
+        assert models - 0.75 <= peak <= models
 
 
 def gather_state(rank, method, steps):

@@ -8,7 +8,12 @@ from offbeat import ConfigError, Fleet
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.runtime.calibration.rates import measure_rates
 from offbeat.runtime.experiment.components import fleet_table, make_fleet
-from offbeat.runtime.experiment.exchange_paths import PATHS, Deployment, charge_path
+from offbeat.runtime.experiment.exchange_paths import (
+    PATHS,
+    Deployment,
+    charge_path,
+    count_replicated_s,
+)
 from offbeat.workers.fleet.rates import Rates
 
 PARAMETERS = 250_000_000  # 1 GB
@@ -61,8 +66,39 @@ def test_each_method_pays_for_its_own_path(algorithm, deployment, rate, seconds)
     assert count_seconds(charge(algorithm, rate, **deployment)) == pytest.approx(seconds)
 
 
+INT4 = 66 / 512  # of the bytes
+SITES = {"name": "direct", "regions": {"a": [0, 1], "b": [2, 3]}, "shared": {"a": 1e9}}
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "network", "seconds"),
+    [
+        ("pure", {}, 0),
+        ("pure", {"bandwidth": 1e9}, 3),  # to each of the others
+        ("shuffled-auto(compressor=int4)", {"bandwidth": 1e9}, 3 * INT4),
+        ("shuffled-auto", {"links": SITES}, 4),
+        ("delayed-nesterov-auto", {"bandwidth": 1e9}, 1.5),  # an all-reduce
+        ("delayed-nesterov-auto(correct_drift=true)", {"bandwidth": 1e9}, 3),
+        (
+            "delayed-nesterov-auto(correct_drift=true, compressor=int4)",
+            {"bandwidth": 1e9},
+            3 * INT4,
+        ),
+    ],
+)
+def test_a_script_without_a_server_sends_to_the_other_ranks(algorithm, network, seconds):
+    fleet = make_fleet({"workers": 4, "rates": FREE, **network})
+    found = count_replicated_s(fleet, ALGORITHMS.parse(algorithm), Deployment(PARAMETERS, True))
+    assert found == pytest.approx(seconds)
+
+
 def test_every_path_has_only_known_rates():
-    steps = {step for pair in PATHS.values() for one in pair for step in one.blocking | one.staged}
+    steps = {
+        step
+        for pair in PATHS.values()
+        for one in pair
+        for step in one.blocking | one.staged | one.per_worker
+    }
     assert steps <= {*FREE, "own_pass", "own_compress", "host_compress"}
 
 

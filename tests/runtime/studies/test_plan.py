@@ -12,7 +12,13 @@ from offbeat import ConfigError, Fleet, Outage
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.loading import from_table
-from offbeat.runtime.studies.plan import choose_setting, format_row, plan
+from offbeat.runtime.studies.plan import (
+    choose_setting,
+    describe_memory,
+    format_row,
+    plan,
+    write_experiment,
+)
 from offbeat.runtime.studies.stand_in import estimate_message_bytes
 from offbeat.workers.fleet.rates import Rates
 
@@ -56,6 +62,23 @@ def test_sizes_of_large_messages_are_extrapolated(compressor, error, monkeypatch
     x = np.random.default_rng(1).standard_normal((1, 2**20)).astype(np.float32)
     measured = COMPRESSORS.parse(compressor).compress(x, np.random.default_rng(2)).nbytes
     assert estimate_message_bytes(compressor, 2**20) == pytest.approx(measured, rel=error)
+
+
+@pytest.mark.wide
+def test_drift_correction_doubles_the_traffic_and_adds_memory(tmp_path):
+    fleet = Fleet(workers=3, rates=dict.fromkeys(vars(Rates()), 1e15))
+    names = ["delayed-nesterov-auto", "delayed-nesterov-auto(correct_drift=true)"]
+    found = plan(fleet, 10**6, tmp_path, names, [8], ["identity", "int4"], rounds=20)
+    for plain, corrected in zip(found[:2], found[2:], strict=True):
+        assert corrected.day == pytest.approx(2 * plain.day, rel=1e-6)
+    write_experiment(found[3], fleet, "quadratic(8)", tmp_path / "best.toml")
+    (experiment,) = from_table(tomllib.loads((tmp_path / "best.toml").read_text()))
+    assert (experiment.algorithm.corrects_drift, experiment.algorithm.update_compressor) == (
+        True,
+        "int4",
+    )
+    assert "DistributedOptimizer 16 GB on the GPU" in describe_memory(names[0], 10**9, 3)
+    assert "DistributedOptimizer 24 GB on the GPU" in describe_memory(names[1], 10**9, 3)
 
 
 @pytest.mark.wide
