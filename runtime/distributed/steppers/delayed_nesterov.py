@@ -34,7 +34,6 @@ from offbeat.algorithms.server.method import StepSize
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core import clock
 from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.model.fragments import SLICE_ENTRIES
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
@@ -59,8 +58,15 @@ from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.step_timer import make_step_timer
 from offbeat.runtime.experiment.training import corrects_drift
 from offbeat.runtime.gossip.node.buckets import Layout
+from offbeat.runtime.gossip.node.formulas import Formula, compute_together, load_program_loop
 
 VECTORS = "x", "m", "total"
+
+
+def _combine(weights: list[float], vectors: list[Formula]) -> Formula:
+    """Return the weighted sum, without the vectors whose weight is zero."""
+    terms = [weight * vector for weight, vector in zip(weights, vectors, strict=True) if weight]
+    return sum(terms[1:], terms[0]) if terms else 0.0 * vectors[-1]
 
 
 class OuterModel:
@@ -84,9 +90,10 @@ class OuterModel:
         self.x = setup.parameters.copy_parameters()
         self.m, self.total = torch.zeros_like(self.x), torch.zeros_like(self.x)
         self.t = 0
+        load_program_loop(len(self.x), self.x.numpy().dtype)  # before the first step
 
     def apply_window(self, mean: Tensor, members: int, updates: int, is_in_place: bool) -> None:
-        """Apply the updates of one grace window.
+        """Apply the updates of one grace window, in one pass over the model.
 
         Args:
             mean: The sum of the updates, divided by ``members``.
@@ -94,16 +101,24 @@ class OuterModel:
             updates: The number of updates.
             is_in_place: Whether ``x`` may be overwritten. It may not while it is a job's start.
         """
+        old = [vector.numpy() for vector in (self.x, self.m, self.total)]
         if not is_in_place:
-            self.x = self.x.clone()
-        slices = (vector.split(SLICE_ENTRIES) for vector in (self.x, self.m, self.total, mean))
-        for tensors in zip(*slices, strict=True):
-            x, m, total, piece = (tensor.numpy() for tensor in tensors)
-            rule = replace(self._rule, t=self.t, m=m, total=total)
-            update = piece * (members / updates)
-            for _ in range(updates):
-                x -= self._lr * rule.step(update)
+            self.x = torch.empty_like(self.x)
+        x, *terms = map(Formula, (*old, mean.numpy()))
+        step, m, total = (_combine(row, terms) for row in self._find_weights(members, updates))
+        compute_together({x - step: self.x.numpy(), m: old[1], total: old[2]})
         self.t += updates
+
+    def _find_weights(self, members: int, updates: int) -> list[list[float]]:
+        """Return the weights of m, total and the mean in the whole step, the next m and total.
+
+        The rule is linear, so they follow from applying it to three unit vectors.
+        """
+        m, total, mean = np.eye(3)
+        rule = replace(self._rule, t=self.t, m=m, total=total)
+        step = sum(self._lr * rule.step(mean * (members / updates)) for _ in range(updates))
+        weights: list[list[float]] = np.array([step, m, total]).tolist()
+        return weights
 
     def clear_momentum(self, indices: Collection[int], *others: Tensor) -> None:
         """Zero the given parameters' entries in the momentum, its buffer and ``others``."""
