@@ -61,8 +61,8 @@ class MachineActor(MachineAgent, SupervisedActor):
         self._dates = read_dates(self._copy)
         unpack_files(keys, self._scratch / "keys")
         options = {**assignment.options, "keys": str(self._scratch / "keys")}
-        folders = {"directory": str(self._copy), "folder": str(self._state.parent)}
-        self.start(assignment._replace(options=options, **folders))
+        directory, folder = str(self._copy), str(self._state.parent)
+        self.start(assignment._replace(directory=directory, folder=folder, options=options))
 
     def read_news(self) -> News:
         news = super().read_news()

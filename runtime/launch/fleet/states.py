@@ -50,8 +50,8 @@ class FleetStates:
     def _list_states(self) -> list[SavedState]:
         """Return the states, the newest first."""
         folders = sorted(self.path.glob(f"*/{self._name}"))
-        points = [read_save_point(folder / STATE_FILE) for folder in folders]
-        states = [SavedState(*pair) for pair in zip(points, folders, strict=True) if pair[0]]
+        points = {folder: read_save_point(folder / STATE_FILE) for folder in folders}
+        states = [SavedState(point, folder) for folder, point in points.items() if point]
         return sorted(states, key=lambda state: state.point, reverse=True)
 
     def find_newest(self) -> SavedState | None:

@@ -24,7 +24,7 @@ from offbeat.runtime.engines.ray.actors import describe_death
 from offbeat.runtime.launch.fleet.actor import CHUNK_BYTES, Place
 from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
 from offbeat.runtime.launch.fleet.states import FleetStates
-from offbeat.runtime.run.checkpoint import stream_atomically
+from offbeat.runtime.run.checkpoint import PARTIAL, stream_atomically
 
 log = logging.getLogger("offbeat")
 
@@ -187,7 +187,11 @@ class Transfers:
                 yield chunk
 
         target.parent.mkdir(parents=True, exist_ok=True)
-        stream_atomically(target, iterate_chunks())
+        try:
+            stream_atomically(target, iterate_chunks())
+        except self._ray.exceptions.RayError:
+            target.with_name(target.name + PARTIAL).unlink(missing_ok=True)
+            raise
 
     def _fetch_notes(self, name: str, actor: Any) -> None:
         folder = self._states.find_folder(name)
