@@ -69,6 +69,8 @@ class MachineState:
     applied: AppliedRound
     settings: dict[str, str]
     files: MachineFiles
+    _own_frozen: Mapping[str, bytes]  # the digests of the frozen parameters that the script has set
+    _first_frozen: Mapping[str, bytes]  # and of those with which the run has begun
 
     def __init__(
         self,
@@ -112,7 +114,7 @@ class MachineState:
         self.turn_step = position.step - 1
         self._method.load_shared(None)
         script.start()
-        script.model.update_frozen_digests()
+        self._first_frozen = self._own_frozen = script.model.update_frozen_digests()
         saved, stage = files.read_state(), position.stage or 0
         later_ends = saved["ends"] if saved and saved["stage"] > stage else None
         if saved and saved["stage"] == stage:
@@ -343,6 +345,7 @@ class MachineState:
             "ends": history.ends,
             "settings": self.settings,
             "setup": self.script.setup,
+            "first frozen": dict(self._first_frozen),
             "loop": self.script.history.read(),
         }
 
@@ -367,10 +370,30 @@ class MachineState:
     def load(self, state: dict[str, Any]) -> None:
         """Continue from a peer's or a saved state, which is pending from now on."""
         self.has_checkpoint |= self._position.is_resumed and not self.has_loaded
+        self._report_replaced_frozen(state)
         self._load_model(state)
         self.has_loaded = True
         self._buffers.update()
         self.set_applied(load_round(state["round"]))
+
+    def _report_replaced_frozen(self, state: dict[str, Any]) -> None:
+        """Warn if the script has set other frozen weights than the run has, and has begun with."""
+        latest = state["model"]["digests"]
+        self._first_frozen = first = state.get("first frozen", latest)
+        own = self._own_frozen
+        names = [
+            name
+            for name in own
+            if own[name] not in (first.get(name, own[name]), latest.get(name, own[name]))
+        ]
+        if names and not (self.has_loaded or self._island.rank):
+            log.warning(
+                'model: the script has set other values than the run\'s for the frozen "%s"%s, as '
+                "when it loads another base model. The run's values replace them. To train with "
+                "the script's, begin a new run in another --out.",
+                names[0],
+                f" and {len(names) - 1} more" if len(names) > 1 else "",
+            )
 
     def _load_model(self, state: dict[str, Any]) -> None:
         with self._changing():

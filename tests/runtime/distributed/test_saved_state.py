@@ -4,6 +4,7 @@ import shutil
 import signal
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,13 +17,17 @@ from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.peers import note_files, saved_state
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, write_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.peers.ledger import Ledger
+from offbeat.runtime.distributed.peers.member import RunMember
 from offbeat.runtime.distributed.peers.note_files import CrashLog, NoteFiles
 from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFolder
+from offbeat.runtime.distributed.rounds.mailbox import RoundMailbox
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelState
 from offbeat.runtime.distributed.state.script_setup import read_setup
 from offbeat.runtime.distributed.state.state_codec import StateLayout, decode_state, encode_state
 from offbeat.runtime.formats.versions import NewerFormatError
+from offbeat.runtime.gossip.quorum.views import Position
 from offbeat.runtime.launch.run_folder import claim_run_folder
 from offbeat.runtime.launch.supervisor import Supervisor
 
@@ -291,6 +296,13 @@ def test_machines_with_one_out_get_their_own_folders_and_keep_them(tmp_path):
     assert list(map(claim, [0, 1, 2])) == [tmp_path / "a", tmp_path, tmp_path / "c"]
     save_weight(StateFolder(tmp_path / "state"), 1.0, 99)
     assert StateFolder(tmp_path / "a/state").read(checks_sum=True)["of step"]["step"] == 20
+
+
+def test_a_run_whose_steps_have_lacked_machines_resumes_at_the_step_of_its_state():
+    launch = LaunchSettings(list("abc"), [], [1, 1, 1], 0, "", 1)
+    ledger = Ledger(batches=3 * 112, met=134, starts={})
+    member = RunMember(launch, RoundMailbox(2, ended_s=0.0), Mock(), ledger, Position("run", b""))
+    assert member.run_step == 134
 
 
 def change_state(state, optimizer, scheduler):
