@@ -3,7 +3,7 @@
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -23,16 +23,20 @@ from offbeat.runtime.distributed.data.workers import protect_loader_workers
 from offbeat.runtime.distributed.loop.backend import Backend
 from offbeat.runtime.distributed.loop.batch_loop import BatchLoop
 from offbeat.runtime.distributed.loop.meetings import Meetings
+from offbeat.runtime.distributed.model.max_norm import NormLimits
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.background import BackgroundThread
 from offbeat.runtime.distributed.steppers.base import Closure
 from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
 BackendClass = Callable[[Setup, GroupConnection, OptimizerSet, RunPosition], Backend]
+
+MAX_GATHERED_BYTES = 2**20  # of all ranks in one all_gather()
 
 
 class Replica:
@@ -66,8 +70,12 @@ class Replica:
         self.connection = connection = GroupConnection(ranks, parameters)
         for tensor in parameters.list_state():
             self.transport.broadcast(tensor)
-        parameters.note_frozen()
+        self._cleanup = ExitStack()
         self.optimizers = OptimizerSet(parameters)
+        if setup.server_method is not None:
+            limits = self._cleanup.enter_context(closing(NormLimits(parameters.module)))
+            self.optimizers.on_add = limits.follow_optimizer
+        parameters.note_frozen()
         self._successor: Replica | None = None
         position = RunPosition()
         for old in earlier:  # a stage may begin in the middle of a loop
@@ -88,7 +96,6 @@ class Replica:
         self.script_thread = threading.get_ident()
         self._is_in_step = False
         self._writes = parameters.count_writes()
-        self._cleanup = ExitStack()
         self._cleanup.callback(Ownership(self, parameters.module).release)
         self._cleanup.callback(BackgroundThread(connection, stepper, monitor).stop)
         for index, p in enumerate(parameters.trainable.values()):
@@ -197,6 +204,23 @@ class Replica:
         if checks_model:
             self.stepper.current.check_model()
         return notes
+
+    def gather_values(self, value: object) -> list[Any]:
+        """Return each live rank's ``value``, which travels without a pickle."""
+        loop = self.loop
+        if loop.position.is_in_step:
+            raise ConfigError(
+                "all_gather() was called inside the loop over the batches, where other ranks may "
+                "have no batch. Call it behind that loop. For a log, use optimizer.record()."
+            )
+        loop.join(may_jump=False)
+        data = encode_state([value], "all_gather(): the value").tobytes()
+        if len(data) > (limit := MAX_GATHERED_BYTES // loop.team.get_place()[1]):
+            raise ConfigError(
+                f"all_gather(): the value takes {len(data):,} bytes, but each rank may send at "
+                f"most {limit:,}. Gather sums and counts in place of whole outputs."
+            )
+        return [decode_state(one)[0] for one in loop.team.gather_bytes(data)]
 
     def finish_pending_steps(self) -> None:
         """Bring replicas of one model to the same step, before all ranks change an optimiser."""

@@ -146,11 +146,14 @@ class ScriptMonitor:
         return group.size() <= len(island) and set(dist.get_process_group_ranks(group)) <= {*island}
 
     def _observe_collective(self, group: dist.ProcessGroup) -> None:
-        if self._is_within_island(group):
-            return
+        if not self._is_within_island(group):
+            self.note_collective(has_all_ranks=group.size() >= len(self._connection.all_ranks))
+
+    def note_collective(self, has_all_ranks: bool) -> None:
+        """Note that the script is about to wait for other ranks. In a batch, that is refused."""
         if self._counter is not None:
             self._on_collective()
-        elif group.size() >= len(self._connection.all_ranks):
+        elif has_all_ranks:
             self._board.own.collectives += 1
             self._board.publish()
 

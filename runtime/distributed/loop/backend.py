@@ -137,6 +137,9 @@ class Team(Protocol):
         Only a rank with a request waits for the other ranks. A rank without one gets an empty list.
         """
 
+    def gather_bytes(self, data: bytes) -> list[bytes]:
+        """Return each live rank's ``data``, in the order of the ranks. All ranks must call this."""
+
     def average_buffers(self, buffers: Sequence[Tensor], mean_step: float = 0.0) -> None:
         """After a meeting, average ``buffers`` in place with replicas outside the process group.
 

@@ -51,6 +51,7 @@ class OptimizerSet:
         with_gradient: The parameters that a backward pass has reached.
         steps: The steps of the model. They are the same on all ranks after a meeting.
         after_step: Functions to call after each step, by their purpose.
+        on_add: Is called with each optimiser that is put into use.
         find_weight: Returns the weight of the current step, if ranks are weighted by samples.
         randomness: The streams that their steps draw from, if machines come and go.
         is_stepping: Whether a step on a mean is under way, or has failed halfway.
@@ -68,6 +69,7 @@ class OptimizerSet:
         self.with_gradient: set[int] = set()
         self.steps = 0
         self.after_step: dict[str, Callable[[], None]] = {}
+        self.on_add: Callable[[Optimizer], None] = lambda optimizer: None
         self.find_weight: Callable[[], float] | None = None
         self.given_weight: float | None = None
         self._weights: list[float] = []  # of this round's steps
@@ -114,6 +116,7 @@ class OptimizerSet:
         others = self.in_use.items()
         self.in_use = {key: one for key, one in others if own.isdisjoint(list_parameter_ids(one))}
         self.in_use[number] = self.allowed[number] = optimizer
+        self.on_add(optimizer)
 
     def remove(self, number: int) -> None:
         """Forget an optimiser whose wrapper was closed."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+import torch.distributed as dist
 from torch.optim import LBFGS, Optimizer
 
 from offbeat.core.errors import ConfigError
@@ -15,6 +16,7 @@ from offbeat.runtime.distributed.peers.driven import make_pacer, open_journal
 from offbeat.runtime.distributed.peers.epochs import iterate_steps
 from offbeat.runtime.distributed.peers.gossip import MachineGossip, check_smaller_graphs
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
+from offbeat.runtime.distributed.peers.local_collectives import watch_default_group
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.rounds import PeerRounds
 from offbeat.runtime.distributed.peers.session import PeerSession
@@ -53,6 +55,8 @@ class PeerBackend:
         launch = _read_launch()
         connection.pacer = make_pacer(launch, setup)
         open_journal(launch, setup)
+        if len(launch.names) > 1 and not dist.get_rank():
+            watch_default_group()
         self._launch = launch
         self._setup = setup
         self._connection = connection

@@ -37,6 +37,7 @@ class Posting(msgspec.Struct, frozen=True, array_like=True):
     purpose: str
     data: bytes
     waits_for_copies: bool = False  # whether machines that are still copying the model count
+    waits_for_overdue: bool = False  # whether those count whose scripts have been away for long
 
 
 class Gathered(msgspec.Struct, frozen=True, array_like=True):
@@ -179,11 +180,17 @@ class Ledger(msgspec.Struct):
             if node in notes and notes[node].place == one.place
         }
         waits_for_copies = any(one.waits_for_copies for one in self.postings.values())
+        is_patient = any(one.waits_for_overdue for one in self.postings.values())
+        absent = {
+            node
+            for node, note in notes.items()
+            if note.is_closed or (note.is_overdue and not is_patient)
+        }
         live = {
             node: note.place
             for node, note in notes.items()
             if node in self.postings
-            or ((note.has_model or waits_for_copies) and not (note.is_overdue or note.is_closed))
+            or ((note.has_model or waits_for_copies) and node not in absent)
         }
         place = min(live.values(), default=None)
         due = {node: one for node, one in self.postings.items() if one.place == place}

@@ -42,19 +42,26 @@ class PeerMeetings:
         return self._place
 
     def gather(
-        self, purpose: str, data: bytes | None, waits_for_copies: bool = False
+        self,
+        purpose: str,
+        data: bytes | None,
+        waits_for_copies: bool = False,
+        waits_for_overdue: bool = False,
     ) -> Gathered | None:
         """Return what the live machines have at this place of the script, if it has ``data``.
 
         Return None also if it cannot wait for them: inside a step, or outside the run. With
         ``waits_for_copies``, it also waits for the machines that are still copying the model.
+        With ``waits_for_overdue``, it waits however long a connected machine's script takes.
         """
         session = self._session
         if not session.has_started or session.is_over or self._position.is_in_step:
             return None
         place = self.pass_place()
         is_posted = data is not None and not session.script.is_behind
-        posting = Posting(place, purpose, data or b"", waits_for_copies) if is_posted else None
+        posting = None
+        if is_posted:
+            posting = Posting(place, purpose, data or b"", waits_for_copies, waits_for_overdue)
         with session.requesting() as requests:
             requests.place, requests.posting = place, posting
         if posting is None:

@@ -158,6 +158,21 @@ class PeerTeam:
                 own += [set()] if data is None else decode_item(data, list[set[str]])
         return own
 
+    def gather_bytes(self, data: bytes) -> list[bytes]:
+        session = self._session
+        own = session.island.gather(data)
+        # At the start, most machines copy the model of one. And a validation may take long.
+        gathered = self._meetings.gather(
+            "all_gather",
+            msgspec.msgpack.encode(own),
+            waits_for_copies=not session.has_dealt,
+            waits_for_overdue=True,
+        )
+        if gathered is None:  # it has left, or passes through steps that the others have taken
+            return own
+        posted = (data for _, data in sorted(gathered.values.items()) if data is not None)
+        return [one for data in posted for one in decode_item(data, list[bytes])]
+
     def average_buffers(self, buffers: Sequence[Tensor], mean_step: float = 0.0) -> None:
         """Send only those that differ, such as BatchNorm's statistics, and in pieces.
 

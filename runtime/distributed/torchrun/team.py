@@ -30,7 +30,9 @@ class StoreTeam:
         self.names = [f"rank {rank}" for rank in connection.all_ranks]
         self.on_leave: list[Callable[[bool], None]] = []
         self._votes = 0  # the calls of ``vote``
-        connection.store.set(f"votes/{dist.get_rank()}", "0")
+        self._gathers = 0  # those of ``gather_bytes``
+        for counter in "votes", "gathers":
+            connection.store.set(f"{counter}/{dist.get_rank()}", "0")
 
     def get_place(self) -> tuple[int, int]:
         return dist.get_rank(), dist.get_world_size()
@@ -73,17 +75,29 @@ class StoreTeam:
             store.set(f"votes/{rank}", str(self._votes))
             if not requests:
                 return []
-            self._wait_for_votes()
+            self._wait_for_calls("votes", self._votes)
             lines = [json.loads(line) for line in store.get(key).splitlines()]
         by_rank = {line[0]: set(line[1:]) for line in lines}
         return [by_rank.get(one, set()) for one in self._connection.all_ranks]
 
-    def _wait_for_votes(self) -> None:
+    def gather_bytes(self, data: bytes) -> list[bytes]:
+        store, ranks = self._connection.store, self._connection.all_ranks
+        if self._monitor.is_out_of_step:
+            self._monitor.note_collective(has_all_ranks=True)
+        self._gathers += 1
+        prefix = f"gathered/{self._gathers % 2}"  # no rank can be two calls ahead of another
+        with groups.explaining_lost_store():
+            store.set(f"{prefix}/{dist.get_rank()}", data)  # type: ignore[arg-type]
+            store.set(f"gathers/{dist.get_rank()}", str(self._gathers))
+            self._wait_for_calls("gathers", self._gathers)
+            return list(store.multi_get([f"{prefix}/{rank}" for rank in sorted(ranks)]))
+
+    def _wait_for_calls(self, counter: str, count: int) -> None:
         connection = self._connection
-        keys: Sequence[str] = [f"votes/{rank}" for rank in connection.all_ranks]
+        keys: Sequence[str] = [f"{counter}/{rank}" for rank in connection.all_ranks]
         for _ in groups.poll_until_timeout(timeout_s := connection.exchanges.timeout_s):
             connection.board.raise_failure()
-            keys = groups.drop_finished(connection.store, keys, lambda one: int(one) >= self._votes)
+            keys = groups.drop_finished(connection.store, keys, lambda one: int(one) >= count)
             if not keys:
                 return
         raise ComputeError(
