@@ -48,7 +48,8 @@ while not os.path.exists("measured"):
     time.sleep(0.1)
 """
 MOTEF, NESTEROV, ASGRAD = "motef-auto", "delayed-nesterov-auto", "shuffled-auto"
-STEPS = {4: 205, 8: 205, 16: 105, 64: 45}  # by the number of workers
+# By the number of workers. Gossip has a round of all machines once in so many steps as workers.
+STEPS = {4: 133, 8: 133, 16: 69, 64: 69}
 WARM_STEPS = 5
 DAY = "8 60s availability=failures(3600,300)"
 DAY_STEPS = 1440

@@ -315,6 +315,13 @@ def poll_child(pid: int) -> int | None:
     return os.waitstatus_to_exitcode(status) if ended else None
 
 
+def wait_for_any_child() -> None:
+    """Return once some child has ended, without reaping it; at once if the system cannot tell."""
+    if hasattr(os, "waitid"):
+        with suppress(ChildProcessError):
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
+
+
 def exit_interpreter(code: int) -> NoReturn:
     """Shut Python down as at the end of a program, but without returning to the callers.
 

@@ -1,7 +1,10 @@
 """One machine's part in an emulation, and the folder through which it gets the fleet."""
 
+import atexit
+import os
 import pickle
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -118,6 +121,16 @@ class FollowingClock:
         return seconds
 
 
+def _queue_for_exit(path: Path) -> None:
+    """Wait until no other process that has locked this file is left.
+
+    While Python shuts down, a fork copies 120 MB of the pages that it shares. All machines of a
+    large fleet would do that at once.
+    """
+    with suppress(FileNotFoundError):  # the driver has ended
+        system.lock_descriptor(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), wait=True)
+
+
 @cache
 def open_emulation(folder: str, index: int, rank: int) -> EmulatedMachine | None:
     """Put this process on the clock of the hub in ``folder``, as part of the machine ``index``.
@@ -136,4 +149,5 @@ def open_emulation(folder: str, index: int, rank: int) -> EmulatedMachine | None
         return None
     machine = EmulatedMachine(pickle.loads(path.read_bytes()), path.parent, index)
     clock.use_emulated_clock(machine)
+    atexit.register(_queue_for_exit, path.with_name(f"exit-{index % system.count_usable_cores()}"))
     return machine

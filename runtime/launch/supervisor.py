@@ -18,6 +18,7 @@ from types import FrameType
 import psutil
 from msgspec.structs import replace
 
+from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES, StorageError
 from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
@@ -146,6 +147,7 @@ class Supervisor:
                     final = [code for code in failed if code in FINAL_CODES]
                     return next(filter(None, [*final, *failed, *codes]), 0)
                 time.sleep(POLL_S)
+                system.wait_for_any_child()  # the supervisors of a large fleet share a few cores
         finally:
             for child in self._children:
                 child.kill()

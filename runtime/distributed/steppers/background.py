@@ -21,7 +21,7 @@ from offbeat.runtime.distributed.comm.collectives import find_blocking_call
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE, START
 from offbeat.runtime.distributed.comm.groups import find_shortest_pause_s
-from offbeat.runtime.distributed.comm.status import MIN_REFRESH_S
+from offbeat.runtime.distributed.comm.status import MAX_REFRESH_S, MIN_REFRESH_S
 from offbeat.runtime.distributed.comm.thread_device import select_device_for_thread
 from offbeat.runtime.distributed.steppers.base import RoundStepper, Stepper
 
@@ -47,6 +47,7 @@ class BackgroundThread:
         self._stepper = stepper
         self._monitor = monitor
         self._rank = dist.get_rank()
+        self._is_alone_in_emulation = clock.is_emulated() and dist.get_world_size() == 1
         self._script = threading.get_ident()
         self._last_call: FrameType | None = None  # the collective that blocked the last poll
         self._stalled_polls = 0
@@ -93,6 +94,8 @@ class BackgroundThread:
             wrapped = ComputeError(f"the background thread has failed: {error!r}")
             board.failure = board.failure or (error if isinstance(error, OffbeatError) else wrapped)
             self._stopped.set()
+        if self._is_alone_in_emulation:
+            return MAX_REFRESH_S  # no other rank posts notices, and many machines share the cores
         return MIN_REFRESH_S if self._monitor.loop else STALL_POLL_S
 
     def _make_room(self) -> None:
