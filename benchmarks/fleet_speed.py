@@ -5,7 +5,7 @@ is the mean from the first worker's step 5 to its last. The memory is the sum of
 proportional set sizes after the last step. Then MoTEF runs with short and long batches, and trains
 for an emulated day in which each of eight workers fails once per hour.
 
-It needs an idle Linux machine, and takes about ten minutes.
+It needs an idle Linux machine, and takes about seven minutes.
 """
 
 import json
@@ -48,8 +48,8 @@ while not os.path.exists("measured"):
     time.sleep(0.1)
 """
 MOTEF, NESTEROV, ASGRAD = "motef-auto", "delayed-nesterov-auto", "shuffled-auto"
-# By the number of workers. Gossip has a round of all machines once in so many steps as workers.
-STEPS = {4: 133, 8: 133, 16: 69, 64: 69}
+# MoTEF's timed steps, by the number of workers. They include at least one round of all machines.
+STEPS = {4: 128, 8: 128, 16: 64, 64: 64}
 WARM_STEPS = 5
 DAY = "8 60s availability=failures(3600,300)"
 DAY_STEPS = 1440
@@ -94,7 +94,7 @@ def measure_run(fleet: str, method: str, steps: int, *options: str) -> Cost:
 
 
 def measure_row(method: str, workers: int, batch: str = "100ms", engine: str = "") -> Cost:
-    steps = STEPS[workers] if method != ASGRAD else WARM_STEPS + 320 // workers
+    steps = WARM_STEPS + {MOTEF: STEPS[workers], NESTEROV: 32, ASGRAD: 128 // workers}[method]
     options = [f"--engine={engine}"] if engine else []
     cost = measure_run(f"{workers} {batch}", method, steps, *options)
     print(

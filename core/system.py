@@ -30,7 +30,7 @@ from functools import cache, partial
 from itertools import pairwise, takewhile
 from pathlib import Path
 from types import FrameType, FunctionType, MethodType
-from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple, NoReturn
+from typing import IO, TYPE_CHECKING, NamedTuple, NoReturn
 
 from offbeat.core.errors import ConfigError
 
@@ -123,16 +123,6 @@ def lock_descriptor(descriptor: int, *, wait: bool) -> None:
         BlockingIOError: It is locked already, and ``wait`` is false.
     """
     fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
-@contextmanager
-def lock_open_file(file: BinaryIO) -> Iterator[None]:
-    """Keep other processes out of the block, also forked ones. A kill releases the lock."""
-    fcntl.lockf(file, fcntl.LOCK_EX)
-    try:
-        yield
-    finally:
-        fcntl.lockf(file, fcntl.LOCK_UN)
 
 
 def read_core_wait_s() -> float:

@@ -8,7 +8,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from offbeat.runtime.emulation.protocol import Report, to_s
 from offbeat.runtime.emulation.turns import ScriptTurns
@@ -19,6 +19,20 @@ T = TypeVar("T")
 
 BACKWARD_SHARE = 2 / 3  # of a batch's time
 TIMED_SHARES = 5
+
+
+class WorkCosts(NamedTuple):
+    """The seconds of a method's own work.
+
+    Attributes:
+        share_s: Copying and compressing after each share of a step.
+        update_s: Decoding and adding each gradient or mean that arrives.
+        step_s: A step of the optimiser on it. One step per share is part of the batch's time.
+    """
+
+    share_s: float = 0.0
+    update_s: float = 0.0
+    step_s: float = 0.0
 
 
 class BatchPacer(ABC):
@@ -54,6 +68,10 @@ class BatchPacer(ABC):
     def finish_work(self) -> None:
         """Wait until the share's gradient would be complete. It may be called again."""
 
+    @abstractmethod
+    def add_updates(self, count: int) -> None:
+        """Wait until the script would have applied so many gradients or means that have arrived."""
+
     def finish_before_step(self, closure: Callable[[], T] | None) -> Callable[[], T] | None:
         """Finish the work now, or return a ``closure`` that does so after it has computed."""
         if closure is None:
@@ -77,9 +95,17 @@ class GivenTimes(BatchPacer):
     """A batch takes the time that ``speeds`` give the ``worker``, however long it really takes."""
 
     def __init__(
-        self, script: ScriptTurns, report: Report, sizes: Sequence[int], speeds: Clock, worker: int
+        self,
+        script: ScriptTurns,
+        report: Report,
+        sizes: Sequence[int],
+        speeds: Clock,
+        worker: int,
+        costs: WorkCosts,
     ) -> None:
         super().__init__(script, report, sizes)
+        self._costs = costs
+        self._has_free_step = False
         self._worker = worker
         self._sizes = sizes
         self._speeds = speeds
@@ -95,7 +121,7 @@ class GivenTimes(BatchPacer):
         start_s = end_s = to_s(script.now_ns - report.origin_ns)
         for number in range(first, first + batches):
             start_s, end_s = end_s, self._speeds.finish(self._worker, number, end_s)
-        self._batches, self._reached_bytes = batches, 0
+        self._batches, self._reached_bytes, self._has_free_step = batches, 0, True
         self._end_s = to_s(report.origin_ns) + end_s
         self.share_s = self._end_s - script.now_s
         self._backward_s = BACKWARD_SHARE * (end_s - start_s) if self._has_buckets else 0.0
@@ -110,9 +136,15 @@ class GivenTimes(BatchPacer):
 
     def finish_work(self) -> None:
         if self._end_s < math.inf:
-            self._script.sleep_until(self._end_s)
+            self._script.sleep_until(self._end_s + self._costs.share_s)
             self._end_s = math.inf
             self._pass_bytes = self._reached_bytes / self._batches or self._pass_bytes
+
+    def add_updates(self, count: int) -> None:
+        if count:
+            steps, self._has_free_step = count - self._has_free_step, False
+            seconds = count * self._costs.update_s + steps * self._costs.step_s
+            self._script.sleep_until(self._script.now_s + seconds)
 
 
 class MeasuredTimes(BatchPacer):
@@ -167,3 +199,6 @@ class MeasuredTimes(BatchPacer):
             self._script.sleep_until(self._began_s + seconds)
         self._has_paused, self.share_s = True, self._script.now_s - self._began_s
         self._charged_s = self._script.read_busy_s()
+
+    def add_updates(self, count: int) -> None:
+        """Do nothing, since measured times need no estimate."""

@@ -9,8 +9,6 @@ from offbeat.workers.fleet.fleet_file import expand_file
 
 NOT_EMULATED = {
     "attackers": "every machine runs your script as it is",
-    "costs": "only batches and messages take emulated time",
-    "rates": "only batches and messages take emulated time",
     "fixed_cost": "every batch of the loader takes the fleet's whole time",
 }
 
@@ -26,6 +24,8 @@ def parse_fleet(text: str) -> Fleet:
     given = expand_file(options)
     fleet = build_fleet(options if "speeds" in given else options | {"speeds": "real"})
     refused = {key: why for key, why in NOT_EMULATED.items() if getattr(fleet, key)}
+    if fleet.costs and not fleet.rates:  # calibrate writes both
+        refused["costs"] = "they are the simulator's, and a script is charged the fleet's rates"
     if fleet.lossy:
         refused["loss"] = "its connections deliver every message"
     if given.get("on_outage") == "pause" and fleet.unsteady:
@@ -44,7 +44,8 @@ def parse_fleet(text: str) -> Fleet:
 def needs_emulation(fleet: Fleet) -> bool:
     """Return whether it has more than a number of workers."""
     has_links = fleet.latency_s or fleet.bandwidth or fleet.jitter_s or fleet.links
-    return bool(has_links or fleet.stragglers or fleet.unsteady or not fleet.law().measured)
+    has_speeds = fleet.stragglers or not fleet.law().measured
+    return bool(has_links or has_speeds or fleet.unsteady or fleet.rates)
 
 
 def check_can_finish(fleet: Fleet, min_replicas: int) -> None:

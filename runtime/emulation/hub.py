@@ -206,8 +206,7 @@ class Hub:
         slot = self.slots[index]
         if report.origin_ns < self.origin_ns:
             self._begin_run()
-        for request in report.requests:
-            self._links.apply_request(index, request, self.now_ns)
+        self._links.apply_requests(index, report.requests, self.now_ns)
         report.requests = []
         self._new_stalls += report.is_stalled and not slot.last.is_stalled
         if report.batches > slot.last.batches:

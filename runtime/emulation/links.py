@@ -1,9 +1,13 @@
-"""The links of an emulated fleet: when each message, and each change of a link, arrives."""
+"""The links of an emulated fleet: when each message, and each change of a link, arrives.
+
+On a fleet with ``rates``, messages also cost what they do between real machines. A processor
+encrypts one after the other, and TCP streams to several peers do not keep a link full.
+"""
 
 import heapq
 import itertools
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from offbeat.runtime.emulation.protocol import (
@@ -19,9 +23,13 @@ from offbeat.runtime.emulation.protocol import (
     to_s,
 )
 from offbeat.runtime.gossip.node.network import Uplink
+from offbeat.runtime.network.protocol.wire import WHOLE_BYTES
 from offbeat.workers.fleet.fleet import Fleet
 
 RECONNECT_NS = 10**9  # after a machine has dropped a link
+# Of a link's payload rate. Streams that share it end at different times, and the last ones cannot
+# use what the others leave. Measured with plain sockets and BBR, on rings and complete graphs.
+PARALLEL_SHARE = 0.85
 
 
 @dataclass(eq=False)
@@ -32,12 +40,14 @@ class Port:
         index: The machine's index.
         uplink: Computes the delays of its messages.
         peers: The ports to which it knows that it has a link, by index.
+        encrypted_s: When its processor has encrypted all its messages so far.
         is_dead: Whether its process has died, so that its messages are lost.
     """
 
     index: int
     uplink: Uplink
     peers: "dict[int, Port]" = field(default_factory=dict)
+    encrypted_s: float = 0.0
     is_dead: bool = False
 
 
@@ -79,18 +89,21 @@ class FleetLinks:
                 receiver.peers[sender.index] = sender
             yield receiver.index, arrival
 
-    def apply_request(self, index: int, request: LinkRequest, now_ns: int) -> None:
-        """Do what the machine ``index`` has asked of its links."""
-        match request:
-            case Message():
-                self._send(self.ports[index], request, now_ns)
-            case OpenLinks():
-                self._open(index, now_ns)
-            case CloseLinks():
-                self._close(index, now_ns)
-            case ResetLink() if (peer := self.ports.get(request.peer)) is not None:
-                self._change_link(self.ports[index], peer, False, now_ns)
-                self._change_link(self.ports[index], peer, True, now_ns + RECONNECT_NS)
+    def apply_requests(self, index: int, requests: Sequence[LinkRequest], now_ns: int) -> None:
+        """Do what the machine ``index`` has asked of its links in one turn."""
+        has_tcp = self._fleet.rates is not None
+        share = PARALLEL_SHARE if has_tcp and _count_streams(requests) > 1 else 1.0
+        for request in requests:
+            match request:
+                case Message():
+                    self._send(self.ports[index], request, now_ns, share)
+                case OpenLinks():
+                    self._open(index, now_ns)
+                case CloseLinks():
+                    self._close(index, now_ns)
+                case ResetLink() if (peer := self.ports.get(request.peer)) is not None:
+                    self._change_link(self.ports[index], peer, False, now_ns)
+                    self._change_link(self.ports[index], peer, True, now_ns + RECONNECT_NS)
 
     def cut_links(self, index: int, now_ns: int) -> None:
         """Note that a machine has died. Its peers learn that at once."""
@@ -116,22 +129,34 @@ class FleetLinks:
         self._enqueue(one, other, LinkChange(one.index, is_up), due_ns)
         self._enqueue(other, one, LinkChange(other.index, is_up), due_ns)
 
-    def _send(self, sender: Port, message: Message, now_ns: int) -> None:
+    def _send(self, sender: Port, message: Message, now_ns: int, share: float) -> None:
         receiver = sender.peers.get(message.peer)
         if receiver is None or self.ports.get(receiver.index) is not receiver:
             return
         if self.has_delays:
-            now_ns += to_ns(self._find_delay_s(sender, message, to_s(now_ns)))
+            now_ns += to_ns(self._find_delay_s(sender, message, to_s(now_ns), share))
         self._enqueue(sender, receiver, Message(sender.index, message.nbytes, message.body), now_ns)
 
-    def _find_delay_s(self, sender: Port, message: Message, now_s: float) -> float:
-        uplink, link = sender.uplink, (sender.index, message.peer)
+    def _find_delay_s(self, sender: Port, message: Message, now_s: float, share: float) -> float:
+        link_bytes = round(message.nbytes / share)
+        if (rates := self._fleet.rates) is None:
+            return self._find_link_delay_s(sender, message.peer, link_bytes, now_s)
+        # The link carries the first pieces of a long message while the next ones are encrypted.
+        began_s = max(sender.encrypted_s, now_s)
+        first_s = began_s + min(message.nbytes, WHOLE_BYTES) / rates.zeromq
+        sender.encrypted_s = began_s + message.nbytes / rates.zeromq
+        arrived_s = first_s + self._find_link_delay_s(sender, message.peer, link_bytes, first_s)
+        latency_s = sender.uplink.route(message.peer).latency_s
+        return max(arrived_s, sender.encrypted_s + latency_s) - now_s
+
+    def _find_link_delay_s(self, sender: Port, peer: int, nbytes: int, now_s: float) -> float:
+        uplink, link = sender.uplink, (sender.index, peer)
         self._serials[link] += 1
-        delay_s = uplink.delay_s(now_s, message.peer, message.nbytes, self._serials[link])
+        delay_s = uplink.delay_s(now_s, peer, nbytes, self._serials[link])
         sent_s = through_s = max(uplink.free_s, now_s)
         free_s = self._shared_free_s
-        for shared in uplink.route(message.peer).shared:
-            free_s[shared] = max(free_s[shared], now_s) + message.nbytes / self._capacities[shared]
+        for shared in uplink.route(peer).shared:
+            free_s[shared] = max(free_s[shared], now_s) + nbytes / self._capacities[shared]
             through_s = max(through_s, free_s[shared])
         return delay_s + through_s - sent_s
 
@@ -140,3 +165,13 @@ class FleetLinks:
         due_ns = max(due_ns, self._last_due_ns.get(link, 0))  # jitter reorders nothing
         self._last_due_ns[link] = due_ns
         heapq.heappush(self._queue, (due_ns, next(self._order), sender, receiver, arrival))
+
+
+def _count_streams(requests: Sequence[LinkRequest]) -> int:
+    """Return how many peers get at least half as many bytes as the one that gets most."""
+    nbytes: Counter[int] = Counter()
+    for request in requests:
+        if isinstance(request, Message):
+            nbytes[request.peer] += request.nbytes
+    most = max(nbytes.values(), default=0)
+    return sum(2 * count >= most for count in nbytes.values())

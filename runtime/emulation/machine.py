@@ -14,7 +14,7 @@ import numpy as np
 
 from offbeat.core import clock, system
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.emulation.batches import BatchPacer, GivenTimes, MeasuredTimes
+from offbeat.runtime.emulation.batches import BatchPacer, GivenTimes, MeasuredTimes, WorkCosts
 from offbeat.runtime.emulation.protocol import SOCKET, Connection, FromHub, Hello, Welcome, to_s
 from offbeat.runtime.emulation.scheduler import EmulatedEvent, Scheduler
 from offbeat.workers.fleet.fleet import Fleet
@@ -77,7 +77,7 @@ class EmulatedMachine:
         return max(seconds, TICK_BATCHES * batch_s, TICK_SHARE * quiet_s)
 
     def make_pacer(
-        self, sizes: Sequence[int], wait_for_gpu: Callable[[], None] | None = None
+        self, sizes: Sequence[int], costs: WorkCosts, wait_for_gpu: Callable[[], None] | None
     ) -> BatchPacer:
         """Return what gives the batches their times, for parameters of these ``sizes`` in bytes."""
         fleet, law, index = self.settings.fleet, self.settings.law, self._index
@@ -87,7 +87,7 @@ class EmulatedMachine:
             self._pacer = MeasuredTimes(script, report, sizes, factor, wait_for_gpu)
         else:
             speeds = law.clock(fleet.workers, self.settings.seed, fleet.factors())
-            self._pacer = GivenTimes(script, report, sizes, speeds, index)
+            self._pacer = GivenTimes(script, report, sizes, speeds, index, costs)
         return self._pacer
 
     def meet_with_model(self) -> bool:

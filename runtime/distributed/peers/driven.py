@@ -8,6 +8,7 @@ import tomli_w
 import torch
 
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
+from offbeat.runtime.distributed.peers.emulated_costs import estimate_work_costs
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Opened, journal
 from offbeat.runtime.distributed.reporting.run_log import describe_loop
@@ -62,8 +63,9 @@ def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
     if (machine := find_emulation(launch)) is None:
         return None
     sizes = [p.numel() * p.element_size() for p in setup.parameters.trainable.values()]
-    device = setup.parameters.device
-    return machine.make_pacer(sizes, None if device.type == "cpu" else partial(_wait_for, device))
+    device, fleet = setup.parameters.device, machine.settings.fleet
+    wait_for_gpu = None if device.type == "cpu" else partial(_wait_for, device)
+    return machine.make_pacer(sizes, estimate_work_costs(fleet, setup), wait_for_gpu)
 
 
 def _wait_for(device: torch.device) -> None:

@@ -34,6 +34,7 @@ from offbeat.runtime.distributed.peers.duties import (
     SkipStage,
     Unshared,
 )
+from offbeat.runtime.distributed.peers.emulated_costs import count_updates
 from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.joining import Start, connect_machine, join_lines
@@ -309,6 +310,8 @@ class PeerSession:
             if not (self.island.rank or self.method.applies_means_later):
                 with self.mailbox.changed:
                     self.member.healer.clear_backlog()
+        if (pacer := self._connection.pacer) is not None and not self._is_outside_loop:
+            pacer.add_updates(count_updates(outcome, has_values=mean is not None))
         self.state.apply(outcome, mean)
 
     # -- Copies of the state -----------------------------------------------------------------------

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from offbeat import ConfigError
-from offbeat.runtime.emulation.batches import GivenTimes, MeasuredTimes
+from offbeat.runtime.emulation.batches import GivenTimes, MeasuredTimes, WorkCosts
 from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation, parse_fleet
 from offbeat.runtime.emulation.hub import Hub
 from offbeat.runtime.emulation.links import FleetLinks
@@ -52,9 +52,11 @@ class LoneScript:
         self.wait_for_turn()
 
 
-def pace_last_worker(fleet, script, sizes):
+def pace_last_worker(fleet, script, sizes, **costs):
     speeds = fleet.law().clock(fleet.workers, 0, fleet.factors())
-    return GivenTimes(script, Report(origin_ns=0), sizes, speeds, fleet.workers - 1)
+    return GivenTimes(
+        script, Report(origin_ns=0), sizes, speeds, fleet.workers - 1, WorkCosts(**costs)
+    )
 
 
 @pytest.mark.parametrize("law", ["100ms", "lognormal(1.0)", "exponential", "1..3"])
@@ -77,6 +79,17 @@ def test_the_buckets_of_a_large_model_appear_during_the_last_backward_pass():
         pacer.add_gradient(index)
         times_s.append(script.now_s)
     assert times_s[4:] == pytest.approx([4.5, 5, 5.5, 6])
+
+
+def test_a_share_includes_one_step_of_the_optimiser_and_further_ones_are_charged():
+    script = LoneScript()
+    pacer = pace_last_worker(parse_fleet("1 1s"), script, [4], share_s=0.2, update_s=0.03, step_s=4)
+    pacer.begin_share(1)
+    pacer.end_share()
+    pacer.add_updates(1)
+    assert script.now_s == pytest.approx(1.23)
+    pacer.add_updates(2)
+    assert script.now_s == pytest.approx(1.23 + 2 * 4.03)
 
 
 def test_a_straggler_without_speeds_multiplies_its_own_time():
@@ -111,11 +124,11 @@ def take_all(links):
     return arrivals
 
 
-def open_links(text):
-    fleet = parse_fleet(text)
+def open_links(fleet):
+    fleet = parse_fleet(fleet) if isinstance(fleet, str) else fleet
     links = FleetLinks(fleet, seed=0)
     for index in range(fleet.workers):
-        links.apply_request(index, OpenLinks(), 0)
+        links.apply_requests(index, [OpenLinks()], 0)
     take_all(links)
     links.has_delays = True
     return links
@@ -125,7 +138,7 @@ def transfer(text, messages):
     """Send (sender, bytes) to the last machine, and return the arrivals' numbers and times."""
     links = open_links(text)
     for number, (sender, nbytes) in enumerate(messages):
-        links.apply_request(sender, make_message(max(links.ports), nbytes, number), 0)
+        links.apply_requests(sender, [make_message(max(links.ports), nbytes, number)], 0)
     return [(msgspec.msgpack.decode(one.body), time_s) for time_s, _, one in take_all(links)]
 
 
@@ -139,6 +152,23 @@ def test_workers_on_one_machine_share_its_link():
     np.testing.assert_allclose(arrivals, [(0, 1), (1, 2)])
 
 
+def test_with_rates_a_short_message_is_encrypted_before_it_is_sent_and_a_long_one_meanwhile():
+    fleet = Fleet(workers=2, bandwidth=1e9, rates={"zeromq": 5e8})
+    assert transfer(fleet, [(0, 10**6)]) == [(0, pytest.approx(0.002 + 0.001))]
+    assert transfer(fleet, [(0, 10**9)] * 2) == [(0, pytest.approx(2)), (1, pytest.approx(4))]
+
+
+@pytest.mark.parametrize(
+    ("rates", "nbytes", "last_s"),
+    [(None, 100, 2), ({}, 100, 2 / 0.85), ({}, 1, 1.01)],
+    ids=["without rates", "two streams", "one stream and a note"],
+)
+def test_with_rates_streams_to_several_peers_leave_a_part_of_the_link_idle(rates, nbytes, last_s):
+    links = open_links(Fleet(workers=3, bandwidth=100, rates=rates))
+    links.apply_requests(0, [make_message(1, 100), make_message(2, nbytes)], 0)
+    assert take_all(links)[-1][0] == pytest.approx(last_s, rel=0.01)
+
+
 def test_jitter_keeps_the_order_of_a_link():
     numbers, times_s = zip(*transfer("2 jitter_s=1", [(0, 1)] * 50), strict=True)
     assert numbers == tuple(range(50))
@@ -148,8 +178,8 @@ def test_jitter_keeps_the_order_of_a_link():
 def test_closed_links_deliver_their_messages_and_those_of_a_dead_machine_do_not():
     links = open_links("3 latency_s=1")
     for sender in 0, 1:
-        links.apply_request(sender, make_message(2, 1), 0)
-    links.apply_request(0, CloseLinks(), 0)
+        links.apply_requests(sender, [make_message(2, 1)], 0)
+    links.apply_requests(0, [CloseLinks()], 0)
     links.cut_links(1, 0)
     expected = [(0, LinkChange(1, False)), (1, make_message(0, 1)), (1, LinkChange(0, False))]
     assert [(time_s, one) for time_s, _, one in take_all(links)] == expected
@@ -157,16 +187,16 @@ def test_closed_links_deliver_their_messages_and_those_of_a_dead_machine_do_not(
 
 def test_a_message_for_an_earlier_process_does_not_reach_its_successor():
     links = open_links("2 latency_s=1")
-    links.apply_request(0, make_message(1, 1), 0)
+    links.apply_requests(0, [make_message(1, 1)], 0)
     links.cut_links(1, 0)
-    links.apply_request(1, OpenLinks(), 0)
-    links.apply_request(0, make_message(1, 1), 0)  # it does not know of the change yet
+    links.apply_requests(1, [OpenLinks()], 0)
+    links.apply_requests(0, [make_message(1, 1)], 0)  # it does not know of the change yet
     assert [one for _, to, one in take_all(links) if to == 1] == [LinkChange(0, True)]
 
 
 def test_a_link_that_was_reset_comes_up_again_at_both_ends():
     links = open_links("2 1s")
-    links.apply_request(0, ResetLink(1), 0)
+    links.apply_requests(0, [ResetLink(1)], 0)
     changes = sorted((time_s, to, one.is_up) for time_s, to, one in take_all(links))
     assert changes == [(0, 0, False), (0, 1, False), (1, 0, True), (1, 1, True)]
 
@@ -272,6 +302,15 @@ def test_no_time_is_lost_between_seconds_and_nanoseconds():
 def test_what_cannot_be_emulated_is_refused_by_name(text, name):
     with pytest.raises(ConfigError, match=f"{name} cannot be emulated"):
         parse_fleet(text)
+
+
+def test_costs_are_refused_unless_the_fleet_has_the_rates_that_replace_them(tmp_path):
+    path, text = tmp_path / "fleet.toml", "[fleet]\nworkers = 2\ncosts = {step_s = 1}\n"
+    path.write_text(text)
+    with pytest.raises(ConfigError, match="costs cannot be emulated"):
+        parse_fleet(str(path))
+    path.write_text(text + "rates = {}")
+    assert needs_emulation(parse_fleet(str(path)))
 
 
 def test_only_a_plain_number_emulates_nothing():
