@@ -148,14 +148,14 @@ def _name_path(method: Algorithm | Gossip, is_launched: bool) -> str:
     return "allreduce" if method.optimizer_use == "mean" else "diloco"
 
 
-def _count_vectors(method: Algorithm | Gossip) -> int:
+def count_vectors(method: Algorithm | Gossip) -> int:
     """Return how many vectors of the model's size a node or a worker sends after a job."""
     if isinstance(method, Gossip):
         return max(1, len(method.channels))
     return 2 if corrects_drift(method) else 1
 
 
-def _count_seconds(steps: Steps, rates: Rates, compressor: Compressor, has_gpu: bool) -> float:
+def count_seconds(steps: Steps, rates: Rates, compressor: Compressor, has_gpu: bool) -> float:
     """Return the time of ``steps`` for each byte of the model."""
     kind = compressor.spec.name if compressor.spec else ""
     compress = {"bf16": "pass"}.get(kind, "quantise" if kind in QUANTISERS else "sparsify")
@@ -191,14 +191,14 @@ def charge_path(
     path = PATHS[_name_path(method, deployment.is_launched)][is_compressed]
     rates = fleet.rates or Rates()
     nbytes = 4 * deployment.parameters / deployment.shards
-    vectors = _count_vectors(method)
+    vectors = count_vectors(method)
     blocking_s, staged_s = (
-        vectors * nbytes * _count_seconds(steps, rates, compressor, deployment.has_gpu)
+        vectors * nbytes * count_seconds(steps, rates, compressor, deployment.has_gpu)
         for steps in (path.blocking, path.staged)
     )
     if path.overlaps and deployment.has_gpu:  # its kernels and the backward pass share the GPU
         on_gpu = {step: models for step, models in path.staged.items() if step.startswith("own")}
-        kernels_s = nbytes * _count_seconds(on_gpu, rates, compressor, has_gpu=True)
+        kernels_s = nbytes * count_seconds(on_gpu, rates, compressor, has_gpu=True)
         blocking_s, staged_s = blocking_s + kernels_s, max(staged_s - kernels_s, 0.0)
     rate = rates.zeromq if path.transport == "zeromq" else rates.gloo
     is_nccl = path.transport == "group" and deployment.has_gpu
@@ -244,9 +244,9 @@ def count_replicated_s(fleet: Fleet, method: Algorithm, deployment: Deployment) 
     is_asgrad = get_method_name(method) in ASGRAD_METHODS
     paths = PATHS["asgrad in a script" if is_asgrad else "delayed nesterov in a script"]
     path, rates, n = paths[not is_identity(compressor)], fleet.rates or Rates(), fleet.workers
-    entries = _count_vectors(method) * deployment.parameters
+    entries = count_vectors(method) * deployment.parameters
     own_s, each_s = (
-        4 * entries / deployment.shards * _count_seconds(one, rates, compressor, deployment.has_gpu)
+        4 * entries / deployment.shards * count_seconds(one, rates, compressor, deployment.has_gpu)
         for one in (path.blocking, path.per_worker)
     )
     nbytes = Partition(compressor, [entries], np.dtype(np.float32), 1).nbytes

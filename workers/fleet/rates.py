@@ -15,8 +15,8 @@ __all__: list[str] = []
 class Rates:
     """Bytes per second of one rank, from which advise, plan and whatif derive a method's costs.
 
-    A run charges nothing for them. The host's defaults were measured on one 2 GHz Xeon core, and
-    ``calibrate`` measures them again. Those of a GPU are assumed.
+    An emulated script is charged for them, and a simulated run is not. The host's defaults were
+    measured on one 2 GHz Xeon core, and ``calibrate`` measures them again. A GPU's are assumed.
 
     Args:
         gloo: What gloo sends while it receives as much, on an unlimited link.

@@ -5,7 +5,7 @@ from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound
 from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.emulation.batches import WorkCosts
-from offbeat.runtime.experiment.exchange_paths import PATHS, Steps, _count_seconds, _count_vectors
+from offbeat.runtime.experiment.exchange_paths import PATHS, Steps, count_seconds, count_vectors
 from offbeat.workers.fleet.fleet import Fleet
 
 ADAPTIVE_PASSES, SGD_PASSES = 7, 1  # over the model, in a step of the optimiser
@@ -21,10 +21,10 @@ def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
         return WorkCosts()
     compressor, parameters = setup.method.compressor, setup.parameters
     nbytes = _count_parameters(setup) * parameters.dtype.itemsize
-    vectors = _count_vectors(setup.server_method or setup.method)
+    vectors = count_vectors(setup.server_method or setup.method)
 
     def time_steps(steps: Steps) -> float:
-        return nbytes * _count_seconds(steps, rates, compressor, parameters.device.type != "cpu")
+        return nbytes * count_seconds(steps, rates, compressor, parameters.device.type != "cpu")
 
     path = PATHS[_name_path(setup)][not is_identity(compressor)]
     exchange_s = vectors * (time_steps(path.blocking) + time_steps(path.staged))
