@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import zmq
 
-from offbeat.core.errors import ConfigError
-from offbeat.core.system import Wakeup, raise_open_file_limit
+from offbeat.core.system import Wakeup
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.peer_limits import check_peer_count
 from offbeat.runtime.network.protocol.channel import WINDOW
 from offbeat.runtime.network.protocol.peer import PeerProtocol
 from offbeat.runtime.network.protocol.wire import Buffer
@@ -25,19 +25,6 @@ RECONNECT_MS = (100, 1000)  # the first and the longest interval
 AUTH_RETRY_S = 2.0  # before reconnecting to a neighbour that rejected this peer's key
 MAX_REPLIES = 2**16  # read from one DEALER at a time, where few are expected
 SOCKETS_PER_PEER = 6  # two DEALERs, and a pair of sockets that monitors each
-FILES_PER_PEER = 14  # one for each socket, and two for each of four TCP connections
-SPARE_FILES = 128  # for all else, such as a loader's workers
-
-
-def check_peer_count(neighbours: int) -> None:
-    """Raise ConfigError if this process could not open the connections to so many other peers."""
-    needed, limit = FILES_PER_PEER * neighbours + SPARE_FILES, raise_open_file_limit()
-    if needed > limit:
-        raise ConfigError(
-            f"machines: the connections to {neighbours:,} others need {needed:,} open files, but "
-            f"this process may have {limit:,}. Raise the hard limit (ulimit -Hn; in Docker, "
-            f"--ulimit nofile={needed}), or use fewer machines."
-        )
 
 
 class PeerAddress(NamedTuple):
