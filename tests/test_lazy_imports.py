@@ -20,7 +20,7 @@ ROOT = Path(__file__).parent.parent
 # Interfaces, shared mechanisms and textbook tasks. Any other module in these packages is a paper's.
 SHARED = {
     "algorithms": "base",
-    "algorithms.compression": "arrays coding contract halves identity sparse",
+    "algorithms.compression": "arrays coding compiled contract halves identity kernels sparse",
     "algorithms.gossip": "contract",
     "algorithms.server": "arithmetic cohorts contract forecast method outer",
     "workers.feedback": "contract",
@@ -30,7 +30,7 @@ SHARED = {
     "workers.work": "balanced batching compressed configured contract costless device_state epochs "
     "mean_optimizer steps torch_steps wrapper",
     "workers.work.optimizers": "builtin contract custom factories momentum momentum_probe "
-    "step_length torch_optim torch_state",
+    "pending_sample step_length torch_optim torch_state",
 }
 PAPERS = {
     f"offbeat.{package}.{path.stem}"

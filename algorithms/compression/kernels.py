@@ -436,7 +436,7 @@ _FLOATS, _BYTES, _ROWS = _given(float32), _given(uint8), _given(uint8, 2)
 _OUT = float32[::1]
 _SUMS = float32, float64
 
-SIGNATURES = {
+SIGNATURES: dict[object, list[tuple[Any, ...]]] = {
     encode_levels: [(_FLOATS, _FLOATS, int64, int64, int64, uint8[::1], _OUT)],
     decode_levels: [
         (_BYTES, _FLOATS, int64, int64, int64, one[::1], one, boolean) for one in _SUMS

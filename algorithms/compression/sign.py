@@ -95,7 +95,7 @@ class Signs(Coded):
         """Write the values to ``out [n, d]`` or add ``scale`` times them, if a loop suits that."""
         if self.d != BLOCK or (decode := find_decoder("signs", out, self.scale, scale)) is None:
             return False
-        words = np.require(self.bits.view(np.uint32), requirements="CA").reshape(-1)
+        words = np.require(self.bits.view(np.uint32), requirements=("C", "A")).reshape(-1)
         weight = 1.0 if scale is None else scale
         decode(words, self.scale, out.reshape(-1), weight, scale is not None)
         return True

@@ -37,6 +37,7 @@ class FederatedRounds(Method):
 
     default_work = "local-steps"
     optimizer_use = "outer"
+    _waits_for_all_jobs = True
 
 
 @dataclass

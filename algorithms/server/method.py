@@ -229,6 +229,7 @@ class Method(Algorithm):
     """The spec string of a compressor with which the workers send, with error feedback."""
     corrects_drift = False
     """Whether a job gets a correction for its local gradients, and also sends their mean."""
+    _waits_for_all_jobs = False  # before it assigns the next ones, whatever its plan says
 
     def __init__(self, schedule: Plan, rules: Sequence[Rule]) -> None:
         self.schedule = completed(schedule, Plan)  # type: ignore[type-abstract]

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import decode
 from offbeat.algorithms.server.cohorts import Cohorts
-from offbeat.algorithms.server.fedavg import FederatedRounds
 from offbeat.core.tensors import dtype_of
 from offbeat.runtime.compute.jobs import Job, ServerInputs
 from offbeat.runtime.experiment.experiment import Experiment
@@ -35,7 +34,7 @@ def _has_rounds(method: object) -> bool:
     """Return whether a method waits for all of its jobs before it assigns the next ones."""
     plan = getattr(method, "schedule", method)
     waits = getattr(plan, "synchronous", False) or getattr(plan, "grace_s", None) == math.inf
-    return waits or isinstance(method, Cohorts | FederatedRounds)
+    return waits or isinstance(method, Cohorts) or getattr(method, "_waits_for_all_jobs", False)
 
 
 class BufferMean:

@@ -144,7 +144,7 @@ class Scratch:
 class Constant:
     """An operand that is the same for every slice."""
 
-    def __init__(self, value: object) -> None:
+    def __init__(self, value: Any) -> None:
         self.value = value
 
     def __getitem__(self, part: slice) -> object:
@@ -187,7 +187,7 @@ def compute(x: Any, target: Array | None = None) -> Any:
 def list_vectors(formula: Formula) -> list[Array]:
     """Return the vectors and the pieces that ``formula`` reads."""
     operands = [x for one in _sort_operations([formula]).values() for x in one.operands]
-    vectors = []
+    vectors: list[Array] = []
     for x in (formula, *operands):
         if isinstance(x, Formula) and not isinstance(x.source, Operation):
             vectors += x.source.pieces if isinstance(x.source, Pieces) else [x.source]
@@ -235,7 +235,7 @@ def _suits_program(place: Place) -> bool:
         return type(place.value) in (int, float, np.float32)
     if isinstance(place, Scratch):
         return bool(place.like.dtype == np.float32)
-    vectors = place.pieces if isinstance(place, Pieces) else [place]
+    vectors: Sequence[Any] = place.pieces if isinstance(place, Pieces) else [place]
     return all(is_plain(vector) and vector.flags.writeable for vector in vectors)
 
 

@@ -91,7 +91,8 @@ class PendingStep(Formula):
         return self._result
 
     @property
-    def source(self) -> Any:  # type: ignore[override]
+    def source(self) -> Any:
+        """The result of the step, which reading it takes."""
         return self.finish()
 
 
