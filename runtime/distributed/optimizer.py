@@ -501,6 +501,21 @@ class DistributedOptimizer(Optimizer):
         """
         self._replica.synchronize()
 
+    def all_gather(self, value: Any) -> list[Any]:
+        """Return the ``value`` of every live rank, in the order of the ranks. All must call it.
+
+        Unlike a collective of ``torch.distributed``, it also reaches the other machines of
+        ``offbeat launch``. Call it outside the loop over the batches. It unpickles no value.
+
+        Args:
+            value: Numbers, text, tensors and arrays, or lists and dictionaries of them. All ranks'
+                values may take 1 MiB together. Tensors arrive on the CPU.
+
+        Raises:
+            ConfigError: The value is too large or of another type, or a batch is under way.
+        """
+        return self._get_open_replica("all_gather()").gather_values(value)
+
     @contextmanager
     def averaged(self) -> Iterator[None]:
         """Within the block, the model is the mean over all nodes. Every rank must enter it.

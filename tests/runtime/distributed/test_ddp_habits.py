@@ -22,6 +22,41 @@ def launch(folder, names, options, **settings):
     return results, (folder / "a.log").read_text()
 
 
+def check_gathered(results):
+    ranks = range(len(results))
+    for seen in results:
+        assert seen["first"] == list(ranks)
+        assert seen["steps"] == [[step] + [None] * (len(ranks) - 1) for step in (1, 2, 3)]
+        assert seen["rows"] == [[rank + 0.5, f"r{rank}"] for rank in ranks]
+        assert "holds a Linear" in seen["errors"][0]
+        assert "each rank may send at most" in seen["errors"][1]
+    assert any("inside the loop" in seen["errors"][-1] for seen in results)
+
+
+@pytest.mark.parametrize("method", ["allreduce", "shuffled-auto", "delayed-nesterov-auto"])
+def test_all_gather_returns_the_values_of_all_ranks_under_torchrun(method, pool):
+    check_gathered(pool.run(call, "gather_values", method))
+
+
+@pytest.mark.parametrize(
+    ("method", "slow_s"),
+    [
+        ("delayed-nesterov-auto", 0),
+        pytest.param("shuffled-auto", 0, marks=pytest.mark.wide),
+        pytest.param("allreduce", 8, marks=pytest.mark.wide),
+    ],
+)
+def test_under_launch_all_gather_reaches_all_machines_and_all_reduce_warns(
+    method, slow_s, tmp_path
+):
+    options = {"function": "gather_values", "method": method, "slow_s": slow_s}
+    results, log = launch(tmp_path, "ab", options, timeout_s=4 if slow_s else 30)
+    check_gathered(results)
+    (warning,) = (line for line in log.splitlines() if "optimizer.all_gather(value)" in line)
+    assert "habit_scripts.py" in warning
+    assert "dist.all_reduce()" in warning
+
+
 @pytest.mark.parametrize(
     ("method", "kind"), [("shuffled-auto", "Embedding"), ("delayed-nesterov-auto", "EmbeddingBag")]
 )
