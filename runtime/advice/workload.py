@@ -1,7 +1,6 @@
 """What the user trains, and the experiment in which a candidate trains it."""
 
 import math
-import re
 from collections.abc import Mapping
 from inspect import signature
 from typing import Any, NamedTuple
@@ -35,6 +34,7 @@ from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fixed_cost import MIN_SAMPLES
 from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
 from offbeat.workers.fleet.fleet_file import expand_file
+from offbeat.workers.fleet.units import COUNT, read_count
 from offbeat.workers.schedules import SCHEDULES
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.isolation import guarded
@@ -49,7 +49,7 @@ DEFAULT_STEPS = 1024
 DIVIDED = "micro-batches"  # the rule of balance that leaves no sample out
 MICRO_BATCHES = 4  # into which it splits a batch, unless the task accumulates
 WARMUP_SHARE = 0.05  # of the default schedule
-PARAMETER_COUNT = re.compile(r"(\d[\d_]*(?:\.\d+)?(?:e\+?\d\d?)?) ?([kmbt]?)", re.IGNORECASE)
+
 MAX_PARAMETERS = 1e14
 WORKER_BYTES = 80  # per parameter in the simulator: about twenty copies, for motef with Adam
 USED_KEYS = "task", "optimizer", "scheduler", "weight_decay", "stop", "seed", "topology"
@@ -275,8 +275,8 @@ def _read_parameter_count(task: object) -> int | None:
     """
     if isinstance(task, int | float):
         count = task
-    elif isinstance(task, str) and (match := PARAMETER_COUNT.fullmatch(task.strip())):
-        count = float(match[1].replace("_", "")) * 1000 ** " kmbt".index(match[2].lower() or " ")
+    elif isinstance(task, str) and COUNT.fullmatch(task.strip()):
+        count = read_count(task)
     else:
         return None
     if not 1 <= count <= MAX_PARAMETERS:

@@ -45,7 +45,7 @@ def needs_emulation(fleet: Fleet) -> bool:
     """Return whether it has more than a number of workers."""
     has_links = fleet.latency_s or fleet.bandwidth or fleet.jitter_s or fleet.links
     has_speeds = fleet.stragglers or not fleet.law().measured
-    return bool(has_links or has_speeds or fleet.unsteady or fleet.rates)
+    return bool(has_links or has_speeds or fleet.unsteady or fleet.rates or fleet.parameters)
 
 
 def check_can_finish(fleet: Fleet, min_replicas: int) -> None:

@@ -48,6 +48,7 @@ class EmulatedMachine:
     Attributes:
         scheduler: Gives its script and its round thread their turns.
         woken: The event on which that thread sleeps.
+        value_scale: How many values of the emulated model each of the script's stands for.
     """
 
     def __init__(self, settings: EmulationSettings, folder: Path, index: int) -> None:
@@ -63,6 +64,7 @@ class EmulatedMachine:
         shown_s = np.asarray(np.memmap(folder / TIMES, float, "r+"))[index : index + 1]
         self.scheduler = Scheduler(hub, welcome, settings.hang_timeout_s, shown_s)
         self.woken = EmulatedEvent(self.scheduler)
+        self.value_scale = 1.0
         self._pacer: BatchPacer | None = None
 
     def read_s(self) -> float:

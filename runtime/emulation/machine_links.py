@@ -1,12 +1,13 @@
 """A machine's links in an emulation, which all lead through the hub."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import msgspec
 import numpy as np
 
 from offbeat.core.errors import PeerError
+from offbeat.runtime.emulation.machine import EmulatedMachine
 from offbeat.runtime.emulation.protocol import (
     CloseLinks,
     LinkChange,
@@ -14,7 +15,6 @@ from offbeat.runtime.emulation.protocol import (
     OpenLinks,
     ResetLink,
 )
-from offbeat.runtime.emulation.scheduler import Scheduler
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
 from offbeat.runtime.network.links import CLOSED, LinkEvent
@@ -23,14 +23,17 @@ BODY = msgspec.msgpack.Decoder(tuple[str, int, tuple[bytes | None, ...]])
 
 
 class EmulatedLinks:
-    """Stands in for the ``PeerLinks`` of the machine with the index ``me`` and this ``scheduler``.
+    """Stands in for the ``PeerLinks`` of the ``machine`` with the index ``me``.
+
+    In messages of the ``value_kinds``, the items after the first have the model's values.
 
     Attributes:
         bytes_sent: The size of all messages so far.
     """
 
-    def __init__(self, scheduler: Scheduler, me: int) -> None:
-        self._scheduler = scheduler
+    def __init__(self, machine: EmulatedMachine, me: int, value_kinds: Collection[str]) -> None:
+        self._scheduler = scheduler = machine.scheduler
+        self._scales = dict.fromkeys(value_kinds, machine.value_scale)
         self._me = me
         self.is_established = False
         self.bytes_sent = 0
@@ -43,7 +46,8 @@ class EmulatedLinks:
                 np.ascontiguousarray(item).data if isinstance(item, np.ndarray) else item
                 for item in send.items
             ]
-            nbytes = sum(len(item) for item in items if item is not None)
+            sizes = [0 if item is None else len(item) for item in items]
+            nbytes = sum(sizes[:1]) + round(self._scales.get(send.kind, 1) * sum(sizes[1:]))
             body = msgspec.Raw(msgspec.msgpack.encode((send.kind, send.number, items)))
             self._scheduler.report.requests.append(Message(send.to, nbytes, body))
             self.bytes_sent += nbytes

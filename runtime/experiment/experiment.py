@@ -32,6 +32,7 @@ from offbeat.runtime.experiment.engines import Virtual
 from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.sites import join_sites
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.experiment.stand_in_fleet import fit_fleet_to_model
 from offbeat.topologies import saved
 from offbeat.topologies.saved import SAVED
 from offbeat.workers.fleet.balance import Balance
@@ -105,6 +106,8 @@ class Experiment(ExperimentFields):
             self._arrange_nodes()
         if isinstance(self.task, TorchTask):
             self._set("task", self._adopt_torch_task(self.task))
+        if self.fleet.parameters is not None:
+            self._stand_in_for_large_model()
         if self.optimizer is not None and not self.own_loops:
             algorithm, note = training.adapt_to_optimizer(self.algorithm)
             self._set("algorithm", algorithm)
@@ -138,6 +141,14 @@ class Experiment(ExperimentFields):
 
     def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
+
+    def _stand_in_for_large_model(self) -> None:
+        self.notes.append(
+            f"The times are those of a model of {self.fleet.parameters:,} parameters. The loss and "
+            f"the bytes are those of the task's own, which has {self.task.dim:,}."
+        )
+        self._set("given_fleet", self.fleet)
+        self._set("fleet", fit_fleet_to_model(self.fleet, self.task.dim))
 
     def _arrange_nodes(self) -> None:
         """Convert the topology, and join it with the data and the trace by the sites' names."""
@@ -368,7 +379,7 @@ class Experiment(ExperimentFields):
                 self.task, **({"better": dict(directions)} if directions else {})
             ),
             "algorithm": component_to_table(self.algorithm),
-            "fleet": fleet_table(self.fleet),
+            "fleet": fleet_table(self.given_fleet or self.fleet),
             "work": component_to_table(self.given_work),
             "weight_decay": self.weight_decay or None,
             "buffers": self.buffers,

@@ -59,6 +59,8 @@ class ExperimentFields:
     """Warnings about settings that have no effect."""
     worker_names: tuple[str, ...] | None = field(default=None, init=False)
     """The site of each worker, if the data, the topology or the trace name the sites."""
+    given_fleet: Fleet | None = field(default=None, init=False)
+    """The fleet as it was given, if ``fleet`` has slower links because of its ``parameters``."""
     mean_optimizer: "MeanOptimizer | None" = field(default=None, init=False)
     """The optimiser, if the method takes its steps instead of the workers."""
     warmup_work: Work | None = field(default=None, init=False)

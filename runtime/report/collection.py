@@ -219,6 +219,7 @@ def collect_runs(folders: Sequence[Path]) -> RunCollection:
     recorded.label_recorded_runs(single_runs)
     collection.runs += single_runs
     collection.notes += describe_predictions(single_runs)
+    collection.notes += _describe_stand_ins(collection.runs)
     diverging = [run for run in collection.runs if run.row[DIVERGING]]
     if diverging:
         names = _list_names(diverging)
@@ -238,3 +239,13 @@ def collect_runs(folders: Sequence[Path]) -> RunCollection:
 def _list_names(runs: Sequence[RecordedRun]) -> str:
     names = list(dict.fromkeys(tables.label_setting(run.axes) for run in runs))
     return ", ".join(names[:MAX_NAMED_RUNS]) + (", ..." if len(names) > MAX_NAMED_RUNS else "")
+
+
+def _describe_stand_ins(runs: Sequence[RecordedRun]) -> list[str]:
+    """Return a note for each size of a model for which a smaller one has stood in."""
+    sizes = {run.line["settings"].get("fleet", {}).get("parameters") for run in runs}
+    return [
+        f"With parameters={size:,}, the times are those of a model of that size, but the loss is "
+        "that of the small model that has stood in for it."
+        for size in sorted(sizes - {None})
+    ]

@@ -3,9 +3,8 @@
 A small model stands in for the real one, on links that are slower by the same factor.
 """
 
-from collections.abc import Mapping
 from math import ceil, log
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,6 +16,7 @@ from offbeat.core.fast_paths import reference_path
 from offbeat.core.randomness import rng
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.experiment.fitting import fit_settings
+from offbeat.runtime.experiment.stand_in_fleet import scale_bandwidths
 from offbeat.runtime.experiment.training import (
     corrects_drift,
     has_gradient_rounds,
@@ -26,11 +26,9 @@ from offbeat.runtime.gossip.node.gradient_round import Report
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet
-from offbeat.workers.fleet.units import read_bandwidth
 
 STAND_IN_PARAMETERS = 64
 MEASURED_SIZES = 2**20, 2**22  # vector sizes from which larger messages' sizes are extrapolated
-RATES = {"bandwidth", "down", "shared"}  # the keys of fleets and links in bytes per second
 SUMMED_COMPRESSORS = "identity", "bf16"  # an all-reduce sends these in pieces
 PARTITIONED_ENTRIES = 2048  # whole blocks of an all-reduce by parts
 OUTER_ENTRIES = 512  # at least, in a message of async-diloco
@@ -102,7 +100,7 @@ def build_stand_in(
             algorithm = method.spec.table() | {"correct_drift": False}
             algorithm.pop("compressor", None)
             scale *= 2
-    changes = {"task": task, "work": work, "fleet": _scale_bandwidths(fleet_table(fleet), scale)}
+    changes = {"task": task, "work": work, "fleet": scale_bandwidths(fleet_table(fleet), scale)}
     table = fit_settings(settings | changes, algorithm).table
     if "work" not in table:
         raise ConfigError(
@@ -139,34 +137,3 @@ def estimate_message_bytes(compressor: str, parameters: int) -> float:
     larger_bytes = nbytes(larger)
     exponent = log(larger_bytes / nbytes(smaller)) / log(larger / smaller)
     return float(larger_bytes * (parameters / larger) ** exponent)
-
-
-def _scale_bandwidths(table: Table, factor: float) -> Table:
-    """Return the table of a fleet, or of its links, with every bandwidth divided by ``factor``."""
-    if (name := table.get("name", "direct")) != "direct":
-        raise ConfigError(
-            f"links: plan and advise do not support {name}. Use direct(bandwidth=...)."
-        )
-
-    def divide(rate: Any) -> Any:
-        if isinstance(rate, Mapping):
-            return {region: divide(one) for region, one in rate.items()}
-        return [*map(divide, rate)] if isinstance(rate, list) else read_bandwidth(rate) / factor
-
-    slower = {key: divide(table[key]) for key in RATES & table.keys()}
-    if "links" in table:
-        slower["links"] = _scale_bandwidths(table["links"], factor)
-    if "costs" in table:
-        slower["costs"] = _scale_byte_costs(table["costs"], factor)
-    return {**table, **slower}
-
-
-def _scale_byte_costs(costs: Table, factor: float) -> Table:
-    """Return a table of ``Costs`` in which each byte takes ``factor`` times as long."""
-    scaled = {**costs, "byte_s": costs["byte_s"] * factor} if "byte_s" in costs else dict(costs)
-    scaled.pop("parameters", None)  # which the stand-in does not have
-    scaled.pop("evaluation_s", None)  # a plan does not know how often the run will evaluate
-    if "methods" in costs:
-        methods = costs["methods"].items()
-        scaled["methods"] = {name: _scale_byte_costs(one, factor) for name, one in methods}
-    return scaled

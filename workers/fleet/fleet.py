@@ -32,6 +32,7 @@ from offbeat.workers.fleet.links import Delay, Links, Rate, describe_machines, n
 from offbeat.workers.fleet.rates import GivenRates
 from offbeat.workers.fleet.speeds import BLOCK, Clock, Constant, Law, parse
 from offbeat.workers.fleet.traces import recorded_workers
+from offbeat.workers.fleet.units import read_count
 
 if TYPE_CHECKING:
     from offbeat.algorithms.attacks import Attackers
@@ -97,8 +98,10 @@ class Fleet:
             jobs.
         attackers: The indices of Byzantine workers. The method must aggregate whole rounds.
         attack: What they send, such as "sign-flip"; ``offbeat list attacks`` shows all.
-        rates: How fast a rank copies, compresses and sends, as a table. Only advise, plan and
-            whatif use them.
+        rates: How fast a rank copies, compresses and sends, as a table. A script's emulation,
+            advise, plan and whatif use them.
+        parameters: The size of a large model, such as "1B", for which the run's own stands in.
+            Messages take as long as that model's would.
 
     Raises:
         ConfigError: A setting is invalid, or conflicts with another.
@@ -120,6 +123,7 @@ class Fleet:
     attackers: list[NonNegativeInt] = Field(default_factory=list)
     attack: str = ""
     rates: GivenRates = None
+    parameters: Annotated[PositiveInt | None, BeforeValidator(read_count)] = None
 
     def __post_init__(self) -> None:
         """Parse every setting once, so that mistakes are reported now."""
@@ -286,7 +290,7 @@ class Fleet:
     def __str__(self) -> str:
         law = self.law()
         words = [str(self.workers), str(law.spec) if law is self.speeds else str(self.speeds)]
-        for key in ("stragglers", "fixed_cost", *LINK_SETTINGS, "availability"):
+        for key in ("stragglers", "fixed_cost", *LINK_SETTINGS, "availability", "parameters"):
             if value := getattr(self, key):
                 words.append(f"{key}={value}")
         if self.links is not None:

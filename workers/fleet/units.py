@@ -1,4 +1,4 @@
-"""Reads durations and bandwidths that are written with a unit, such as 20ms and 1Gbit/s."""
+"""Reads quantities that are written with a unit, such as 20ms, 1Gbit/s and 7B."""
 
 import re
 from decimal import Decimal
@@ -15,6 +15,22 @@ DURATION = rf"({NUMBER}) ?({'|'.join(SECONDS)})"
 # "mb/s" is left out, because people write it for both bits and bytes.
 BITS = r"(?i:bits?(?:/s)?)|bps|(?<=[KMGT])b/s"
 BANDWIDTH = rf"({NUMBER}) ?(?:([kKmMgGtT])(i)?)?(?:({BITS})|B/s|Bps)"
+COUNT = re.compile(r"(\d[\d_]*(?:\.\d+)?(?:e\+?\d\d?)?) ?([kmbt]?)", re.IGNORECASE)
+
+
+def read_count(given: str | float | T) -> int | T:
+    """Return the count in a text or a float, and any other type of value unchanged.
+
+    >>> read_count("1.5B"), read_count(82e6)
+    (1500000000, 82000000)
+    """
+    if isinstance(given, float) and given.is_integer():
+        return int(given)
+    if not isinstance(given, str | float):
+        return given
+    if (match := COUNT.fullmatch(str(given).strip())) is None or isinstance(given, float):
+        raise PydanticCustomError("unit", "Input should be a whole number, or like 125M or 7B")
+    return round(float(match[1].replace("_", "")) * 1000 ** " kmbt".index(match[2].lower() or " "))
 
 
 def read_seconds(given: str | T) -> float | T:

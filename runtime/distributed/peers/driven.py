@@ -8,7 +8,7 @@ import tomli_w
 import torch
 
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
-from offbeat.runtime.distributed.peers.emulated_costs import estimate_work_costs
+from offbeat.runtime.distributed.peers.emulated_costs import estimate_work_costs, find_value_scale
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Opened, journal
 from offbeat.runtime.distributed.reporting.run_log import describe_loop
@@ -25,6 +25,8 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
         return
     table = describe_loop(setup.settings, len(launch.names))
     table["balance"] = "micro-batches" if setup.is_balanced else "none"
+    if (machine := find_emulation(launch)) is not None and machine.settings.fleet.parameters:
+        table["fleet"]["parameters"] = machine.settings.fleet.parameters
     journal.open(Path(launch.scratch), int(os.environ["LOCAL_RANK"]))
     journal.note(Opened, tomli_w.dumps(table), estimate_host_bytes(setup))
 
@@ -65,6 +67,7 @@ def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
     sizes = [p.numel() * p.element_size() for p in setup.parameters.trainable.values()]
     device, fleet = setup.parameters.device, machine.settings.fleet
     wait_for_gpu = None if device.type == "cpu" else partial(_wait_for, device)
+    machine.value_scale = find_value_scale(fleet, setup)
     return machine.make_pacer(sizes, estimate_work_costs(fleet, setup), wait_for_gpu)
 
 

@@ -1,14 +1,24 @@
-"""What a method's own work costs on an emulated fleet that has ``rates``."""
+"""What a method's own work costs on an emulated fleet that has ``rates`` or ``parameters``."""
 
 from offbeat.algorithms.compression.contract import is_identity
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound
+from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
 from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.emulation.batches import WorkCosts
 from offbeat.runtime.experiment.exchange_paths import PATHS, Steps, count_seconds, count_vectors
+from offbeat.runtime.gossip.quorum.attempt import MEAN, PART
+from offbeat.runtime.gossip.quorum.rounds import RESULT
+from offbeat.runtime.gossip.quorum.snapshots import CHUNK
 from offbeat.workers.fleet.fleet import Fleet
 
+VALUE_KINDS = PART, MEAN, RESULT, GOSSIP, CHUNK  # their second item grows with the model
 ADAPTIVE_PASSES, SGD_PASSES = 7, 1  # over the model, in a step of the optimiser
+
+
+def find_value_scale(fleet: Fleet, setup: Setup) -> float:
+    """Return how many of the emulated model's values each of the script's stands for."""
+    return (fleet.parameters or 0) / _count_parameters(setup) or 1.0
 
 
 def _count_parameters(setup: Setup) -> int:
@@ -20,7 +30,7 @@ def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
     if (rates := fleet.rates) is None:
         return WorkCosts()
     compressor, parameters = setup.method.compressor, setup.parameters
-    nbytes = _count_parameters(setup) * parameters.dtype.itemsize
+    nbytes = (fleet.parameters or _count_parameters(setup)) * parameters.dtype.itemsize
     vectors = count_vectors(setup.server_method or setup.method)
 
     def time_steps(steps: Steps) -> float:

@@ -254,6 +254,11 @@ class Emulator:
                 f"This computer fell behind --pace {self._plan.pace:g} by {self.behind_s:.1f} "
                 "real seconds. The clock waited for it, so the emulated times hold."
             )
+        if parameters := self._plan.fleet.parameters:
+            lines.append(
+                f"The times and bytes are those of {parameters:,} parameters, but the loss is that "
+                "of the script's own model."
+            )
         if self.hub.stalls:
             lines.append(
                 f"The times include some of this computer's own (stalls: {self.hub.stalls})."
