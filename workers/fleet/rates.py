@@ -34,7 +34,7 @@ class Rates:
     gloo: Rate = 1e9
     zeromq: Rate = 3e8
     host_pass: Rate = 4e9
-    host_quantise: Rate = 2e8
+    host_quantise: Rate = 8e8
     host_sparsify: Rate = 1e9
     gpu_copy: Rate = 2.5e9
     gpu_pass: Rate = 7e11
