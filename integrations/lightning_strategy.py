@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from unittest.mock import patch
 
 import torch
@@ -240,10 +240,21 @@ class DistributedStrategy(DDPStrategy):
         """Give the module this rank's model again, unless a hook has replaced the mean."""
         kept = _list_tensors(self.lightning_module) if self._have_weights_changed() else []
         values = _copy_to_host(kept)
+        self._record_validation()
         self._sample = None
         self._validation.close()
         for tensor, value in zip(kept, values, strict=True):
             tensor.copy_(value)
+
+    def _record_validation(self) -> None:
+        """Record what the validation has logged as an evaluation, once."""
+        trainer = self.lightning_module.trainer
+        if self._sample is None or trainer.sanity_checking or trainer._results is None:
+            return
+        logged = trainer._results.metrics(on_step=False)["callback"]
+        numbers = {name: value for name, value in logged.items() if value.numel() == 1}
+        for optimizer in self.optimizers[:1]:
+            cast(DistributedOptimizer, optimizer)._replica.loop.record_evaluation(numbers)
 
     def on_exception(self, exception: BaseException) -> None:
         """Stop communicating, because the other ranks may not have failed."""

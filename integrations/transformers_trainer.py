@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
+from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
@@ -250,7 +251,17 @@ class DistributedTrainer(Trainer):
         if hasattr(self.optimizer, "eval"):
             self.optimizer.eval()  # a schedule-free one moves the weights, which must not be undone
         with self._averaged():
-            return super().evaluation_loop(*arguments, **options)
+            output = super().evaluation_loop(*arguments, **options)
+            if self._wrapper is not None and not self._wrapper._replica.is_closed:
+                metrics = (output.metrics or {}).items()
+                self._wrapper.record(
+                    **{
+                        name: float(value)
+                        for name, value in metrics
+                        if isinstance(value, Real) and not name.endswith("_time")
+                    }
+                )
+            return output
 
     @contextmanager
     def _claiming_write(self, folder: str) -> Iterator[bool]:

@@ -4,7 +4,7 @@
 ``SeedGroup``s and call ``write_curves`` or ``write_table``.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -40,6 +40,7 @@ X_AXES = {
 }
 X_ALIASES = {"seconds": "time_s", "rounds": "step"}
 LOCAL_STEPS_LABEL = "local steps of all workers"
+SMOOTHED = " (smoothed)"
 WHY_MISSING = {
     "epoch": "Epochs exist only for a task with a data set. For runs of earlier releases, use "
     "local-steps.",
@@ -62,6 +63,8 @@ class SeedGroup:
         rows: The final values of each run that did not fail.
         failed: The number of runs that failed.
         style: Indices of its colour and its dash; None gives each group a colour.
+        other_curves: For a metric that was measured at other points than ``curves`` have, its curve
+            of each run.
     """
 
     label: str
@@ -70,6 +73,11 @@ class SeedGroup:
     rows: list[Row] = field(default_factory=list)
     failed: int = 0
     style: tuple[int, int] | None = None
+    other_curves: dict[str, list[Curve]] = field(default_factory=dict)
+
+    def get_curves(self, metric: str) -> list[Curve]:
+        """Return the curves in which to look for ``metric``."""
+        return self.other_curves.get(metric, self.curves)
 
     @property
     def seeds(self) -> int:
@@ -89,6 +97,8 @@ class Comparison:
         metric: The metric to plot if none is chosen.
         labels: Headings of table columns that are not metrics, such as ``steps_to_target``.
         columns: The columns of a table if none are chosen.
+        smoothed: The metrics whose curves are means over recent steps.
+        target: The metric and the level that a figure marks, if any.
     """
 
     groups: list[SeedGroup]
@@ -98,11 +108,14 @@ class Comparison:
     metric: str = "loss"
     labels: Mapping[str, str] = field(default_factory=dict)
     columns: Sequence[str] = ()
+    smoothed: Collection[str] = ()
+    target: tuple[str, float] | None = None
 
     def label_axis(self, key: str) -> str:
         """Return the axis label of a metric."""
         special = {"step": self.step_label, "gradients": LOCAL_STEPS_LABEL}
-        return special.get(key) or metrics.describe(key, self.splits).label
+        label = special.get(key) or metrics.describe(key, self.splits).label
+        return label + SMOOTHED if key in self.smoothed else label
 
 
 def name_steps(is_gossip: Iterable[bool]) -> str:
@@ -181,7 +194,7 @@ def draw_curves(
     _check_recorded(groups, metric, x_key)
     if size is not None and (len(size) != 2 or not all(0 < inches <= 100 for inches in size)):
         raise ConfigError(f"size must be a width and a height of up to 100 inches, not {size!r}.")
-    averages = [average_curves(group.curves, x_key, metric) for group in groups]
+    averages = [average_curves(group.get_curves(metric), x_key, metric) for group in groups]
     means = np.concatenate([mean for _, mean, _ in averages])
     if not np.isfinite(means).any():
         raise ConfigError(
@@ -208,6 +221,8 @@ def draw_curves(
             lower = (mean - deviation) / y_unit
             upper = (mean + deviation) / y_unit
             axes.fill_between(grid, lower, upper, color=style["color"], alpha=0.2, lw=0)
+    if comparison.target is not None and comparison.target[0] == metric:
+        axes.axhline(comparison.target[1] / y_unit, color="grey", linestyle=":", linewidth=1)
     if log:
         use_log_scale(axes, "y")
     axes.set(xlabel=comparison.label_axis(x_key), ylabel=comparison.label_axis(metric))
@@ -236,7 +251,7 @@ def _check_recorded(groups: Sequence[SeedGroup], metric: str, x_key: str) -> Non
     if not groups:
         raise ConfigError("There is nothing to plot, because no run has finished without an error.")
     for group in groups:
-        for curve in group.curves:
+        for curve in group.get_curves(metric):
             if metric not in curve:
                 raise ConfigError(
                     f'metric: {group.label} has no curve of "{metric}"{suggest_name(metric, curve)}'

@@ -1,7 +1,9 @@
 """The commands that run many experiments, or analyse recorded ones."""
 
+import math
 import signal
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
@@ -24,6 +26,7 @@ from offbeat.runtime.report import recorded, studied
 from offbeat.runtime.report.collection import collect_runs
 from offbeat.runtime.studies.lines import read_cells
 from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.table import TO_TARGET, Target
 from offbeat.workers.fleet.fleet import Fleet
 
 PIPED_WIDTH = 100  # characters per line of a study's summary, if the output is not a terminal
@@ -38,6 +41,12 @@ Where = Annotated[
 ]
 
 
+TargetOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="METRIC=VALUE", help="Compare the runs by their time to this, as val_loss=2.75."
+    ),
+]
 BalanceRule = Annotated[
     str | None, typer.Option(help="A rule such as micro-batches, for the methods that can use it.")
 ]
@@ -71,6 +80,8 @@ def study(
     ] = None,
 ) -> None:
     """Run a parameter sweep, or continue one, and write its table and report."""
+    from offbeat.runtime.report.report import collect_data
+
     sweep = Study.read(file, overrides or [], quick)
     folder = studied.find_study_folder(sweep.name, out)
     previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
@@ -89,6 +100,8 @@ def study(
     _print_summary(result)
     for error in result._unwritten.values():  # for a command, the files are the result
         raise error
+    if sweep.script is not None and (answer := collect_data([folder])["answer"]):
+        print_plain(answer)
     print_plain(f"table: {folder / 'results.csv'} and .parquet ({len(result.rows):,} rows)")
     print_plain(f"report: {folder / 'report.html'}")
 
@@ -222,11 +235,13 @@ def report(
         bool,
         typer.Option("--figures/--no-figures", help="Also write each figure as PNG, SVG and PDF."),
     ] = True,
+    target: TargetOption = None,
 ) -> None:
     """Write a self-contained HTML report of runs or studies."""
     from offbeat.runtime.report.report import write
 
-    page = write(folders, out or folders[0] / "report.html", figures=figures)
+    path = out or folders[0] / "report.html"
+    page = write(folders, path, figures=figures, target=_parse_target(target))
     print_plain(f"report: {page}")
     if figures:
         print_plain(f"figures: {page.with_suffix('')}-figures")
@@ -252,9 +267,11 @@ def plot(
         bool | None,
         typer.Option("--log/--linear", help="The y axis. The default is log if lower is better."),
     ] = None,
+    target: TargetOption = None,
 ) -> None:
     """Plot one metric for a paper, as the mean and standard deviation over seeds."""
-    print_plain(f"figure: {write_curves(_compare(folders, where), out, metric, x, size, log)}")
+    comparison = _compare(folders, where, target)
+    print_plain(f"figure: {write_curves(comparison, out, metric, x, size, log)}")
 
 
 def table(
@@ -276,16 +293,32 @@ def table(
             "--format", help="csv, markdown or latex. The default follows the file's suffix."
         ),
     ] = None,
+    target: TargetOption = None,
 ) -> None:
     """Tabulate the mean and standard deviation over seeds, as CSV, Markdown or LaTeX."""
-    text = write_table(_compare(folders, where), out, metric, table_format)
+    text = write_table(_compare(folders, where, target, metric or ()), out, metric, table_format)
     if out is None:
         typer.echo(text, nl=False)
     else:
         print_plain(f"table: {out}")
 
 
-def _compare(folders: Sequence[Path], conditions: Sequence[str] | None) -> Comparison:
+def _parse_target(text: str | None) -> Target | None:
+    if text is None:
+        return None
+    metric, _, level = text.rpartition("=")
+    with suppress(ValueError):
+        if metric.strip() and math.isfinite(float(level)):
+            return Target(metric=metric.strip(), level=float(level))
+    raise ConfigError(f'--target must be METRIC=VALUE, as val_loss=2.75, not "{text}".')
+
+
+def _compare(
+    folders: Sequence[Path],
+    conditions: Sequence[str] | None,
+    target: str | None = None,
+    columns: Sequence[str] = (),
+) -> Comparison:
     """Read the folders, log what a reader should know, and group the selected runs by setting."""
     where: dict[str, list[str]] = {}
     for condition in conditions or ():
@@ -293,7 +326,12 @@ def _compare(folders: Sequence[Path], conditions: Sequence[str] | None) -> Compa
         if not separator:
             raise ConfigError(f'--where must be KEY=VALUE, as topology=ring, not "{condition}".')
         where.setdefault(key.strip(), []).append(value.strip())
-    collection = collect_runs(folders)
+    collection = collect_runs(folders, _parse_target(target))
+    if TO_TARGET.keys() & set(columns):
+        collection.set_default_target()
+    if collection.has_default_target and (chosen := collection.target) is not None:
+        text = "The target is %s=%g, the best that all runs which learn have reached."
+        logger.warning(text, chosen.metric, chosen.level)
     for warning in collection.warnings:
         logger.warning("%s", warning)
     return collection.compare(where)

@@ -20,6 +20,7 @@ from offbeat.runtime.distributed import checkpoints
 from offbeat.runtime.distributed.data.sampler import check_count
 from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.loop.schedule import Schedule, Scheduler
+from offbeat.runtime.distributed.place import before_wrapping
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.reporting.records import RunStats
 from offbeat.runtime.distributed.settings import (
@@ -129,6 +130,8 @@ class DistributedOptimizer(Optimizer):
     ) -> None:
         if isinstance(optimizer, DistributedOptimizer):  # that of an earlier stage
             optimizer = optimizer.optimizer
+        while before_wrapping:
+            before_wrapping.pop()()
         options = Options(local_steps, seed, offload, fragments, balance)
         self._arguments = model, optimizer, algorithm, topology, group, options
         self._own_replica = replica = open_replica(*self._arguments)
@@ -405,10 +408,17 @@ class DistributedOptimizer(Optimizer):
 
         It waits for no other rank. Values on a GPU are read once in ten steps of the run.
 
+        Inside ``averaged``, the values are an evaluation, such as ``val_loss=loss``. Reports show
+        their mean over the ranks and calls of that step, and never smooth it with older values.
+
         Raises:
             ConfigError: A value is not a single number.
         """
-        self._get_open_replica("record()").loop.record(values)
+        replica = self._get_open_replica("record()")
+        if replica.own_parameters is None:
+            replica.loop.record(values)
+        else:
+            replica.loop.record_evaluation(values)
 
     def stats(self) -> RunStats:
         """Return the ``means`` of what all ranks have recently recorded, by name.
@@ -524,7 +534,10 @@ class DistributedOptimizer(Optimizer):
         local. Afterwards each rank has its own values and gradients again. The buffers of a slow
         rank, such as BatchNorm's statistics, count less while they lag far behind the others'.
         """
-        with self._replica.averaged():
+        replica = self._replica
+        with replica.averaged():
+            if not replica.is_closed:
+                replica.loop.begin_evaluation()
             yield
 
     def consensus_distance(self) -> float:

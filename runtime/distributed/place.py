@@ -2,6 +2,7 @@
 
 import os
 import threading
+from collections.abc import Callable
 
 import torch.distributed as dist
 
@@ -9,6 +10,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_SIZE
 
 rank_was_read = threading.Event()  # a script that has read it is taken to split its data by it
+before_wrapping: list[Callable[[], None]] = []  # called once, by the first DistributedOptimizer
 
 
 def get_rank() -> int:

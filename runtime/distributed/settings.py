@@ -57,6 +57,7 @@ class _Default(int):
 
 
 DEFAULT_LOCAL_STEPS: int = _Default(1)
+ALL_REDUCE_FORMS = "diloco", "local-sgd"  # server methods that also run without a server
 
 
 class Options(NamedTuple):
@@ -381,6 +382,11 @@ def make_method(
     """
     name = get_method_name(method)
     if not isinstance(method, Gossip) or not method.synchronous:
+        if name in ALL_REDUCE_FORMS:
+            raise ConfigError(
+                f"algorithm: by default {name} has a parameter server, which a script does not. "
+                f'Use "{name}(allreduce=ring)" with local_steps, or "async-diloco".'
+            )
         kind = "is asynchronous" if isinstance(method, Gossip) else "needs a parameter server"
         raise ConfigError(
             f"algorithm: {name} {kind}, and DistributedOptimizer runs only AsGrad, delayed "

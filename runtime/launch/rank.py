@@ -58,6 +58,9 @@ def main() -> None:
         preload_modules(["torch.distributed"])
         from torch.distributed import TCPStore
 
+        from offbeat.runtime.launch.unported import warn_if_unported
+
+        warn_if_unported()
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
     launch = read_launch_settings()

@@ -11,11 +11,12 @@ from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.prediction import describe_predictions
 from offbeat.runtime.report.recorded import RecordedRun
+from offbeat.runtime.report.targets import choose_script_metric, choose_target
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.judge import Judge
 from offbeat.runtime.studies.labels import is_stored_graph, locate_graph
 from offbeat.runtime.studies.layout import Layout
-from offbeat.runtime.studies.lines import Done
+from offbeat.runtime.studies.lines import Done, get_curve, list_curve_names
 from offbeat.runtime.studies.stored import FILE, FOLDERS, describe_corrected_cells
 from offbeat.runtime.studies.study import Study, open_study
 from offbeat.runtime.studies.study_table import LABEL
@@ -35,6 +36,8 @@ class RunCollection:
         notes: How each study was tuned, and how well simulated runs predicted real ones.
         warnings: Missing, failed and diverging runs, and tuning grids that were too narrow.
         graph_keys: The axes of labels that name the graph.
+        target: The target that replaces those of the studies, if any.
+        has_default_target: Whether nobody has given that target.
     """
 
     runs: list[RecordedRun] = field(default_factory=list)
@@ -43,6 +46,8 @@ class RunCollection:
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     graph_keys: list[str] = field(default_factory=list)
+    target: tables.Target | None = None
+    has_default_target: bool = False
 
     def add_study(self, study: Study, done: Done, folder: Path, named: bool = False) -> None:
         """Add the finished cells of a study's table. With ``named``, its name becomes an axis."""
@@ -57,6 +62,7 @@ class RunCollection:
             if cell.key not in done:
                 continue
             line = done[cell.key]
+            line = line | {"settings": line.get("recorded", line["settings"])}
             if is_stored_graph(graph := line["settings"].get("topology")):
                 settings = line["settings"] | {"topology": locate_graph(graph, folder)}
                 line = line | {"settings": settings}
@@ -79,6 +85,8 @@ class RunCollection:
             (failed if row["error"] else runs).append(run)
             if not row["error"]:
                 tuned.append({**cell.axes, **axes})
+        if study.script is not None:
+            self.graph_keys += _find_graph_axes(runs)
         self.runs += runs
         self.failed += failed
         self.studies.append(study)
@@ -94,6 +102,20 @@ class RunCollection:
             error = failed[0].row["error"]
             self.warnings.append(f"{len(failed)} cells failed. The first is {first}: {error}")
 
+    def set_target(self, target: tables.Target) -> None:
+        """Compare the runs by this target, or raise ConfigError if some lack its metric."""
+        self.target = target
+        for run in self.runs:
+            kept = {key: one for key, one in run.row.items() if key not in tables.TO_TARGET}
+            run.row = kept | tables.build_row(run.line, target)
+
+    def set_default_target(self) -> None:
+        """If there is no target, use the best value that all runs which learn have reached."""
+        metric, lines = self.main_metric, [run.line for run in self.runs]
+        if self.judge.target is None and (target := choose_target(lines, metric)) is not None:
+            self.set_target(target)
+            self.has_default_target = True
+
     @property
     def splits(self) -> dict[str, str]:
         """The data that each metric is measured on."""
@@ -106,8 +128,9 @@ class RunCollection:
 
     @property
     def judge(self) -> Judge:
-        """The first target, and the first tuning criterion, that any of the studies has."""
-        targets = [study.target for study in self.studies if study.target is not None]
+        """The given target or that of the first study with one, and the first tuning criterion."""
+        given = (self.target, *(study.target for study in self.studies))
+        targets = [target for target in given if target is not None]
         criteria = [study.judge.by for study in self.studies if study.judge.by is not None]
         return Judge(targets[0] if targets else None, criteria[0] if criteria else None)
 
@@ -115,9 +138,17 @@ class RunCollection:
     def main_metric(self) -> str:
         """The metric to plot first: the one tuned by if it has a curve, or else the judged one."""
         judge = self.judge
-        is_curve = self.runs and all(judge.by in run.line["curve"] for run in self.runs)
-        is_cost = judge.by in tables.REACHED.values()
-        return judge.by if judge.by and is_curve and not is_cost else judge.metric
+        is_curve = self.runs and all(judge.by in list_curve_names(run.line) for run in self.runs)
+        if judge.by and is_curve and judge.by not in tables.REACHED.values():
+            return judge.by
+        if judge.target is None and self.runs and all(run.is_training_loop for run in self.runs):
+            return choose_script_metric([run.line for run in self.runs]) or judge.metric
+        return judge.metric
+
+    @property
+    def smoothed_names(self) -> set[str]:
+        """The metrics of which some curve is a mean over recent steps."""
+        return {name for run in self.runs for name in run.smoothed_names}
 
     @property
     def tuned_keys(self) -> list[str]:
@@ -157,6 +188,9 @@ class RunCollection:
                 else:
                     group.curves.append(run.line["curve"])
                     group.rows.append(run.line["final"] | run.row)
+            lines = [runs[index].line for index in members if not runs[index].row["error"]]
+            for name in {name for line in lines for name in line.get("evaluations", ())}:
+                group.other_curves[name] = [get_curve(line, name) for line in lines]
             groups.append(group)
         judge = self.judge
         reached = ("steps_to_target", "seconds_to_target", "bytes_to_target")
@@ -168,7 +202,23 @@ class RunCollection:
             metric=self.main_metric,
             labels=tables.label_derived_columns(judge.metric, self.splits),
             columns=[*(judge.columns if self.tuned_keys else ()), *reached, judge.metric],
+            smoothed=self.smoothed_names,
+            target=None if self.target is None else (self.target.metric, self.target.level),
         )
+
+
+def _find_graph_axes(runs: Sequence[RecordedRun]) -> list[str]:
+    """Return the axes of a script's study that change its graph when no other axis changes."""
+    found = []
+    for key in dict.fromkeys(key for run in runs for key in run.axes):
+        graphs: dict[str, set[str]] = {}
+        for run in runs:
+            if graph := run.line["settings"].get("graph"):
+                others = {other: one for other, one in run.axes.items() if other != key}
+                graphs.setdefault(repr(others), set()).add(graph)
+        if any(len(names) > 1 for names in graphs.values()):
+            found.append(key)
+    return found
 
 
 def _select(runs: Sequence[RecordedRun], key: str, wanted: object) -> list[RecordedRun]:
@@ -201,11 +251,14 @@ def _matches(value: object, wanted: object) -> bool:
 
 
 @forbid_code()
-def collect_runs(folders: Sequence[Path]) -> RunCollection:
+def collect_runs(folders: Sequence[Path], target: tables.Target | None = None) -> RunCollection:
     """Read runs, comparisons and studies, without executing any of their code.
 
+    A ``target`` replaces those of the studies.
+
     Raises:
-        ConfigError: A folder is none of these, or nothing has been recorded yet.
+        ConfigError: A folder is none of these, nothing has been recorded yet, or a run lacks the
+            target's metric.
         StorageError: A file is damaged.
     """
     collection = RunCollection()
@@ -218,6 +271,8 @@ def collect_runs(folders: Sequence[Path]) -> RunCollection:
             single_runs += recorded.read_runs(folder)
     recorded.label_recorded_runs(single_runs)
     collection.runs += single_runs
+    if target is not None:
+        collection.set_target(target)
     collection.notes += describe_predictions(single_runs)
     collection.notes += _describe_stand_ins(collection.runs)
     diverging = [run for run in collection.runs if run.row[DIVERGING]]

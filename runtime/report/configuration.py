@@ -90,7 +90,7 @@ def _describe_settings(run: RecordedRun) -> Table:
     settings = _split_off_data(run)
     if is_stored_graph(settings.get("topology")):
         settings["topology"] = run.graph_name or name_stored_graph(settings["topology"])
-    method = settings["algorithm"]
+    method = settings.get("algorithm")
     if "optimizer" in settings and isinstance(method, Mapping) and _ignores_its_rate(method):
         settings["algorithm"] = {key: value for key, value in method.items() if key != "lr"}
     if notes := run.line.get("method_notes"):
@@ -110,7 +110,7 @@ def _ignores_its_rate(method: Mapping[str, object]) -> bool:
 def _split_off_data(run: RecordedRun) -> Table:
     """Return a run's settings, with the task's data options in a section of their own."""
     settings = run.line["settings"]
-    if not isinstance(settings["task"], Mapping):
+    if not isinstance(settings.get("task"), Mapping):
         return dict(settings)
     task = dict(settings["task"])
     if run.folder is not None:

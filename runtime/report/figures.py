@@ -19,6 +19,7 @@ from offbeat.runtime.api.figure_style import (
 )
 from offbeat.runtime.api.graph_plots import draw_network
 from offbeat.runtime.api.plots import MAX_TIMELINES, add_timeline_legend, draw_timeline
+from offbeat.runtime.api.seed_groups import SMOOTHED
 from offbeat.runtime.experiment.metrics import HIGHER
 from offbeat.runtime.report.machines import MachineMark
 from offbeat.runtime.report.sections import ReportData
@@ -115,7 +116,7 @@ def _draw_progress(data: ReportData, metric: str | None = None) -> "Figure | Non
         axes.grid(alpha=0.25)
     if is_log:
         use_log_scale(panels[0], "y")  # the panels share it
-    panels[0].set_ylabel(column["label"])
+    panels[0].set_ylabel(column["label"] + (SMOOTHED if column.get("is_smoothed") else ""))
     if len(settings) <= MAX_LEGEND_ENTRIES:
         add_legend(figure, panels[0])  # every run has steps, but not every run has bytes
     if selection := _describe_selection(data):

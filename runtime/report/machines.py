@@ -66,9 +66,9 @@ def _make_mark(event: Event, machines: list[str], rows: list[Row]) -> MachineMar
     return MachineMark(label=label, has_left=has_left, at=at)
 
 
-def tabulate_machines(folder: Path, max_events: int) -> list[MachineTable]:
-    """Return those of the three tables for which a run folder has rows."""
-    run = folder.resolve().name
+def tabulate_machines(folder: Path, max_events: int, run: str = "") -> list[MachineTable]:
+    """Return those of the three tables for which a run folder has rows. ``run`` is its name."""
+    run = run or folder.resolve().name
     by_name = read_machines(folder)
     machines = MachineTable(
         title=f"Machines of {run}",
@@ -123,7 +123,7 @@ def _tabulate_waits(run: str, machines: Mapping[str, Machine]) -> MachineTable:
     )
 
 
-def describe_healing(folder: Path) -> GraphScene | None:
+def describe_healing(folder: Path, run: str = "") -> GraphScene | None:
     """Return the graphs on which the machines have gossiped, one frame each; None without any."""
     events = [one for one in read_events(folder) if one.event == GRAPH][:MAX_FRAMES]
     if not (graphs := [read_graph(one.why) for one in events]):
@@ -140,7 +140,7 @@ def describe_healing(folder: Path) -> GraphScene | None:
         frames.append(Frame(edges=index, caption=caption, active=list(map(names.index, graph))))
     angles = np.linspace(0, 2 * np.pi, len(names), endpoint=False)
     return GraphScene(
-        name=f"Graph of {folder.resolve().name}",
+        name=f"Graph of {run or folder.resolve().name}",
         n=len(names),
         names=names,
         positions=((1 + np.stack([np.sin(angles), -np.cos(angles)], 1)) / 2).round(3).tolist(),

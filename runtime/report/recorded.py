@@ -1,6 +1,8 @@
 """Read run folders for reports. No task is built, and none of the user's code is executed."""
 
 import json
+import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,17 +21,26 @@ from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER
-from offbeat.runtime.run.loop_folder import MACHINES, TIMELINE, is_loop_folder, refuse_loop_folder
+from offbeat.runtime.run.loop_folder import (
+    MACHINES,
+    RESERVED,
+    TIMELINE,
+    is_loop_folder,
+    refuse_loop_folder,
+)
 from offbeat.runtime.run.model_files import TASK_SUMMARY
 from offbeat.runtime.studies.cell import describe_topology
 from offbeat.runtime.studies.labels import name_stored_graph
 from offbeat.runtime.studies.lines import Line, Table
+from offbeat.runtime.studies.loop_line import SPECTRAL_GAP, describe_loop_run, drop_repeated_steps
+from offbeat.runtime.studies.loop_line import read_rows as read_rows
 from offbeat.runtime.studies.study_table import FACTORIES
 from offbeat.runtime.studies.table import Row, build_row, label_setting
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.saved import SAVED
 
 UNFINISHED = "still running"  # the reason of a run without a summary; it may also have crashed
+SEED_OPTION = re.compile(r"(?<!\S)(-{0,2}seed[= ])(\d+)(?!\S)")  # among a script's arguments
 
 
 @dataclass
@@ -63,6 +74,12 @@ class RecordedRun:
     def is_gossip(self) -> bool:
         """Whether the run had a topology instead of a server."""
         return self.line["topology"] is not None
+
+    @property
+    def smoothed_names(self) -> list[str]:
+        """The metrics whose curves are means over recent steps, as a script's batches give."""
+        names = self.line["curve"] if self.is_training_loop else ()
+        return [name for name in names if name not in RESERVED]
 
     @property
     def is_peer(self) -> bool:
@@ -152,8 +169,6 @@ def _read_run(folder: Path) -> RecordedRun | None:
     directions = settings["task"].get("better", {})
     splits = read_splits(settings)
     curve_names = metrics.select_curves(final, [*directions, *splits])
-    if TRAINING_LOOP in settings:
-        curve_names = list(dict.fromkeys(key for row in evaluations for key in row))
     method = read_spec(settings["algorithm"]).called
     line = {
         "cell": folder.resolve().name,
@@ -170,6 +185,8 @@ def _read_run(folder: Path) -> RecordedRun | None:
         "gradients_per_epoch": read_task_summary(folder).get("gradients_per_epoch"),
         "wall_s": None,
     }
+    if TRAINING_LOOP in settings:
+        line |= describe_loop_run(folder, settings, evaluations, final)
     axes: dict[str, object] = {
         key: read_spec(settings[key]) if key in settings else None
         for key in ("algorithm", "topology", *FACTORIES)
@@ -181,7 +198,7 @@ def _read_run(folder: Path) -> RecordedRun | None:
         line["topology"] = unknown if topology is None else describe_topology(topology)
         line["asynchronous"] = _is_asynchronous(settings, final)
         axes["mode"] = "asynchronous" if line["asynchronous"] else "synchronous"
-    return RecordedRun(axes, settings["seed"], line, build_row(line, None), folder)
+    return RecordedRun(axes, _read_seed(settings, final), line, build_row(line, None), folder)
 
 
 def read_task_summary(folder: Path) -> Table:
@@ -199,7 +216,7 @@ def read_evaluations(folder: Path) -> list[Row]:
     """Return a run's rows of metrics, with its final evaluation if it has ended."""
     rows = read_rows(folder / "metrics.jsonl")
     if is_loop_folder(folder):
-        return _drop_repeated_steps(rows)
+        return drop_repeated_steps(rows)
     if not rows or not (folder / "summary.json").exists():
         return rows
     final = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
@@ -207,25 +224,6 @@ def read_evaluations(folder: Path) -> list[Row]:
         # It may use more samples than the row of the same step, so it takes precedence.
         return [*rows[:-1], rows[-1] | final]
     return [*rows, final]
-
-
-def _drop_repeated_steps(rows: list[Row]) -> list[Row]:
-    """Return the rows without those that a restart from an earlier step has made obsolete."""
-    kept: list[Row] = []
-    for row in rows:
-        while kept and kept[-1]["step"] >= row["step"]:
-            kept.pop()
-        kept.append(row)
-    return kept
-
-
-def read_rows(path: Path) -> list[Row]:
-    """Return the rows of a JSON-lines file, without a last one that is still being written."""
-    complete = path.read_bytes().rpartition(b"\n")[0]
-    try:
-        return [json.loads(text) for text in complete.splitlines()]
-    except ValueError as error:
-        raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
 @forbid_code()
@@ -290,7 +288,7 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
             for run in runs:
                 run.axes.pop(key, None)
     names: dict[str, dict[str, str]] = {}  # label -> complete settings -> name of the first folder
-    identities = [_identify_setting(run) for run in runs]
+    identities = _identify_settings(runs)
     labels = [label_setting(run.axes) for run in runs]
     for run, label, identity in zip(runs, labels, identities, strict=True):
         taken = names.setdefault(label, {})
@@ -302,8 +300,35 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
             run.axes["run"] = names[label][identity]
 
 
-def _identify_setting(run: RecordedRun) -> str:
-    """Return a text that is equal for runs that are known to differ only in their seed."""
-    is_unique = run.is_peer or run.is_training_loop
-    settings = None if is_unique else describe_without_seed(run.line["settings"])
-    return settings or str(run.folder)
+def _read_seed(settings: Table, final: Row) -> int:
+    """Return a run's seed: a script's option of that name, its optimiser's, or its fleet's."""
+    found = SEED_OPTION.search(settings.get("launch", {}).get("script", ""))
+    if found is not None:
+        return int(found[2])
+    return int(settings["seed"] or (final.get("seed", 0) if TRAINING_LOOP in settings else 0))
+
+
+def _identify_settings(runs: Sequence[RecordedRun]) -> list[str]:
+    """Return texts that are equal for runs that are known to differ only in their seed."""
+    identities = [_describe_setting(run) or str(run.folder) for run in runs]
+    # Two launches with the same seeds may still differ, in a file that the script has read.
+    seeds = [(run.seed, run.line["final"].get("seed")) for run in runs]
+    counts = Counter(zip(identities, seeds, strict=True))
+    repeated = {identity for (identity, _), count in counts.items() if count > 1}
+    return [
+        str(run.folder) if run.is_training_loop and identity in repeated else identity
+        for run, identity in zip(runs, identities, strict=True)
+    ]
+
+
+def _describe_setting(run: RecordedRun) -> str | None:
+    """Return a run's settings without its seed; None if its records do not have them all."""
+    settings = run.line["settings"]
+    if run.is_peer or (run.is_training_loop and "launch" not in settings):
+        return None
+    if run.is_training_loop:
+        launch = settings["launch"] | {
+            "script": SEED_OPTION.sub(r"\1", settings["launch"]["script"])
+        }
+        settings = settings | {"launch": launch, SPECTRAL_GAP: None}  # a graph may be random
+    return describe_without_seed(settings)

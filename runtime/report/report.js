@@ -288,6 +288,11 @@ function labelOf(metric) {
   return DATA.columns[metric]?.label ?? metric;
 }
 
+// The label of a metric's curves.
+function labelCurves(metric) {
+  return labelOf(metric) + (DATA.columns[metric]?.is_smoothed ? " (smoothed)" : "");
+}
+
 function makeFilters() {
   const filters = element("div", { class: "top" });
   DATA.axes.forEach(({ key, label, values, first }, index) => {
@@ -362,14 +367,19 @@ function describeCurves(metric, width) {
   xKeys.forEach((xKey, panel) => {
     const suffix = panel ? panel + 1 : ""; // Plotly names its axes x, x2, x3, ...
     layout[`xaxis${suffix}`] = makeAxis(labelOf(xKey), state.logX);
-    layout[`yaxis${suffix}`] = makeAxis(panel % columns ? "" : labelOf(metric), isLog);
+    layout[`yaxis${suffix}`] = makeAxis(panel % columns ? "" : labelCurves(metric), isLog);
     for (const setting of listShownSettings()) {
-      const findCurves = (key) => DATA.curves.find((entry) => entry.s === setting.s && entry.x === key);
+      const findCurves = (key) => {
+        const entries = DATA.curves.filter((entry) => entry.s === setting.s && entry.x === key);
+        return entries.find(({ only }) => only === metric) ?? entries[0];
+      };
       const curves = findCurves(xKey);
       const bands = findCurves(curves?.same_as ?? xKey)?.bands[metric];
       if (!bands) continue;
       const placement = { xaxis: `x${suffix}`, yaxis: `y${suffix}`, showlegend: !panel };
-      layout.traces.push(...makeCurveTraces(setting, curves.at, bands, placement, isLog));
+      const traces = makeCurveTraces(setting, curves.at, bands, placement, isLog);
+      if (curves.only) Object.assign(traces.at(-1), { mode: "lines+markers", marker: { size: 4 } });
+      layout.traces.push(...traces);
     }
     if (DATA.target?.metric === metric) {
       layout.shapes.push({
@@ -805,13 +815,13 @@ function buildPage() {
   document.getElementById("about").textContent = DATA.about;
   document.getElementById("made").textContent = DATA.made;
   main.replaceChildren(
+    ...(DATA.answer ? [element("p", { id: "answer" }, DATA.answer)] : []),
     ...DATA.notes.map((note) => element("p", { class: "note" }, note)),
     ...DATA.warnings.map((warning) => element("p", { class: "warning" }, warning)),
   );
-  addConfiguration();
+  addMeasures();
   addProgress();
   addTestCurves();
-  addMeasures();
   DATA.against.forEach(addFit);
   addGraphs();
   addTimelines();
@@ -819,6 +829,7 @@ function buildPage() {
   addStaleness();
   DATA.machines.forEach(addMachineTable);
   addSummary();
+  addConfiguration();
 }
 
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");

@@ -9,6 +9,7 @@ import json
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from itertools import starmap, zip_longest
 from pathlib import Path
 
 from offbeat.core.errors import StorageError
@@ -24,14 +25,17 @@ from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
 from offbeat.runtime.studies.judge import Judge
 from offbeat.runtime.studies.layout import Layout
-from offbeat.runtime.studies.lines import VERSION
+from offbeat.runtime.studies.lines import VERSION, get_curve, list_curve_names
+from offbeat.runtime.studies.table import Target
 
 HERE = Path(__file__).parent
 MAX_EVENTS = 1000  # of one run
 DEFAULT_X_AXES = ("step", "time_s", "bytes", "epsilon")  # side by side when the page opens
 
 
-def write(folders: Sequence[Path], path: Path, *, figures: bool = False) -> Path:
+def write(
+    folders: Sequence[Path], path: Path, *, figures: bool = False, target: Target | None = None
+) -> Path:
     """Write the report of some runs, comparisons or studies, and return its path.
 
     Args:
@@ -39,12 +43,14 @@ def write(folders: Sequence[Path], path: Path, *, figures: bool = False) -> Path
         path: The HTML file to write.
         figures: Whether to also write each figure as PNG, SVG and PDF, into a folder that is named
             after the file, such as report-figures.
+        target: The level by which the runs are compared. By default it is that of their study, or
+            else the best that all runs which learn have reached.
 
     Raises:
         ConfigError: A folder has no run or study.
         StorageError: A file cannot be read or written.
     """
-    data = collect_data(folders)
+    data = collect_data(folders, target=target)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(path, render_page(data).encode())
@@ -71,20 +77,24 @@ def render_page(data: ReportData) -> str:
 
 
 @forbid_code()
-def collect_data(folders: Sequence[Path], live_s: float = 0.0) -> ReportData:
+def collect_data(
+    folders: Sequence[Path], live_s: float = 0.0, target: Target | None = None
+) -> ReportData:
     """Return everything that the report of ``folders`` shows.
 
     With ``live_s``, the page fetches new data from its server at that interval.
     """
     title = ", ".join(folder.resolve().name for folder in folders)
-    return describe_collection(collect_runs(folders), title, live_s)
+    return describe_collection(collect_runs(folders, target), title, live_s)
 
 
 def describe_collection(collection: RunCollection, title: str, live_s: float = 0.0) -> ReportData:
     """Return everything that the report of these runs shows."""
     runs = collection.runs
-    judge = collection.judge
     layout = Layout([run.axes for run in runs])
+    if len(layout.settings) > 1:
+        collection.set_default_target()
+    judge = collection.judge
     groups = [[runs[index] for index in members] for members in layout.members]
     rows = [[run.row for run in group] for group in groups]
     if groups:
@@ -92,7 +102,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         scores = [by_target.score_rows(seeds, collection.directions) for seeds in rows]
         layout.focus_on(layout.settings[scores.index(min(scores))])
 
-    recorded = list(dict.fromkeys(key for run in runs for key in run.line["curve"]))
+    recorded = list(dict.fromkeys(key for run in runs for key in list_curve_names(run.line)))
     columns = sections.describe_columns(collection, [judge.metric, *recorded])
     x_choices = [key for key in metrics.COSTS if key in recorded]
     candidates = dict.fromkeys(
@@ -107,9 +117,15 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
     measures = sections.list_measures(collection, columns, recorded)
     bounds = [study.bound for study in collection.studies if study.bound is not None]
     target = judge.target
-    folders = [run.folder for run in runs if run.folder is not None]
+    names = sections.name_runs(runs, layout)
+    # The first seed of every setting comes before any second one.
+    order = [index for turn in zip_longest(*layout.members) for index in turn if index is not None]
+    scripts = [index for index in order if runs[index].is_training_loop][: sections.MAX_TIMELINES]
+    folders = [(folder, names[index]) for index in scripts if (folder := runs[index].folder)]
+    order = order if scripts else list(range(len(runs)))
     return ReportData(
         title=title,
+        answer=sections.describe_answer(collection, layout, rows),
         about=" ".join(study.about for study in collection.studies if study.about),
         made=f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC, offbeat {VERSION}, runs: {len(runs):,}",
         live_s=live_s,
@@ -132,18 +148,22 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         against=build_fit_figures(
             rows, layout, _label_if_falling(columns[judge.metric]), bounds, collection.graph_keys
         ),
-        timelines=sections.summarize_timelines(runs),
+        timelines=sections.summarize_timelines(
+            [runs[at] for at in order], [names[at] for at in order]
+        ),
         timelines_of=sum(bool(run.trace_path or run.timeline_path) for run in runs),
-        graphs=[*sections.describe_graphs(runs), *filter(None, map(describe_healing, folders))],
+        graphs=[*sections.describe_graphs(runs), *filter(None, starmap(describe_healing, folders))],
         table=sections.build_summary_table(collection, layout, groups),
-        machines=[table for one in folders for table in tabulate_machines(one, MAX_EVENTS)],
-        marks=list_marks(folders),
+        machines=[
+            table for one, name in folders for table in tabulate_machines(one, MAX_EVENTS, name)
+        ],
+        marks=list_marks([folder for folder, _ in folders]),
     )
 
 
 def _has_curve(collection: RunCollection, metric: str) -> bool:
     """Return whether some run has ``metric`` before its last evaluation, or has only that one."""
-    curves = (run.line["curve"] for run in collection.runs)
+    curves = (get_curve(run.line, metric) for run in collection.runs)
     return not all(metrics.is_final_only(curve[metric]) for curve in curves if metric in curve)
 
 

@@ -28,6 +28,7 @@ from offbeat.runtime.run.records import read_trace_chunks
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.fits import FitFigure
 from offbeat.runtime.studies.layout import Axis, Layout, Setting
+from offbeat.runtime.studies.lines import Table, get_curve
 from offbeat.runtime.studies.table import Row
 from offbeat.topologies import TOPOLOGIES, Topology, saved
 
@@ -37,6 +38,7 @@ MAX_CURVE_POINTS = 120
 MAX_STALENESS_BINS = 400
 MAX_TIMELINES = 12
 MAX_GRAPHS = 12
+TIME = "seconds_to_target"
 PREFERRED_NODES = 16  # of a drawn graph, if there are several sizes
 
 Group = Sequence[RecordedRun]
@@ -49,6 +51,7 @@ class Column(TypedDict):
     label: str
     unit: float  # values are divided by it
     better: str | None
+    is_smoothed: NotRequired[bool]  # whether its curves are means over recent steps
 
 
 class Measure(Column):
@@ -65,6 +68,7 @@ class Curves(TypedDict):
     at: Values
     bands: dict[str, list[Values]]  # metric -> the median; with several seeds, also min and max
     same_as: NotRequired[str]  # another x axis whose bands apply, in which case these are empty
+    only: NotRequired[str]  # an evaluated metric of a script, which has points of its own
 
 
 class Reached(TypedDict):
@@ -106,6 +110,7 @@ class ReportData(TypedDict):
     """Everything that a report shows."""
 
     title: str
+    answer: str  # which setting reaches the target first
     about: str
     made: str
     live_s: float
@@ -147,6 +152,8 @@ def describe_columns(collection: RunCollection, names: Sequence[str]) -> dict[st
             else None
         )
         columns[key] = Column(label=metric.label, unit=metric.unit, better=better)
+    for key in collection.smoothed_names & columns.keys():
+        columns[key]["is_smoothed"] = True
     columns["step"]["label"] = collection.step_label
     columns["gradients"]["label"] = LOCAL_STEPS_LABEL
     return columns
@@ -155,15 +162,16 @@ def describe_columns(collection: RunCollection, names: Sequence[str]) -> dict[st
 def list_measures(
     collection: RunCollection, columns: Mapping[str, Column], with_curves: Sequence[str]
 ) -> list[Measure]:
-    """Return what settings can be compared by, with a study's tuning criterion first."""
+    """Return what settings can be compared by: a tuning criterion, the time, and the rest."""
     judge = collection.judge
     # A metric that exists only at the end, such as a barrier, is what its study was made for.
     keys = [key for key in metrics.QUALITIES if key not in with_curves]
+    has_final_only = any(key in run.row for key in keys for run in collection.runs)
     if judge.by is not None and judge.by in columns:
         keys.append(judge.by)
     runs = collection.runs
     if all(run.timeline_path for run in runs) and len({run.row["step"] for run in runs}) == 1:
-        keys.insert(0, "time_s")  # of scripts that have taken the same steps
+        keys.append("time_s")  # of scripts that have taken the same steps
         columns = {**columns, "time_s": {**columns["time_s"], "better": metrics.LOWER}}
     measures = [
         Measure(key=key, **columns[key])
@@ -177,7 +185,38 @@ def list_measures(
     judged = columns[judge.metric]
     label = f"{judged['label']}, mean of the last fifth"
     measures.append(Measure(key="floor", label=label, unit=1, better=judged["better"]))
-    return sorted(measures, key=lambda measure: measure["key"] != judge.by)
+    # A study that has no target shows first what it was made for.
+    has_own_first = collection.has_default_target and bool(collection.studies)
+    first = [judge.by, None if has_own_first and has_final_only else TIME]
+    return sorted(measures, key=lambda measure: [measure["key"] != key for key in first])
+
+
+def describe_answer(
+    collection: RunCollection, layout: Layout, rows: Sequence[Sequence[Row]]
+) -> str:
+    """Return which setting reaches the target first, given the ``rows`` of each setting's seeds."""
+    target = collection.judge.target
+    if target is None or not rows:
+        return ""
+    level = f"{metrics.describe(target.metric, collection.splits).label} {target.level:g}"
+    medians = [tables.median([row.get(TIME) for row in seeds]) for seeds in rows]
+    names = [setting["short"] for setting in layout.settings]
+    pairs = zip(medians, names, strict=True)
+    ranked = sorted((seconds, name) for seconds, name in pairs if seconds is not None)
+    if not ranked:
+        return f"No setting reaches {level} in more than half of its runs."
+    (seconds, name), *others = ranked
+    text = f"{name} reaches {level}{' first,' if len(rows) > 1 else ''} after {seconds:,.4g} s."
+    if others:
+        text += f" Next is {others[0][1]}, after {others[0][0]:,.4g} s."
+    if missed := len(rows) - len(ranked):
+        text += (
+            f" Of {len(rows)} settings, {missed} {'does' if missed == 1 else 'do'} not reach it."
+        )
+    if collection.has_default_target:
+        text += " That is the best value that all runs which learn have reached."
+        text += f" To choose another, pass --target {target.metric}=VALUE."
+    return text
 
 
 def summarize_measures(rows: Sequence[Sequence[Row]], measures: Sequence[Measure]) -> list[Reached]:
@@ -213,29 +252,51 @@ def summarize_curves(
     points = min(MAX_CURVE_POINTS, max(MIN_CURVE_POINTS, MAX_CURVE_VALUES // max(lines, 1)))
     summaries = []
     for index, group in enumerate(groups):
-        step_bands = None
-        for x in x_keys:
-            curves = [run.line["curve"] for run in group if x in run.line["curve"]]
-            if not curves:
-                continue
-            start = max(curve[x][0] for curve in curves)
-            end = min(curve[x][-1] for curve in curves)
-            grid = np.array(curves[0][x], float)
-            grid = grid[(start <= grid) & (grid <= end)]
-            grid = grid[_thin_out(len(grid), points)]
-            bands = {}
-            for y in y_keys:
-                seeds = [np.interp(grid, c[x], np.array(c[y], float)) for c in curves if y in c]
-                if seeds:
-                    reductions = (np.median, np.min, np.max) if len(seeds) > 1 else (np.median,)
-                    bands[y] = [round_values(reduce(seeds, axis=0)) for reduce in reductions]
-            at = round_values(grid / columns[x]["unit"])
-            if x == "step":
-                step_bands = bands
-            if x in ("gradients", "epoch") and bands == step_bands:  # usually so; it saves space
-                summaries.append(Curves(s=index, x=x, at=at, bands={}, same_as="step"))
-            else:
-                summaries.append(Curves(s=index, x=x, at=at, bands=bands))
+        main = [run.line["curve"] for run in group]
+        evaluated = [
+            y for y in y_keys if any(y in run.line.get("evaluations", ()) for run in group)
+        ]
+        main_keys = [y for y in y_keys if y not in evaluated]
+        summaries += _summarize_setting(index, main, x_keys, main_keys, columns, points)
+        for y in evaluated:
+            curves = [get_curve(run.line, y) for run in group]
+            for summary in _summarize_setting(index, curves, x_keys, [y], columns, points):
+                summary["only"] = y
+                summaries.append(summary)
+    return summaries
+
+
+def _summarize_setting(
+    index: int,
+    all_curves: Sequence[Table],
+    x_keys: Sequence[str],
+    y_keys: Sequence[str],
+    columns: Mapping[str, Column],
+    points: int,
+) -> list[Curves]:
+    summaries, step_bands = [], None
+    for x in x_keys:
+        curves = [curve for curve in all_curves if curve.get(x)]
+        if not curves:
+            continue
+        start = max(curve[x][0] for curve in curves)
+        end = min(curve[x][-1] for curve in curves)
+        grid = np.array(curves[0][x], float)
+        grid = grid[(start <= grid) & (grid <= end)]
+        grid = grid[_thin_out(len(grid), points)]
+        bands = {}
+        for y in y_keys:
+            seeds = [np.interp(grid, c[x], np.array(c[y], float)) for c in curves if y in c]
+            if seeds:
+                reductions = (np.median, np.min, np.max) if len(seeds) > 1 else (np.median,)
+                bands[y] = [round_values(reduce(seeds, axis=0)) for reduce in reductions]
+        at = round_values(grid / columns[x]["unit"])
+        if x == "step":
+            step_bands = bands
+        if x in ("gradients", "epoch") and bands == step_bands:  # usually so; it saves space
+            summaries.append(Curves(s=index, x=x, at=at, bands={}, same_as="step"))
+        else:
+            summaries.append(Curves(s=index, x=x, at=at, bands=bands))
     return summaries
 
 
@@ -272,14 +333,22 @@ def summarize_staleness(groups: Sequence[Group]) -> list[Histogram]:
     return histograms
 
 
-def summarize_timelines(runs: Sequence[RecordedRun]) -> list[Timeline]:
+def name_runs(runs: Sequence[RecordedRun], layout: Layout) -> list[str]:
+    """Return each run's name: that of its setting in the legends, and its seed if that varies."""
+    names = [""] * len(runs)
+    for setting, members in zip(layout.settings, layout.members, strict=True):
+        for index in members:
+            seed = f", seed {runs[index].seed}" if len(members) > 1 else ""
+            names[index] = setting["short"] + seed
+    return names
+
+
+def summarize_timelines(runs: Sequence[RecordedRun], names: Sequence[str]) -> list[Timeline]:
     """Return the timelines of the first runs that have a trace."""
     timelines: list[Timeline] = []
-    seeds_by_name = Counter(tables.label_setting(run.axes) for run in runs)
-    for run in runs:
+    for run, name in zip(runs, names, strict=True):
         if len(timelines) < MAX_TIMELINES and (timeline := _read_timeline(run)) is not None:
-            name = tables.label_setting(run.axes)
-            timeline["name"] = f"{name}, seed {run.seed}" if seeds_by_name[name] > 1 else name
+            timeline["name"] = name
             timelines.append(timeline)
     return timelines
 

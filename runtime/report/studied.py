@@ -290,8 +290,8 @@ def study(
     rows = build_rows(sweep, cells)
     labels = sweep.read_labels(folder)
     for row, (cell, _) in zip(rows, cells, strict=True):
-        if is_stored_graph(cell.axes.get("topology")):
-            row["topology"] = labels.get("topology", row["topology"])
+        for key in (key for key, value in cell.axes.items() if is_stored_graph(value)):
+            row[key] = labels.get(key, row[key])
     lines = [line for _, line in cells]
     directions = {key: way for line in lines for key, way in line.get("better", {}).items()}
     result = StudyResult(sweep, rows, folder, tables.collect_splits(lines), directions)

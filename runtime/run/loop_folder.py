@@ -5,6 +5,7 @@ Its experiment.toml has the table ``[training_loop]``. Two files describe its ma
 
 import re
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
@@ -120,3 +121,13 @@ def describe_save(save: LastSave | None) -> dict[str, float | None]:
     if save is None:
         return {"saved_step": None, "save_age_s": None}
     return {"saved_step": save.step, "save_age_s": max(time.time() - save.time_s, 0.0)}
+
+
+def describe_step(step: int, time_s: float, means: Mapping[str, float]) -> str:
+    """Return how far a run is.
+
+    >>> describe_step(1200, 3.14159, {"loss": 0.25})
+    'step 1,200 after 3.14 s, loss 0.25'
+    """
+    values = (f"{name} {mean:.4g}" for name, mean in means.items())
+    return ", ".join([f"step {step:,} after {time_s:,.2f} s", *values])

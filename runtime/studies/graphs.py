@@ -1,6 +1,6 @@
 """Topologies that a study is given as Python objects, stored as files that its cells can name."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ import numpy as np
 from offbeat.core.errors import StorageError
 from offbeat.core.registry import to_plain
 from offbeat.runtime.run.checkpoint import write_atomically
+from offbeat.runtime.studies.script_command import is_script_table
 from offbeat.runtime.studies.study_table import FACTORIES, LABEL, PARTS
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import as_topology
@@ -24,28 +25,42 @@ def store_graphs(study: Mapping[str, Any], folder: Path) -> dict[str, Any]:
 
     In the experiment, a list of graphs is one time-varying topology. In a grid, each is a value.
     """
-    table = _name_values(study, folder)
+    keys = _find_graph_keys(study)
+    table = _name_values(study, folder, keys)
     if isinstance(base := table.get("experiment"), Mapping) and "topology" in base:
         table["experiment"] = {**base, "topology": _store(base["topology"], folder)}
     if "grid" in table:
-        table["grid"] = _store_axis(table["grid"], folder)
+        table["grid"] = _store_axes(table["grid"], folder, keys)
     if isinstance(table.get("zip"), list):
-        table["zip"] = [_store_axis(group, folder) for group in table["zip"]]
+        table["zip"] = [_store_axes(group, folder, keys) for group in table["zip"]]
     return table
 
 
-def _name_values(study: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+def _find_graph_keys(study: Mapping[str, Any]) -> set[str]:
+    """Return the axes whose values may be graphs. Those of a script may have any name."""
+    keys, zipped = {"topology"}, study.get("zip")
+    if is_script_table(study.get("experiment")):
+        for grid in [study.get("grid"), *(zipped if isinstance(zipped, list) else ())]:
+            for key, values in grid.items() if isinstance(grid, Mapping) else ():
+                values = list(values.values()) if isinstance(values, Mapping) else values
+                if isinstance(values, list | tuple) and _is_topology(values):
+                    keys.add(key)
+    return keys
+
+
+def _name_values(study: Mapping[str, Any], folder: Path, graph_keys: Set[str]) -> dict[str, Any]:
     """Return the study with a labelled ``zip`` table for each dict of named values in its grid."""
     grid, groups = study.get("grid"), study.get("zip", [])
     if not isinstance(grid, Mapping) or not isinstance(groups, list):
         return dict(study)
     table = {**study, "grid": dict(grid)}
     for key, named in grid.items():
-        if key not in NAMED_KEYS or not isinstance(named, Mapping) or _lists_options(named, key):
+        may_be_named = key in NAMED_KEYS or is_script_table(study.get("experiment"))
+        if not may_be_named or not isinstance(named, Mapping) or _lists_options(named, key):
             continue
         del table["grid"][key]
         values = [
-            _store(value, folder, str(name)) if key == "topology" else value
+            _store(value, folder, str(name)) if key in graph_keys else value
             for name, value in named.items()
         ]
         table["zip"] = [*table.get("zip", []), {key: values, LABEL + key: list(map(str, named))}]
@@ -68,10 +83,15 @@ def _is_topology(values: Any) -> bool:
     return is_matrix or any(isinstance(one, nx.Graph | Topology) for one in values)
 
 
-def _store_axis(grid: object, folder: Path) -> object:
-    if not isinstance(grid, Mapping) or not isinstance(grid.get("topology"), list | tuple):
+def _store_axes(grid: object, folder: Path, graph_keys: Set[str]) -> object:
+    if not isinstance(grid, Mapping):
         return grid
-    return {**grid, "topology": [_store(one, folder) for one in grid["topology"]]}
+    return {
+        key: [_store(one, folder) for one in values]
+        if key in graph_keys and isinstance(values, list | tuple)
+        else values
+        for key, values in grid.items()
+    }
 
 
 def _store(given: object, folder: Path, title: str = "") -> object:

@@ -4,6 +4,9 @@ A line has the cell's key (``cell``), the ``version`` and ``revision`` of offbea
 ``settings`` and ``wall_s``. A failed cell adds ``error``. Any other adds ``reason``, ``final``,
 ``curve``, ``histogram``, ``topology``, ``better``, ``splits`` and ``gradients_per_epoch``. It may
 have ``method_notes``, on what its method has derived from the optimiser.
+
+The line of a script also has ``evaluations``, a second curve, and ``recorded``, the settings in
+its run folder.
 """
 
 import hashlib
@@ -43,6 +46,20 @@ Done = dict[str, Line]  # the lines of finished cells, by key
 def start_line(cell: str, table: Table) -> Line:
     """Return the fields of a line that are known before its cell runs."""
     return {"cell": cell, "version": VERSION, "revision": REVISION, "settings": table}
+
+
+def get_curve(line: Line, metric: str) -> Table:
+    """Return the curve that has ``metric`` with its costs, or else the line's main curve."""
+    evaluations = line.get("evaluations", {})
+    if metric in line["curve"] or metric not in evaluations:
+        return dict(line["curve"])
+    places = [place for place, value in enumerate(evaluations[metric]) if value is not None]
+    return {key: [values[place] for place in places] for key, values in evaluations.items()}
+
+
+def list_curve_names(line: Line) -> list[str]:
+    """Return the metrics and the costs of which a line has a curve, evaluations first."""
+    return list(dict.fromkeys([*line.get("evaluations", ()), *line["curve"]]))
 
 
 def encode_line(line: Line) -> bytes:

@@ -9,8 +9,8 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
+from offbeat.core.registry import Reads
 from offbeat.core.script_state import ScriptState, is_warning
-from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.code_files import list_code_files
 from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.cell import CellJob, run_cell
@@ -25,6 +25,7 @@ from offbeat.runtime.studies.stored import (
     write_study_table,
 )
 from offbeat.runtime.studies.study import Cell, Study
+from offbeat.runtime.studies.table import build_row
 
 Progress = Callable[[int, int, int], None]  # receives the cells done, to do in all, and failed
 
@@ -58,6 +59,11 @@ def run_study(
         StorageError: The folder cannot be read or written.
     """
     runner = pool.find_runner(engine)
+    if study.script is not None and runner is not pool.run_in_processes:
+        raise ConfigError(
+            f'engine: a study runs the fleets of a script on this machine, not with "{engine}". '
+            "Leave the engine out."
+        )
     if folders and runner is not pool.run_in_processes:
         raise ConfigError(
             f'Run folders cannot be kept with engine "{engine}", only on this machine. '
@@ -73,10 +79,11 @@ def run_study(
             done = {key: line for key, line in done.items() if "error" not in line}
         missing, wanted = study.plan(done)
         _save_study(study, folder)
-        study.judge.check_recorded([cell.table for cell in missing])
+        if study.script is None:
+            study.judge.check_recorded([cell.table for cell in missing])
         logged: set[str] = set()
         while missing:
-            work = [_make_job(study, cell, folder if folders else None) for cell in missing]
+            work = [_make_job(study, cell, folder, folders) for cell in missing]
             failed = sum("error" in line for line in done.values())
             progress(0, len(work), failed)
             with closing(_run_jobs(study, work, runner, jobs, logged)) as lines:
@@ -85,6 +92,8 @@ def run_study(
                     line = decode_line(text)
                     done[line["cell"]] = line
                     failed += "error" in line
+                    if study.script is not None:  # only a run shows what a script records
+                        build_row(line, study.target)
                     progress(count, len(work), failed)
             missing, wanted = study.plan(done)  # finished trials decide which cells come next
             _save_study(study, folder)
@@ -106,8 +115,13 @@ def _run_jobs(
 
     The processes' messages about the script's variables are logged, unless they are in ``logged``.
     """
-    remaining = {job.cell: job for job in work}
     limit_s = study.limits.cell_s
+    if study.script is not None:
+        from offbeat.runtime.studies.script_cell import run_script_cells
+
+        yield from run_script_cells(work, jobs, limit_s)
+        return
+    remaining = {job.cell: job for job in work}
     code = {path for job in work for path in list_code_files(job.table)} if study.files else ()
     state = ScriptState(files=sorted(code))
 
@@ -143,15 +157,20 @@ def _run_jobs(
                 yield encoded or encode_line(start_line(job.cell, job.table) | {"error": error})
 
 
-def _make_job(study: Study, cell: Cell, folder: Path | None) -> CellJob:
-    """Return the job of a cell, which keeps a run folder within ``folder`` if that is given."""
-    table = dict(cell.table)
-    digests = (
-        {name: study.files[name] for name in files.find_file_options(table)} if study.files else {}
-    )
+def _make_job(study: Study, cell: Cell, folder: Path, keeps_folder: bool) -> CellJob:
+    """Return the job of a cell. A script always keeps a run folder within the study's."""
+    table, digests = dict(cell.table), {}
+
+    def note_digest(path: str, reads: Reads) -> str:
+        digests[path] = study.files[path]
+        return path
+
+    if study.files:
+        study.replace_paths(table, note_digest)
     if digests:  # the cell fails if a file changes while the study runs
         table["files"] = digests
-    if folder is None:
-        return CellJob(cell.key, table, None, study.judge.metric)
-    table["record"] = table["record"] | {"trace": True}
+    if study.script is None:
+        if not keeps_folder:
+            return CellJob(cell.key, table, None, study.judge.metric)
+        table["record"] = table["record"] | {"trace": True}
     return CellJob(cell.key, table, str(folder / FOLDERS / cell.key), study.judge.metric)

@@ -97,6 +97,7 @@ def build_stand_in(
             task = f"quadratic({size}, spread=0)"  # only real work can be divided
             work = f"local-steps(steps={steps})" if corrects_drift(method) else "gradient"
         elif corrects_drift(method):  # the plain method, with messages that are twice as long
+            assert method.spec is not None
             algorithm = method.spec.table() | {"correct_drift": False}
             algorithm.pop("compressor", None)
             scale *= 2

@@ -8,7 +8,7 @@ docs/reference/study-file.md describes the sections of a study's file.
 import hashlib
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ from offbeat.core.registry import Positive, Reads, parse_call, settings
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.components import make_part, make_settings
 from offbeat.runtime.experiment.fitting import Method, fit_settings
-from offbeat.runtime.experiment.loading import read_toml
+from offbeat.runtime.experiment.loading import KEYS, read_toml
 from offbeat.runtime.experiment.overrides import check_unique_keys, set_key
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import FORMAT_KEY
@@ -35,6 +35,12 @@ from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY, infer_code_parts,
 from offbeat.runtime.studies.fits import Bound
 from offbeat.runtime.studies.labels import Labels
 from offbeat.runtime.studies.lines import VERSION, Done, Line, Table, read_cells
+from offbeat.runtime.studies.script_command import (
+    ScriptCommand,
+    check_cell,
+    is_script_table,
+    replace_script_paths,
+)
 from offbeat.runtime.studies.search import Search, Setting, Tune
 from offbeat.runtime.studies.stored import FILE, REVISION_KEY, read_study_table
 from offbeat.runtime.studies.study_table import (
@@ -135,19 +141,14 @@ class Study:
         self.name = str(table.get("name", "study"))
         self.about = " ".join(str(table.get("about", "")).split())
         self.base = deepcopy(dict(get_section(table, "experiment")))
-        self.base["record"] = {"trace": False, **get_section(self.base, "record")}
-        if self.revision <= LAST_UNRECORDED_REVISION:
-            self.base.setdefault(input_rules.KEY, input_rules.LEGACY)
-        self.axes = read_grid(get_section(table, "grid"), "grid")
-        # As in an experiment file, a list for one of these keys is an axis.
-        for key in ("algorithm", "topology", "mode"):
-            if isinstance(self.base.get(key), list):
-                self.axes.setdefault(key, self.base.pop(key))
-        for part in {*PARTS, *FACTORIES} & self.base.keys():
-            self.base[part] = self._expand_part(part, self.base[part])
+        self.script = ScriptCommand(self.base) if is_script_table(self.base) else None
+        known_keys = KEYS if self.script is None else None  # a script's axes have any names
+        self.axes = read_grid(get_section(table, "grid"), "grid", known_keys)
+        if self.script is None:
+            self._complete_experiment()
         if not isinstance(groups := table.get("zip", []), list):
             raise ConfigError(f"zip must be tables, as [[zip]], not {groups!r}")
-        self.zipped = [read_grid(group, "zip") for group in groups]
+        self.zipped = [read_grid(group, "zip", known_keys) for group in groups]
         self.seeds = read_seeds(table.get("seeds", [0]))
         self.target = judge.parse_target(table["target"]) if "target" in table else None
         self.tune = None
@@ -168,6 +169,18 @@ class Study:
             self._build(groups)
             for note in sorted(self.notes):
                 log.warning("%s", note)
+
+    def _complete_experiment(self) -> None:
+        """Spell out the defaults of the shared experiment, and move its lists to the grid."""
+        self.base["record"] = {"trace": False, **get_section(self.base, "record")}
+        if self.revision <= LAST_UNRECORDED_REVISION:
+            self.base.setdefault(input_rules.KEY, input_rules.LEGACY)
+        # As in an experiment file, a list for one of these keys is an axis.
+        for key in ("algorithm", "topology", "mode"):
+            if isinstance(self.base.get(key), list):
+                self.axes.setdefault(key, self.base.pop(key))
+        for part in {*PARTS, *FACTORIES} & self.base.keys():
+            self.base[part] = self._expand_part(part, self.base[part])
 
     @staticmethod
     def read(
@@ -211,6 +224,8 @@ class Study:
             raise ConfigError(
                 f"{min(twice)} is varied twice. Keep it in one of grid, zip and tune."
             )
+        if self.script is not None:
+            self._check_script(self.script, keys)
         if (bound := self.bound) is not None and bound.axis not in keys:
             raise ConfigError(f"bound: {bound.axis} is not varied{suggest_name(bound.axis, keys)}")
         if bound is not None and bound.axis in self.labelled_keys:
@@ -242,6 +257,21 @@ class Study:
                 )
         return groups
 
+    def _check_script(self, script: ScriptCommand, keys: Sequence[str]) -> None:
+        script.check_axes([key for key in keys if not key.startswith(LABEL)])
+        if "between" in self.source:
+            raise ConfigError("between: a study has no access to a script's models. Remove it.")
+        if self.tune is not None and self.tune.halving not in (None, 1):
+            raise ConfigError(
+                "tune.halving: a study cannot shorten a script. Remove it, or try fewer candidates "
+                'with search = "local".'
+            )
+        if len(self.seeds) > 1 and "seed" not in script.placeholders:
+            self.notes.add(
+                "The script's arguments have no {seed}, so the seeds change only the fleet's "
+                "random times. To vary the model and the data too, pass it as --seed {seed}."
+            )
+
     def _build(self, groups: Sequence[Grid]) -> None:
         """Build every value of every axis once, with the first value of the other axes."""
         first = _combine([_split_grid(group)[0] for group in groups])
@@ -256,6 +286,9 @@ class Study:
         grid = self.tune.select_grid(self._name_method(axes)) if self.tune else {}
         first_candidate = {key: values[0] for key, values in grid.items()}
         table = self._make_table({**axes, **first_candidate}, self.seeds[0])
+        if self.script is not None:
+            check_cell(table)
+            return
         self.judge.check(cell.build_experiment(table))
         cell.build_second_experiment(table)
         files.rewrite_paths(table, self._digest_file)
@@ -290,6 +323,7 @@ class Study:
         if self.tune is None or not self.tune.methods:
             return ""
         given = axes.get("algorithm.name") or axes.get("algorithm") or self.base.get("algorithm")
+        given = given or axes.get("method")  # the placeholder of a script
         if isinstance(given, Mapping):
             return str(given.get("name"))
         return parse_call(given, "algorithm")[0] if isinstance(given, str) else ""
@@ -297,9 +331,13 @@ class Study:
     def _make_cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
         """Return the cell with these values, shortened to ``share`` of the full length."""
         table = self._make_table(axes, seed, share)
-        return Cell(
-            _hash_settings(files.rewrite_paths(table, self._digest_file)), axes, seed, table
-        )
+        return Cell(_hash_settings(self.replace_paths(table, self._digest_file)), axes, seed, table)
+
+    def replace_paths(self, table: Table, replace: Callable[[str, Reads], str]) -> Table:
+        """Return a cell's table with each path of a file that it reads passed to ``replace``."""
+        if self.script is None:
+            return files.rewrite_paths(table, replace)
+        return replace_script_paths(table, replace, None if self._builds else self.files)
 
     def for_folder(self, folder: Path) -> "Study":
         """Return this study with the defaults of the revision that ``folder`` was started with."""
@@ -328,6 +366,14 @@ class Study:
         """Return the key of a line that another release wrote; ``digests`` are of its files."""
         table = deepcopy(line["settings"])
         recorded = {**digests, **table.pop("files", {})}
+
+        def find_digest(text: str, reads: Reads) -> str:
+            return recorded.get(text) or self._digest_file(text, reads)
+
+        if is_script_table(table):
+            return _hash_settings(replace_script_paths(table, find_digest, recorded))
+        if self.script is not None:  # the folder's earlier study had no script
+            return str(line["cell"])
         if line["revision"] <= LAST_UNRECORDED_REVISION:
             table.setdefault(input_rules.KEY, input_rules.LEGACY)
         try:
@@ -338,14 +384,12 @@ class Study:
             return str(line["cell"])
         if "record.trace" not in self.axes:  # run folders turn the trace on without changing keys
             table["record"]["trace"] = self.base["record"]["trace"]
-
-        def find_digest(text: str, reads: Reads) -> str:
-            return recorded.get(text) or self._digest_file(text, reads)
-
         return _hash_settings(files.rewrite_paths(table, find_digest))
 
     def _make_table(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Table:
         """Return the experiment with these values, shortened to ``share`` of the full length."""
+        if self.script is not None:
+            return self.script.make_table(axes, seed)
         table = deepcopy(self.base)
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
             if key.startswith(LABEL):

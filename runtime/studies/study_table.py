@@ -2,7 +2,7 @@
 
 import inspect
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from copy import deepcopy
 from functools import cache
 from pathlib import Path
@@ -17,6 +17,7 @@ from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import KEYS
 from offbeat.runtime.experiment.overrides import apply_override
 from offbeat.runtime.studies.lines import Table
+from offbeat.runtime.studies.script_command import is_script_table, locate_script
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.work.contract import WORK
@@ -36,8 +37,11 @@ def get_section(table: Mapping[str, Any], key: str) -> Mapping[str, Any]:
     return section
 
 
-def read_grid(table: object, section: str) -> Grid:
-    """Return the lists of the section "grid", "zip" or "tune.grid" by their dotted keys."""
+def read_grid(table: object, section: str, known: Collection[str] | None = KEYS) -> Grid:
+    """Return the lists of the section "grid", "zip" or "tune.grid" by their dotted keys.
+
+    Outside tuning, each key must begin with one of the ``known`` ones, unless that is None.
+    """
     if not isinstance(table, Mapping) or (section == "zip" and not table):
         raise ConfigError(f"{section} must be a table of dotted keys and lists, not {table!r}")
     grid = dict(files.flatten(table))
@@ -48,8 +52,8 @@ def read_grid(table: object, section: str) -> Grid:
         if f"{top_key}." == LABEL:
             _check_labels(section, key, values)
             continue
-        if section != "tune.grid" and top_key not in (*KEYS, "between"):
-            raise ConfigError(f'{section}: unknown key "{key}"{suggest_name(top_key, KEYS)}')
+        if section != "tune.grid" and known is not None and top_key not in (*known, "between"):
+            raise ConfigError(f'{section}: unknown key "{key}"{suggest_name(top_key, known)}')
         if key == "seed":
             raise ConfigError(f"{section} cannot vary seed. Set seeds = [...] at the top instead.")
     return grid
@@ -121,6 +125,9 @@ def locate_files(table: Table, folder: Path) -> Table:
     experiment = located.get("experiment")
     if not isinstance(experiment, dict):
         return located
+    if is_script_table(experiment):
+        _locate_script_files(located, folder)
+        return located
     located["experiment"] = files.resolve_relative_paths(experiment, folder)
     grids = [located.get("grid")]
     if isinstance(located.get("tune"), dict):
@@ -133,6 +140,21 @@ def locate_files(table: Table, folder: Path) -> Table:
             if isinstance(values, list) and not key.startswith(LABEL):
                 values[:] = [_locate_value(experiment, key, value, folder) for value in values]
     return located
+
+
+def _locate_script_files(table: Table, folder: Path) -> None:
+    """Locate the script, its files of settings, and the files of its fleets."""
+
+    def locate_fleet(fleet: object) -> object:
+        has_placeholder = isinstance(fleet, str) and "{" in fleet  # it cannot be parsed yet
+        return fleet if has_placeholder else _locate_value({}, "fleet", fleet, folder)
+
+    experiment, grid = table["experiment"], table.get("grid")
+    experiment["script"] = locate_script(experiment["script"], folder)
+    if "fleet" in experiment:
+        experiment["fleet"] = locate_fleet(experiment["fleet"])
+    if isinstance(grid, dict) and isinstance(grid.get("fleet"), list):
+        grid["fleet"] = list(map(locate_fleet, grid["fleet"]))
 
 
 def _locate_value(experiment: Table, key: str, value: object, folder: Path) -> object:

@@ -15,7 +15,7 @@ from offbeat.runtime.api.seed_tables import disarm_formula
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
-from offbeat.runtime.studies.lines import Line
+from offbeat.runtime.studies.lines import Line, get_curve, list_curve_names
 
 Row = dict[str, Any]  # column -> a number, a text or None
 
@@ -53,10 +53,11 @@ def build_row(line: Line, target: Target | None) -> Row:
     row: Row = {"cell": line["cell"], "error": line.get("error")}
     if row["error"]:
         return row
-    curve = line["curve"]
+    curve = get_curve(line, metric)
     final = line["final"]
     if target is not None and metric not in curve:
-        raise ConfigError(f'target: runs have no metric "{metric}"{suggest_name(metric, curve)}')
+        hint = suggest_name(metric, list_curve_names(line))
+        raise ConfigError(f'target: runs have no metric "{metric}"{hint}')
     if metric == "grad_norm" and metrics.is_final_only(curve[metric]):
         raise ConfigError(
             "target: these runs recorded grad_norm only at their end. Set evaluate.grad_norm = "
@@ -65,19 +66,32 @@ def build_row(line: Line, target: Target | None) -> Row:
     if line["topology"] is not None:
         row |= {"n": line["topology"]["n"], "gap": line["topology"]["gap"]}
     if target is not None:
-        direction = metrics.get_direction(metric, line.get("better", {}))
+        direction = get_line_direction(line, metric)
         reached = metrics.find_cost_to_level(curve, metric, target.level, direction)
         row |= {column: reached.get(cost) for column, cost in TO_TARGET.items() if cost in curve}
     row |= {key: final[key] for key in final_columns([line]) if key in final}
     floor = metrics.average_tail(curve[metric]) if metric in curve else math.nan
     row["floor"] = floor if math.isfinite(floor) else None
-    row[DIVERGING] = describe_divergence([*curve.get("loss", ()), final.get("loss")]) is not None
+    losses = [*line["curve"].get("loss", ()), final.get("loss")]
+    row[DIVERGING] = describe_divergence(losses) is not None
     return row | {"reason": line["reason"], "wall_s": line["wall_s"]}
+
+
+def get_line_direction(line: Line, metric: str) -> str:
+    """Return whether a lower or a higher ``metric`` is better, or raise ConfigError."""
+    directions = line.get("better", {})
+    if "evaluations" in line and not metrics.filter_targets([metric], directions):
+        raise ConfigError(
+            f'target: it is not known whether a higher or lower "{metric}" is better. Record it '
+            'under a name with the word "loss" or "error" if lower is better, and with "accuracy" '
+            'or "score" if higher is.'
+        )
+    return metrics.get_direction(metric, directions)
 
 
 def final_columns(lines: Iterable[Line]) -> list[str]:
     """Return the final metrics that the rows of these runs can have, in the table's order."""
-    custom = [key for line in lines for key in (*line.get("better", ()), *line["curve"])]
+    custom = [key for line in lines for key in (*line.get("better", ()), *list_curve_names(line))]
     return list(dict.fromkeys([*metrics.COSTS, *metrics.QUALITIES, *custom, *metrics.LOADS]))
 
 

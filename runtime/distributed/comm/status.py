@@ -18,6 +18,7 @@ from offbeat.runtime.distributed.comm.groups import (
     poll_until_timeout,
     try_to_set,
 )
+from offbeat.runtime.run.loop_evaluations import EvaluatedValue
 
 FAILURE_KEY = "failure"
 BREAK_KEY = "break"
@@ -56,6 +57,7 @@ class RankStatus(msgspec.Struct):
     staleness: int = 0  # the sum over them
     lacks_job: bool = False  # whether it has been waiting for one inside its step of the run
     waited_for: dict[str, float] = {}  # with gossip, the seconds of waiting for each neighbour
+    evaluations: list[EvaluatedValue] = []  # of the last two steps that have any
 
 
 def _decode(value: bytes) -> RankStatus:

@@ -1,6 +1,7 @@
 """Takes batches from the user's loaders, from call to call and from pass to pass."""
 
 import logging
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -88,6 +89,16 @@ class LoaderFeed:
         if self._is_stream or self._taken != self._length or batches.drop_last:
             return batches.batch_size
         return len(self.sampler) % batches.batch_size or batches.batch_size
+
+    def release_loader(self) -> bool:
+        """Give up the loader if the script has too, and return whether it has."""
+        try:
+            reference = weakref.ref(self.loader)
+        except TypeError:  # such as a list
+            return False
+        self.loader = None
+        self.loader = reference()
+        return self.loader is None
 
     def restart(self) -> None:
         """Take the next batch from a new pass."""

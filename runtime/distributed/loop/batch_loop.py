@@ -353,6 +353,17 @@ class BatchLoop:
         if not self.position.is_in_step:  # else the end of the step publishes them
             self.publish(may_wait=True)
 
+    def begin_evaluation(self) -> None:
+        """Note that all ranks have entered ``averaged``."""
+        if self.position.log is not None and not self.team.is_behind:
+            self.position.log.note_evaluation(self.position.step)
+
+    def record_evaluation(self, values: Mapping[str, float | Tensor]) -> None:
+        """Add numbers that describe the mean model at this step."""
+        if not self.team.is_behind:  # else it has the model of a later step
+            self._recorder.record_evaluation(self.position.step, values)
+            self.publish(may_wait=True)
+
     def publish(self, may_wait: bool = False) -> None:
         """Send this rank's progress to the other ranks. See ``Team.publish`` for ``may_wait``."""
         self._recorder.read_due_values(self.position.step)

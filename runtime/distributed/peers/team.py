@@ -33,17 +33,20 @@ from offbeat.runtime.distributed.peers.session import INTERRUPTED, PAUSE_S, Peer
 from offbeat.runtime.distributed.peers.shared_folder import WriteClaim
 from offbeat.runtime.distributed.peers.sigterm import watch_sigterm
 from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.reporting.first_step import announce
 from offbeat.runtime.distributed.reporting.journal import Joined, journal
 from offbeat.runtime.distributed.reporting.progress import Progress
-from offbeat.runtime.distributed.reporting.records import merge_statuses
+from offbeat.runtime.distributed.reporting.records import merge_statuses, summarize_statuses
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.gossip.quorum.rounds import decode_item
+from offbeat.runtime.run.loop_folder import describe_step
 from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
 log = logging.getLogger("offbeat")
 
 STATUS_KEY = "machines"  # under which the first process shows the others all statuses
+FIRST_PROGRESS_S, PROGRESS_S = 2.0, 30.0  # until the first line of progress, and between later ones
 
 
 class PeerTeam:
@@ -68,6 +71,7 @@ class PeerTeam:
         self.on_leave = session.on_leave
         self._script_handler: Any = None  # of SIGTERM
         self._has_handled_sigterm = False
+        self._progress_timer: tuple[float, Reminder] | None = None  # from the first step on
         self._late_writes: Counter[Path] = Counter()  # by folder, those after the machine has left
 
     def get_place(self) -> tuple[int, int]:
@@ -293,6 +297,17 @@ class PeerTeam:
             if others:
                 statuses = msgspec.msgpack.encode(self.read_statuses())
                 try_to_set(self._connection.store, STATUS_KEY, statuses)
+            if not session.launch.has_driver:  # which shows the progress itself
+                self._announce_progress()
+
+    def _announce_progress(self) -> None:
+        now_s = time.monotonic()
+        if self._progress_timer is None:
+            self._progress_timer = now_s, Reminder(FIRST_PROGRESS_S, PROGRESS_S)
+        start_s, reminder = self._progress_timer
+        if reminder.due(now_s):
+            means = summarize_statuses(self.read_statuses()).means
+            announce(f"offbeat: {describe_step(self._position.step, now_s - start_s, means)}")
 
     def place_log(self, folder: Path | None, metrics: str) -> tuple[Path | None, str]:
         launch = self._session.launch

@@ -10,11 +10,13 @@ from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.topologies.saved import name_topology
+from offbeat.topologies.spectral import WINDOW, effective_gap
 
 log = logging.getLogger("offbeat")
 
 # The entries of a parameter group, and their names in a run's records. Schedulers add the last two.
 RATE_NAMES = {"lr": "first_step", "initial_lr": "initial_lr", "max_lr": "max_lr"}
+MAX_GAP_NODES = 256  # of a graph whose spectral gap the first step computes
 
 
 @dataclass
@@ -63,10 +65,12 @@ def read_step_settings(setup: Setup, optimizers: Collection[Optimizer]) -> dict[
         for key, name in RATE_NAMES.items()
         if (values := _list_rates(optimizers, key))
     }
-    table = {"learning_rate": rates, "derived": " ".join(setup.method_notes)}
+    table: dict[str, object] = {"learning_rate": rates, "derived": " ".join(setup.method_notes)}
     if setup.is_gossip:
         graph = setup.network_settings.topology
         table["graph"] = graph.spec.called if graph.spec else name_topology(graph)
+        if graph.n <= MAX_GAP_NODES:
+            table["spectral_gap"] = effective_gap(graph, graph.period or WINDOW)
     return {key: value for key, value in table.items() if value}
 
 

@@ -88,6 +88,7 @@ class Counted(JournalEntry):
     counters: Mapping[str, int]
     recent: Mapping[str, tuple[float, int]]  # the sum and the count of each recorded name
     waited_for: Mapping[str, float] = {}  # with gossip, the seconds for each neighbour
+    evaluations: list[tuple[int, str, float, int]] = []  # as in ``RankStatus``
 
 
 class Died(JournalEntry):
@@ -156,7 +157,8 @@ class Journal:
             counters = {name: getattr(status, name) for name in COUNTERS}
             counters["bytes"] = status.bytes_sent
             recent = {name: row[:2] for name, row in status.records.items()}
-            self.note(Counted, self._rank, status.run_step, counters, recent, status.waited_for)
+            details = recent, status.waited_for, status.evaluations
+            self.note(Counted, self._rank, status.run_step, counters, *details)
 
     def wait_for_start(self) -> None:
         """Wait until the scripts of all machines have come here. The driver says who is missing."""

@@ -11,6 +11,7 @@ from torch import Tensor
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.journal import COUNTERS
+from offbeat.runtime.run.loop_evaluations import average_latest, name_evaluation
 
 RECENT_STEPS = 20  # of the run, whose values make up a mean
 READ_STEPS = 10  # between two reads from a GPU
@@ -54,6 +55,7 @@ class RunStats(_RunStatsTuple):
 
     Attributes:
         means: For each recorded name, the mean over all ranks' values of their last 20 run steps.
+            For a name that is recorded inside ``averaged()``, the mean of its last evaluation.
         steps: The optimiser steps that each rank has taken.
         seconds_waited: How long each has waited for others.
         sums: For each name, the sum of all its values.
@@ -102,6 +104,8 @@ def summarize_statuses(statuses: Collection[RankStatus]) -> RunStats:
             stats.means[name] = recent_sum / recent_count
         stats.sums[name] = total
         stats.counts[name] = count
+    evaluated = average_latest(value for one in statuses for value in one.evaluations)
+    stats.means.update({name_evaluation(name, stats.means): one for name, one in evaluated.items()})
     return stats
 
 
@@ -113,6 +117,7 @@ def merge_statuses(current: Sequence[RankStatus], earlier: Sequence[RankStatus] 
         setattr(merged, field, sum(getattr(one, field) for one in counted))
     for name, seconds in (pair for one in counted for pair in one.waited_for.items()):
         merged.waited_for[name] = merged.waited_for.get(name, 0.0) + seconds
+    merged.evaluations = [value for one in current for value in one.evaluations]
     rows = [pair for one in current for pair in one.records.items()]
     rows += [(name, (0.0, 0, *row[2:])) for one in earlier for name, row in one.records.items()]
     for name, row in rows:
@@ -125,6 +130,7 @@ class Recorder:
     """Sums one rank's values into its ``status``. Those on a GPU are read several at a time."""
 
     def __init__(self, status: RankStatus) -> None:
+        self._status = status
         self._records = status.records
         self._recent: dict[str, deque[tuple[int, float]]] = defaultdict(deque)
         self._unread: list[tuple[str, int, Tensor]] = []
@@ -135,12 +141,7 @@ class Recorder:
         Raises:
             ConfigError: One is not a single number.
         """
-        for name, value in values.items():
-            if not (value.numel() == 1 if isinstance(value, Tensor) else isinstance(value, Real)):
-                raise ConfigError(
-                    f"record(): {name} is not a single number. Pass a number or a tensor with one "
-                    "element, such as its mean."
-                )
+        _check_numbers(values)
         for name, value in values.items():
             if not isinstance(value, Tensor):
                 self._add(name, step, float(value))
@@ -148,6 +149,24 @@ class Recorder:
                 self._add(name, step, float(value.detach()))
             else:
                 self._unread.append((name, step, value.detach().float().reshape(1).clone()))
+
+    def record_evaluation(self, step: int, values: Mapping[str, float | Tensor]) -> None:
+        """Like ``record``, for values that are averaged only with those of the same ``step``."""
+        _check_numbers(values)
+        evaluations = self._status.evaluations
+        # The run's log may not have read the evaluation before this one yet.
+        before = max((one[0] for one in evaluations if one[0] < step), default=step)
+        sums = {one[:2]: one[2:] for one in evaluations if before <= one[0] <= step}
+        for name, value in values.items():
+            number = float(value.detach() if isinstance(value, Tensor) else value)
+            total, count = sums.get((step, name), (0.0, 0))
+            sums[step, name] = total + number, count + 1
+            recent_sum, recent_count, total, count = self._records.get(name, (0.0, 0, 0.0, 0))
+            self._records[name] = recent_sum, recent_count, total + number, count + 1
+        # A name keeps its last value also if later evaluations lack it.
+        names = {name for _, name in sums}
+        older = [one for one in evaluations if one[1] not in names and one[0] < before]
+        self._status.evaluations = [*older, *((*key, *pair) for key, pair in sums.items())]
 
     def read_due_values(self, step: int) -> None:
         """Read the values on the GPU, if the oldest has waited long enough."""
@@ -171,3 +190,12 @@ class Recorder:
             recent.popleft()
         _, _, total, count = self._records.get(name, (0.0, 0, 0.0, 0))
         self._records[name] = sum(one for _, one in recent), len(recent), total + number, count + 1
+
+
+def _check_numbers(values: Mapping[str, float | Tensor]) -> None:
+    for name, value in values.items():
+        if not (value.numel() == 1 if isinstance(value, Tensor) else isinstance(value, Real)):
+            raise ConfigError(
+                f"record(): {name} is not a single number. Pass a number or a tensor with one "
+                "element, such as its mean."
+            )

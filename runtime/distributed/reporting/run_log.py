@@ -29,6 +29,7 @@ from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import loop_folder
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
+from offbeat.runtime.run.loop_evaluations import EVALUATIONS, Evaluation, EvaluationLog
 from offbeat.runtime.run.loop_folder import (
     FILES_OF_OTHER_RUNS,
     MAX_ROW_SPACING_S,
@@ -47,6 +48,7 @@ STATE_AFTER = {"left": "left", "joined": TRAINING, "paused": "paused", "resumed"
 RUN_FILE = "run-name.txt"
 RECORDS = (
     "metrics.jsonl",
+    EVALUATIONS,
     loop_folder.EVENTS,
     loop_folder.MACHINES,
     "summary.json",
@@ -95,6 +97,7 @@ class RunLog:
         self._machines = {name: Machine() for name in names}
         self._announced: set[str] = set()  # the machines whose state an event has set
         self._files: dict[str, AppendOnlyFile] = {}
+        self._evaluations = EvaluationLog()
         self._event_counts: Counter[str] = Counter()
         self._row: dict[str, float] = {"time_s": 0.0, "step": 0}  # the latest
         self._written_row = self._row
@@ -127,7 +130,7 @@ class RunLog:
         self._lock = resources.enter_context(closing(RunLock(folder, "script")))
         if not is_same_run:
             _set_records_aside(folder)
-        for name in ("metrics.jsonl", loop_folder.EVENTS):
+        for name in ("metrics.jsonl", loop_folder.EVENTS, EVALUATIONS):
             file = resources.enter_context(closing(AppendOnlyFile(folder / name)))
             file.cut(file.path.read_bytes().rfind(b"\n") + 1)
             self._files[name] = file
@@ -167,9 +170,16 @@ class RunLog:
             self._replace_file("experiment.toml", text.encode(errors="replace"))
 
     def write(
-        self, step: int, statuses: Mapping[str, RankStatus], bytes_sent: Mapping[str, int]
+        self,
+        step: int,
+        statuses: Mapping[str, RankStatus],
+        bytes_sent: Mapping[str, int],
+        evaluation: Evaluation | None = None,
     ) -> None:
-        """Record the run's ``step``, and what its machines have last reported. It syncs a file."""
+        """Record the run's ``step``, and what its machines have last reported. It syncs a file.
+
+        With an ``evaluation``, the statuses are those at its beginning.
+        """
         with self._mutex:
             if self._is_closed:
                 return
@@ -179,6 +189,7 @@ class RunLog:
                 self._write_step_settings()
             for name, status in statuses.items():
                 self._update_machine(name, status, bytes_sent.get(name))
+            self._write_evaluations(statuses, evaluation)
             if step:  # a restarted script is at 0 until it has loaded its state
                 self._row = self._make_row(step, statuses)
                 now_s, last = self._row["time_s"], self._written_row
@@ -186,6 +197,21 @@ class RunLog:
                 if step != last["step"] and now_s - last["time_s"] >= spacing_s:
                     self._write_row()
             self._publish_machines()
+
+    def _write_evaluations(
+        self, statuses: Mapping[str, RankStatus], evaluation: Evaluation | None
+    ) -> None:
+        if evaluation is not None:
+            machines = self._machines.values()
+            costs = {
+                "time_s": evaluation.time_s - self._start_s,
+                "gradients": sum(one.steps for one in machines),
+                "bytes": sum(one.bytes for one in machines),
+            }
+            self._evaluations.begin(evaluation.step, costs)
+        for name, status in statuses.items():
+            for row in self._evaluations.add(name, status.evaluations):
+                self._append(EVALUATIONS, row)
 
     def add_event(self, event: str, name: str, why: str, step: int) -> None:
         """Record that a machine has "left", "joined", "paused", "resumed" or was "rejected"."""

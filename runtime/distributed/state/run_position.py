@@ -11,7 +11,13 @@ from dataclasses import asdict, dataclass
 from typing import Any
 from weakref import WeakSet
 
-from offbeat.runtime.distributed.data.feeds import BatchFunction, Feed, FunctionFeed, SamplerFeed
+from offbeat.runtime.distributed.data.feeds import (
+    BatchFunction,
+    Feed,
+    FunctionFeed,
+    LoaderFeed,
+    SamplerFeed,
+)
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 
 log = logging.getLogger("offbeat")
@@ -93,6 +99,7 @@ class RunPosition:
         self.moved_settings: set[str] = set()
         self._lacks_data_position = False  # after a resume at a step that the script has given
         self._saved: dict[str, Any] = {}  # the positions of loaders without a feed, by name
+        self._warnings: set[str] = set()
 
     def find_feed(self, loader: Iterable[Any]) -> Feed | None:
         """Return the feed of ``loader``, or None if it has no feed yet."""
@@ -104,6 +111,10 @@ class RunPosition:
 
     def add_feed(self, feed: Feed, limit: int) -> None:
         """Add ``feed`` at its saved position, and drop the oldest feeds beyond ``limit``."""
+        # A loader that is made again in each epoch takes the place, and the name, of the last one.
+        self.feeds = [
+            old for old in self.feeds if not (type(old) is LoaderFeed and old.release_loader())
+        ]
         dropped = [other for other in self.list_sampler_feeds() if other.sampler is feed.sampler]
         for old in dropped or self.feeds[: max(0, len(self.feeds) + 1 - limit)]:
             self.feeds.remove(old)
@@ -112,7 +123,7 @@ class RunPosition:
         while any(other.name == feed.name for other in self.feeds):
             feed.name += "'"
         if feed.name + "'" in self._saved:
-            log.warning(
+            self._warn_once(
                 "loader: the state has several positions for %s, and assigns them in the order of "
                 "first use. To tell loaders apart, give each a SharedBatchSampler with its own "
                 "seed.",
@@ -122,7 +133,7 @@ class RunPosition:
             feed.restore(self._saved.pop(feed.name))
         elif self._saved and self.is_resumed:
             text = "loader: the state has the position of %s, but not of %s, which starts again."
-            log.warning(text, " and ".join(self._saved), feed.name)
+            self._warn_once(text, " and ".join(self._saved), feed.name)
         elif self._lacks_data_position and not isinstance(feed, FunctionFeed):
             log.warning(
                 "loader: the run resumes at step %d, but the loader starts from its beginning. To "
@@ -132,6 +143,11 @@ class RunPosition:
             )
         self._lacks_data_position = False
         self.feeds.append(feed)
+
+    def _warn_once(self, text: str, *arguments: object) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            log.warning(text, *arguments)
 
     def resume_at(self, step: int, feed: Feed | None, batches: int) -> None:
         """Continue at ``step``, after ``batches`` per rank. A saved position is kept."""

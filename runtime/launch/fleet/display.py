@@ -9,7 +9,7 @@ from typing import Any
 
 from offbeat.runtime.launch.fleet.agent import News
 from offbeat.runtime.launch.fleet.folder import LOGS, FleetFolder
-from offbeat.runtime.run.loop_folder import ACTIVITIES
+from offbeat.runtime.run.loop_folder import ACTIVITIES, describe_step
 
 TERMINAL_S = 0.2  # between two progress lines in a terminal,
 FILE_S = 10.0  # and elsewhere
@@ -76,16 +76,6 @@ class Display:
         if self._has_progress:
             print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
         self._has_progress = False
-
-
-def describe_step(step: int, time_s: float, means: Mapping[str, float]) -> str:
-    """Return how far a run is.
-
-    >>> describe_step(1200, 3.14159, {"loss": 0.25})
-    'step 1,200 after 3.14 s, loss 0.25'
-    """
-    values = (f"{name} {mean:.4g}" for name, mean in means.items())
-    return ", ".join([f"step {step:,} after {time_s:,.2f} s", *values])
 
 
 def describe_summary(summary: Mapping[str, Any], means: Mapping[str, float]) -> str:

@@ -17,7 +17,7 @@ from offbeat.runtime.engines.ray.job import read_user_variable
 from offbeat.runtime.forking.server import ForkServer
 from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News, Site
-from offbeat.runtime.launch.fleet.display import Display, describe_step, describe_summary
+from offbeat.runtime.launch.fleet.display import Display, describe_summary
 from offbeat.runtime.launch.fleet.emulator import Emulator
 from offbeat.runtime.launch.fleet.folder import FINISHED, LOGS, FleetFolder
 from offbeat.runtime.launch.fleet.grace import choose_grace_s
@@ -27,6 +27,7 @@ from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
 from offbeat.runtime.launch.fleet.records import FleetRecords
 from offbeat.runtime.launch.start_method import PRELOADED
 from offbeat.runtime.launch.supervisor import INTERRUPTED, describe_exit
+from offbeat.runtime.run.loop_folder import describe_step
 from offbeat.runtime.run.signals import defer_interrupts
 
 log = logging.getLogger("offbeat")

@@ -15,6 +15,7 @@ from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.launch.fleet.folder import FINISHED, SUMMARY, FleetFolder
 from offbeat.runtime.launch.fleet.lanes import Lane
 from offbeat.runtime.run import loop_folder
+from offbeat.runtime.run.loop_evaluations import EVALUATIONS, EvaluationLog, name_evaluation
 from offbeat.runtime.run.loop_folder import TRAINING, Activity, Event, Machine
 from offbeat.runtime.run.loop_graphs import GRAPH
 from offbeat.runtime.run.records import read_lines
@@ -74,6 +75,7 @@ class FleetRecords:
         self._unsorted: list[UnsortedEntry] = []  # a heap
         self._numbers = itertools.count()
         self._entered_s: dict[str, float] = {}  # when each round got its last member
+        self._evaluations = EvaluationLog()
         self._settings = self._graph = ""
         self._step_settings: Mapping[str, Any] = {}
         self._step_offsets: dict[int, int] = {}  # by stage
@@ -163,6 +165,7 @@ class FleetRecords:
                     self._count_progress(index, entry, time_s)
                 if machine.has_begun:  # else the last stage's values stay
                     machine.statuses[entry.rank] = entry
+                self._write_evaluations(index, entry, time_s)
 
     def _change_state(self, machine: MachineRecord, state: str, why: str, time_s: float) -> None:
         self._write_row_if_due()  # with the machines that have taken that step
@@ -196,6 +199,21 @@ class FleetRecords:
             machine.totals.add_wait(neighbour, seconds - machine.waited_for.get(neighbour, 0.0))
         machine.waited_for = status.waited_for
 
+    def _write_evaluations(self, index: int, status: journal.Counted, time_s: float) -> None:
+        source, totals = (index, status.rank), [machine.totals for machine in self._machines]
+        offset = self._step_offsets.get(self._machines[index].stage, 0)
+        values = [(one[0] + offset, *one[1:]) for one in status.evaluations]
+        for step in self._evaluations.list_new_steps(source, values):
+            costs = {
+                "time_s": time_s,
+                "gradients": sum(one.steps for one in totals),
+                "bytes": sum(one.bytes for one in totals),
+            }
+            if step == status.step + offset:  # else it repeats an earlier evaluation
+                self._evaluations.begin(step, costs)
+        for row in self._evaluations.add(source, values):
+            self._folder.append_row(EVALUATIONS, row)
+
     def _write_intervals(self, index: int, last: Activity, until_s: float) -> None:
         lane, totals = self._machines[index].lane, self._machines[index].totals
         lane.extend(last, until_s)
@@ -214,7 +232,9 @@ class FleetRecords:
                 key = f"recorded_{name}" if name in {*loop_folder.RESERVED, "workers"} else name
                 old_total, old_count = sums.get(key, (0.0, 0))
                 sums[key] = old_total + total, old_count + count
-        return {name: total / count for name, (total, count) in sorted(sums.items()) if count}
+        means = {name: total / count for name, (total, count) in sorted(sums.items()) if count}
+        evaluated = self._evaluations.latest.items()
+        return means | {name_evaluation(name, means): value for name, value in evaluated}
 
     def _write_row_if_due(self) -> None:
         spacing_s = min(loop_folder.ROW_SPACING * self.time_s, loop_folder.MAX_ROW_SPACING_S)

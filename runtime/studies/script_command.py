@@ -1,0 +1,204 @@
+"""The experiment of a study that runs a training script: its command line and its fleet.
+
+An axis of such a study is a placeholder such as ``{lr}`` in either of them, or a key of the fleet.
+The command is split into words before any value is inserted, so a value stays one argument.
+"""
+
+import re
+import shlex
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.registry import Reads, Spec
+from offbeat.runtime.experiment import files
+from offbeat.runtime.studies.lines import Table
+from offbeat.topologies.saved import SAVED
+from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
+from offbeat.workers.fleet.fleet_file import FILE_KEY
+
+SCRIPT, FLEET, SEED = "script", "fleet", "seed"
+PLACEHOLDER = re.compile(r"\{\{|\}\}|\{([A-Za-z_][\w.-]*)\}")
+FLEET_KEYS = (*(field.name for field in fields(Fleet) if field.init), "machines")
+SETTINGS_FILES = (".py", ".toml", ".yaml", ".yml")  # an argument with such a file is an input
+STORED_GRAPH = re.compile(rf"{SAVED}\(path=.*?([0-9a-f]+)\.json['\"]\)")
+
+Digester = Callable[[str, Reads], str]  # returns the digest of the file at a path
+
+
+def is_script_table(table: object) -> bool:
+    """Return whether a study's experiment, or one of its cells, runs a script."""
+    return isinstance(table, Mapping) and SCRIPT in table
+
+
+class ScriptCommand:
+    """The section ``[experiment]`` of such a study.
+
+    Attributes:
+        placeholders: The names that the command and the fleet have in braces.
+
+    Raises:
+        ConfigError: The section is invalid.
+    """
+
+    def __init__(self, experiment: Mapping[str, Any]) -> None:
+        if unknown := [key for key in experiment if key not in (SCRIPT, FLEET)]:
+            raise ConfigError(
+                f"experiment: a study of a script has only script and fleet, not {unknown[0]}. "
+                f"Make that an argument of the script, and vary it in [grid] as {{{unknown[0]}}}."
+            )
+        self._words = split_command(experiment[SCRIPT])
+        self._fleet = experiment.get(FLEET)
+        texts = [*self._words, self._fleet if isinstance(self._fleet, str) else ""]
+        found = (match[1] for text in texts for match in PLACEHOLDER.finditer(text))
+        self.placeholders = list(dict.fromkeys(filter(None, found)))
+
+    def check_axes(self, keys: Collection[str]) -> None:
+        """Raise ConfigError unless each placeholder has an axis, and each axis has a use."""
+        for name in self.placeholders:
+            if name != SEED and name not in keys:
+                raise ConfigError(
+                    f"script: no axis gives {{{name}}} its values. Add {name} = [...] to [grid], "
+                    f"or write {{{{{name}}}}} for the braces themselves."
+                )
+        for key in keys:
+            if key not in self.placeholders and key != FLEET and self._find_fleet_key(key) is None:
+                hint = suggest_name(key, [*self.placeholders, *FLEET_KEYS])
+                raise ConfigError(
+                    f"grid: nothing uses {key}, so its runs would be equal. Put {{{key}}} into the "
+                    f"script's arguments, or vary a placeholder or a key of the fleet{hint}"
+                )
+        if self._fleet is None and FLEET not in keys:
+            raise ConfigError('experiment: the script needs its workers. Add fleet = "4 100ms".')
+
+    def _find_fleet_key(self, key: str) -> str | None:
+        """Return the option of the fleet that an axis sets, as "bandwidth" or "fleet.bandwidth"."""
+        option = key.removeprefix(f"{FLEET}.")
+        is_placeholder = key == option and key in self.placeholders  # such as a loader's workers
+        return option if option in FLEET_KEYS and not is_placeholder else None
+
+    def make_table(self, axes: Mapping[str, Any], seed: int) -> Table:
+        """Return the cell with these values: its script, arguments, fleet and seed."""
+        values = {**axes, SEED: seed}
+        filled = [(word, _fill(word, values)) for word in self._words]
+        # TOML has no null. So an empty value leaves out the argument that it would fill alone.
+        script, *arguments = (text for word, text in filled if text or not word)
+        options = {
+            option: value for key, value in axes.items() if (option := self._find_fleet_key(key))
+        }
+        fleet = self._fleet if FLEET in self.placeholders else axes.get(FLEET, self._fleet)
+        fleet = _fill(fleet, values) if isinstance(fleet, str) else fleet
+        return {
+            SCRIPT: script,
+            "arguments": arguments,
+            FLEET: _format_fleet(fleet, options),
+            SEED: seed,
+        }
+
+
+def split_command(text: object) -> list[str]:
+    """Return the script's path and its arguments, as a POSIX shell would split them."""
+    if not isinstance(text, str) or not text.strip():
+        raise ConfigError(
+            f'script must be a command line such as "train.py --lr {{lr}}", not {text!r}.'
+        )
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise ConfigError(f"script: the command line cannot be split ({error}).") from None
+    if Path(words[0]).name.startswith(("python", "torchrun")) and not words[0].endswith(".py"):
+        raise ConfigError(
+            f'script: begin with the file, as "train.py ...", and leave out {words[0]}.'
+        )
+    return words
+
+
+def locate_script(command: object, folder: Path) -> object:
+    """Return a command whose script, and files of settings, may lie beside a study's file."""
+
+    def locate(word: str) -> str:
+        beside = folder.resolve() / word
+        is_input = word.endswith(SETTINGS_FILES) and beside.is_file()
+        return str(beside) if is_input and not Path(word).exists() else word
+
+    return shlex.join(map(locate, split_command(command)))
+
+
+def _fill(text: str, values: Mapping[str, Any]) -> str:
+    def replace(match: re.Match[str]) -> str:
+        return match[0][0] if match[1] is None else _format_value(match[1], values[match[1]])
+
+    return PLACEHOLDER.sub(replace, text)
+
+
+def _format_value(key: str, value: object) -> str:
+    if isinstance(value, Mapping) and isinstance(value.get("name"), str):
+        return str(
+            Spec(value["name"], {name: one for name, one in value.items() if name != "name"})
+        )
+    if not isinstance(value, str | int | float):
+        raise ConfigError(
+            f"grid: {value!r} cannot be an argument for {{{key}}}. Use a text or a number."
+        )
+    return str(value)
+
+
+def _format_fleet(given: object, changes: Mapping[str, Any]) -> str:
+    """Return the text for ``offbeat launch --fleet``, in which ``changes`` replace options."""
+    given = str(given) if type(given) is int else given
+    if isinstance(given, str) and not changes:
+        return given
+    if isinstance(given, str) and not given.startswith(TRACE_PREFIX):
+        given = Fleet.parse_options(given)
+    if not isinstance(given, Mapping) or not {FILE_KEY, "workers"} & {*given, *changes}:
+        raise ConfigError(
+            f'fleet: {given!r} has no options that a grid could change. Write it as "8 100ms", or '
+            "name a fleet file."
+        )
+    options = {key: value for key, value in {**given, **changes}.items() if value != ""}
+    first = options.pop(FILE_KEY if FILE_KEY in options else "workers")
+    if nested := [key for key, one in options.items() if not isinstance(one, str | int | float)]:
+        raise ConfigError(
+            f"fleet: {nested[0]} is a list or a table. Put the fleet into a file, and write "
+            'fleet = "fleet.toml".'
+        )
+    return " ".join([str(first), *(f"{key}={value}" for key, value in options.items())])
+
+
+def replace_script_paths(table: Table, digest: Digester, known: Collection[str] | None) -> Table:
+    """Return a cell with digests in place of its files, so that only their contents matter.
+
+    Args:
+        table: The cell.
+        digest: Returns the digest of a file.
+        known: The arguments that name files of settings; None to look for them on the disk.
+    """
+
+    def replace_argument(word: str) -> str:
+        option, equals, path = word.rpartition("=") if word.startswith("-") else ("", "", word)
+        is_input = False
+        if path.endswith(SETTINGS_FILES):
+            with suppress(OSError):  # such as a text that is too long for a path
+                is_input = Path(path).is_file() if known is None else path in known
+        if is_input:
+            return option + equals + digest(path, files.CODE if path.endswith(".py") else Reads())
+        return STORED_GRAPH.sub(r"\1", word)  # the name of that file is its digest
+
+    return {
+        SCRIPT: digest(table[SCRIPT], files.CODE),
+        "arguments": list(map(replace_argument, table["arguments"])),
+        FLEET: files.rewrite_paths({FLEET: table[FLEET]}, digest)[FLEET],
+        SEED: table[SEED],
+    }
+
+
+def check_cell(table: Table) -> None:
+    """Raise ConfigError if ``offbeat launch`` would refuse a cell's script or its fleet."""
+    from offbeat.runtime.emulation.fleets import parse_fleet
+
+    if not Path(table[SCRIPT]).expanduser().is_file():
+        raise ConfigError(f"script: there is no file {table[SCRIPT]}")
+    parse_fleet(table[FLEET])
