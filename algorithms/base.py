@@ -55,6 +55,13 @@ ALGORITHMS = Registry(
         "d2": "exact-diffusion",
         "lead": "cedas",
         "adam": "fedadam",
+        "asgrad": "shuffled-auto",
+        "as-grad": "shuffled-auto",
+        "async-sgd": "pure",
+        "hogwild": "pure",
+        "gossip": "dsgd",
+        "decentralized-sgd": "dsgd",
+        "decentralised-sgd": "dsgd",
     },
 )
 AGGREGATORS = Registry("aggregator", has_catalog=True)

@@ -40,7 +40,24 @@ def _check_size_first(name: str, factory: Callable[..., Any]) -> Callable[..., A
 
 
 TOPOLOGIES = Registry(
-    "topology", group="offbeat.topologies", aliases={"binary-tree": "tree", "chain": "path"}
+    "topology",
+    group="offbeat.topologies",
+    aliases={
+        "binary-tree": "tree",
+        "chain": "path",
+        "line": "path",
+        "fully-connected": "complete",
+        "all-to-all": "complete",
+        "clique": "complete",
+    },
+    # These names have several meanings, so they are suggested and never substituted.
+    elsewhere={
+        "full": "complete",
+        "mesh": "grid",
+        "expander": "random-regular",
+        "small-world": "watts-strogatz",
+        "random": "erdos-renyi",
+    },
 )
 TOPOLOGIES.decorators.append(_check_size_first)
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -285,6 +286,7 @@ class Fleet:
             elif key in options:
                 log.warning('fleet: "%s" sets %s twice. Using %s; remove one.', text, key, value)
             options[key] = _parse_value(key, value)
+        _question_stragglers(str(options.get("stragglers", "")))
         return options
 
     def __str__(self) -> str:
@@ -302,6 +304,18 @@ class Fleet:
         if self.attackers:
             words.append(f"attackers={','.join(map(str, self.attackers))} attack={self.attack}")
         return " ".join(words)
+
+
+@cache  # so it asks once
+def _question_stragglers(text: str) -> None:
+    """Warn if a text such as "4x1" has the count and the slowdown the wrong way round."""
+    for count in re.findall(r"(?<![\d.])(\d+)\s*x\s*1(?:\.0*)?(?![\d.])", text):
+        if int(count) > 1:
+            log.warning(
+                "stragglers=%sx1 is %s workers at their usual speed. Did you mean 1x%s, which is "
+                "one worker that is %s times slower?",
+                *[count] * 4,
+            )
 
 
 def _parse_value(key: str, value: str) -> object:
