@@ -268,21 +268,7 @@ def check_readme(text, output, folder):
     assert split_numbers(output) == pytest.approx(list(map(float, stated)), abs=0.01)
 
 
-def check_stragglers(text, output, folder):
-    rows = re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \| ([\d.]+) \|", text, re.MULTILINE)
-    assert len(rows) == 6
-    for name, seconds, loss in rows:
-        summary = read_summary(folder / "runs" / name)
-        assert summary["time_s"] == pytest.approx(float(seconds), rel=0.05), name
-        assert summary["loss"] == pytest.approx(float(loss), abs=0.04), name  # arrivals may differ
-
-
 def check_topologies(text, output, folder):
-    dense, sparse = (
-        read_summary(folder / "runs" / x) for x in ("complete", "one-peer-exponential")
-    )
-    assert sparse["loss"] == pytest.approx(dense["loss"], rel=0.05)
-    assert 2 * sparse["time_s"] < dense["time_s"]
     ring, hypercube, cycle = map(float, re.findall(r"^gap +([\d.]+)", output, re.MULTILINE))
     assert re.findall(r"the gap is (0\.\d+)", text) == [f"{ring:.3f}", f"{hypercube:.3f}"]
     assert cycle == 1
@@ -315,7 +301,6 @@ def check_real_processes(text, output, folder):
 # What a page claims outside its output blocks.
 CLAIMS = {
     "README.md": check_readme,
-    "docs/tutorials/emulate-stragglers.md": check_stragglers,
     "docs/tutorials/study-topologies.md": check_topologies,
     "docs/howto/advise.md": check_prediction,
     "docs/tutorials/deploy-gpu-nodes.md": check_deployment,

@@ -13,7 +13,7 @@ import numpy as np
 import typer
 
 from offbeat.core.errors import OffbeatError
-from offbeat.runtime.cli import demo
+from offbeat.runtime.cli import demo, demo_script, new
 from offbeat.runtime.cli.commands import LISTS, app
 from offbeat.runtime.network.protocol import messages, wire
 from offbeat.workers.tasks import quadratic
@@ -178,7 +178,12 @@ def exports(module_name: str) -> str:
     return "\n".join(["| Name | Summary |", "|---|---|", *rows])
 
 
+def quote_starter_script() -> str:
+    """Return the script that ``offbeat new script`` writes, as a code block."""
+    return f"<!-- not run: offbeat new script has written it -->\n```python\n{new.SCRIPT}```"
+
+
 def list_demo_parts() -> str:
     """Return the headings that ``offbeat demo`` prints."""
-    parts = enumerate([*demo.PARTS, demo.ON_RAY], start=1)
-    return "\n".join(f"{number}. {part.title}" for number, part in parts)
+    titles = [demo_script.TITLE, *(part.title for part in (*demo.PARTS, demo.ON_RAY))]
+    return "\n".join(f"{number}. {title}" for number, title in enumerate(titles, start=1))

@@ -1,4 +1,4 @@
-"""``offbeat demo``: what the project is for, in about a minute and without downloads."""
+"""``offbeat demo``: what the project is for, in about two minutes and without downloads."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +14,7 @@ import typer
 from offbeat.core.install import describe_install_command
 from offbeat.core.logs import log
 from offbeat.runtime.api import api
+from offbeat.runtime.cli import demo_script
 from offbeat.runtime.cli.demo_results import report_results
 from offbeat.runtime.cli.runs import (
     INTERRUPTED,
@@ -50,12 +51,16 @@ PARTS = (
         "Eight workers with different classes take 1 s per gradient, and two of them 4 s.",
         "allreduce trains as DistributedDataParallel does, and waits for the stragglers. Plain "
         "asynchronous SGD (pure) does not wait, but neglects their classes. shuffled-auto gives "
-        "all workers equally many jobs, with fewer micro-batches in those of the stragglers.",
+        "all workers equally many jobs, with fewer micro-batches in those of the stragglers. With "
+        "that balance, allreduce is as fast.",
         0.4,
         SHUFFLING | {"fleet": "8 1s stragglers=2x4 fixed_cost=0", "stop": {"seconds": 800}},
         (
             {"algorithm": ["allreduce(lr=0.8)", "pure(lr=0.1)"]},
-            {"algorithm": "shuffled-auto(lr=0.8)", "balance": "micro-batches"},
+            {
+                "algorithm": ["allreduce(lr=0.8)", "shuffled-auto(lr=0.8)"],
+                "balance": "micro-batches",
+            },
         ),
     ),
     Part(
@@ -77,7 +82,8 @@ PARTS = (
         "MoTEF on a ring and on a changing graph",
         "Eight nodes with two classes each take 1 s per AdamW step, and an all-reduce takes 8 s.",
         "motef-auto sends four bits per entry, and only to a node's neighbours: two on the ring, "
-        "and one on the changing graph. It needs more steps than allreduce, but less time.",
+        "and one on the changing graph. It needs more steps than allreduce. With int4 for both, it "
+        "needs less time only on the changing graph.",
         0.2,
         ADAMW
         | {
@@ -87,7 +93,7 @@ PARTS = (
             "evaluate": {"steps": 2},
         },
         (
-            {"algorithm": "allreduce"},
+            {"algorithm": ["allreduce", "allreduce(compressor=int4)"]},
             {"algorithm": "motef-auto", "topology": ["ring", "one-peer-exponential"]},
         ),
     ),
@@ -96,12 +102,17 @@ PARTS = (
         "An all-reduce that does not wait",
         "Eight nodes take 1 s per step, two of them 4 s, and an all-reduce takes another 4 s.",
         "async-allreduce does not wait for the stragglers, and int4 shortens its transfers. "
-        "All three have the same learning rate.",
+        "All have the same learning rate.",
         0.1,
         ADAMW
         | TO_TARGET
         | {
-            "algorithm": ["allreduce", "async-allreduce", "async-allreduce(compressor=int4)"],
+            "algorithm": [
+                "allreduce",
+                "async-allreduce",
+                "allreduce(compressor=int4)",
+                "async-allreduce(compressor=int4)",
+            ],
             "fleet": {"workers": 8, "stragglers": "2x4", "bandwidth": 8400},
         },
     ),
@@ -163,17 +174,19 @@ def demo(
         bool, typer.Option("--ray/--no-ray", help="Also run on Ray actors, if Ray is installed.")
     ] = True,
 ) -> None:
-    """Race the methods with stragglers, slow links and a failure, in about a minute."""
+    """Race the methods with stragglers, slow links and a failure, in about two minutes."""
     has_ray = find_spec("ray") is not None
     parts = [*PARTS, ON_RAY] if ray and has_ray else list(PARTS)
-    for number, part in enumerate(parts, start=1):
+    console.print(f"1. {demo_script.TITLE}", style="bold", highlight=False)
+    demo_script.race_script(out / "script", on_ray=ray and has_ray)
+    for number, part in enumerate(parts, start=2):
         console.print(f"\n{number}. {part.title}", style="bold", highlight=False)
         console.print(part.setting, highlight=False)
         run_part(part, out / part.name)
         console.print(part.lesson, highlight=False)
     if ray and not has_ray:
         print_plain(f"\nTo see it on real Ray actors too: {describe_install_command('ray')}")
-    print_plain(f"\nAn interactive report: offbeat report {quote(str(out / PARTS[0].name))}")
+    print_plain(f"\nAn interactive report: offbeat report {quote(str(out / 'script'))}/*/")
     print_plain("A training script to start from: offbeat new script")
     print_plain("The method for your cluster, from your model's size or from its file:")
     print_plain('  offbeat advise 125M "8 200ms stragglers=2x4 bandwidth=10Gbit/s"')

@@ -1,5 +1,6 @@
 """``offbeat new``: a training script, an experiment, or a custom method with its tests."""
 
+import json
 import re
 from pathlib import Path
 from shlex import quote
@@ -16,29 +17,46 @@ from contextlib import nullcontext
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import offbeat
 
-if __name__ == "__main__":  # a loader's workers may import this file
+
+def main():
     parser = argparse.ArgumentParser()
-    parser.add_argument("algorithm")
+    parser.add_argument("algorithm", nargs="?", default="allreduce")
     parser.add_argument("--topology")
     parser.add_argument("--balance", action="store_const", const="micro-batches")
+    parser.add_argument("--non-iid", action="store_true", help="give each rank its own classes")
+    parser.add_argument("--lr", type=float, default=0.01)
     parser.add_argument("--steps", type=int, default=100)
-    options = vars(parser.parse_args())
-    steps = options.pop("steps")
+    parser.add_argument("--seed", type=int, default=0)
+    args = parser.parse_args()
 
     torch.distributed.init_process_group("gloo")
-    torch.manual_seed(0)
+    torch.manual_seed(args.seed)
     x, y = load_digits(return_X_y=True)
-    data = TensorDataset(torch.tensor(x / 16).float(), torch.tensor(y))
-    loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, batch_size=8))
+    x, y = torch.tensor(x / 16).float(), torch.tensor(y)
+    held_out = torch.arange(len(y)) % 5 == 0
+    data = TensorDataset(x[~held_out], y[~held_out])
+    if args.non_iid:
+        shards = y[~held_out].argsort(stable=True).tensor_split(offbeat.get_world_size())
+        own = Subset(data, shards[offbeat.get_rank()].tolist())
+        loader = DataLoader(own, batch_size=8, shuffle=True)
+    else:
+        sampler = offbeat.SharedBatchSampler(data, batch_size=8, seed=args.seed)
+        loader = DataLoader(data, batch_sampler=sampler)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr)
+    optimizer = offbeat.DistributedOptimizer(
+        model, optimizer, args.algorithm, args.topology, balance=args.balance, seed=args.seed
+    )
 
-    optimizer = offbeat.DistributedOptimizer(model, optimizer, **options)
-    for step in range(optimizer.run_step, steps):
+    @torch.no_grad()
+    def compute_loss(rows):
+        return nn.functional.cross_entropy(model(x[rows]), y[rows])
+
+    for step in range(optimizer.run_step, args.steps):
         for micro_batches in optimizer.batches(loader, accumulate=4):  # this rank's share
             optimizer.zero_grad()
             for index, (inputs, targets) in enumerate(micro_batches):
@@ -47,11 +65,43 @@ if __name__ == "__main__":  # a loader's workers may import this file
                     (loss / 4).backward()
                 optimizer.record(loss=loss)
             optimizer.step()
+        if (step + 1) % 10 == 0:
+            with optimizer.averaged():  # all ranks meet, and the model is their mean
+                optimizer.record(val_loss=compute_loss(held_out))
         if optimizer.should_stop:
             break
     optimizer.close()
-    print(f"final loss {nn.functional.cross_entropy(model(data[:][0]), data[:][1]):.3g}")
+    print(f"final loss {compute_loss(~held_out):.3g}, held-out {compute_loss(held_out):.3g}")
     torch.distributed.destroy_process_group()
+
+
+if __name__ == "__main__":  # a loader's workers may import this file
+    main()
+"""
+SCRIPT_STUDY = """\
+# Which method reaches the target first? Run it with: offbeat study {path}
+seeds = 3
+
+[experiment]
+script = {command}
+# Four workers take 20 ms for a batch, except that one is four times slower. Links of 1 Mbit/s are
+# to this model of 19 kB what 1 Gbit/s is to one of 19 MB.
+fleet = "4 20ms stragglers=1x4 bandwidth=1Mbit/s"
+
+# These lists are paired. An empty value leaves its argument out.
+[[zip]]
+label.method = ["all-reduce", "AsGrad", "delayed Nesterov", "MoTEF"]
+algorithm = [
+    "allreduce(compressor=int4)",
+    "shuffled-auto(compressor=int4)",
+    "delayed-nesterov-auto(compressor=int4)",
+    "motef-auto(compressor=int4)",
+]
+balance = ["--balance", "--balance", "", "--balance"]
+topology = ["", "", "", "--topology=ring"]
+
+[target]
+val_loss = 0.3
 """
 METHOD = '''"""{name}: which paper it is, and which algorithm box."""
 
@@ -158,14 +208,20 @@ def new(
         str, typer.Argument(help="The file's name, or a method's class, as MyMethod.")
     ] = "",
 ) -> None:
-    """Write a training script, an experiment, or a custom method with its tests."""
+    """Write a training script with its study, an experiment, or a custom method."""
     if kind == "script":
         path = Path(f"{name.removesuffix('.py') or 'train'}.py")
+        study = path.with_name(f"{path.stem}-study.toml")
+        name = quote(path.name).replace("{", "{{").replace("}", "}}")
+        command = f"{name} {{algorithm}} {{balance}} {{topology}} --seed {{seed}}"
         _create(path, SCRIPT)
         typer.echo(
             f'{path}: run it with: offbeat launch --fleet "4 20ms stragglers=1x4" '
-            f"--script {quote(str(path))} -- shuffled-auto --balance"
+            f"--script {quote(str(path))} -- delayed-nesterov-auto"
         )
+        text = SCRIPT_STUDY.format(path=study.name, command=json.dumps(command, ensure_ascii=False))
+        _create(study, text)
+        typer.echo(f"{study}: compare the methods with: offbeat study {quote(str(study))}")
         return
     if kind == "experiment":
         name = name or "experiment"

@@ -13,8 +13,8 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
         "run": "Run an experiment from a file or from options, and plot its results.",
     },
     "First steps": {
-        "demo": "Race the methods with stragglers, slow links and a failure, in about a minute.",
-        "new": "Write a training script, an experiment, or a custom method with its tests.",
+        "demo": "Race the methods with stragglers, slow links and a failure, in about two minutes.",
+        "new": "Write a training script with its study, an experiment, or a custom method.",
         "advise": "Find the method and settings that train your model soonest on your cluster.",
     },
     "Recorded runs": {

@@ -13,13 +13,13 @@ README = Path(__file__).parents[2] / "README.md"
 MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
 
 
-def run_marked_blocks(folder, word, method="shuffled-auto"):
-    """Return what the marked blocks with this ``word`` print, beside the README's files."""
-    text = README.read_text().replace("shuffled-auto --steps", f"{method} --steps")
-    parts = re.findall(r"<!-- file: .*?\n```\n", text, re.DOTALL)
+def run_marked_blocks(folder, word, method="delayed-nesterov-auto"):
+    """Return what the marked blocks with this ``word`` print, beside the starter script."""
+    text = README.read_text().replace("delayed-nesterov-auto --steps", f"{method} --steps")
+    new("script", str(folder / "train"))
     marked = re.findall(f"{MARK}(```sh\n.*?```\n)", text, re.DOTALL)
     page = folder / "page.md"
-    page.write_text("\n".join([*parts, *(one for one in marked if word in one)]))
+    page.write_text("\n".join(one for one in marked if word in one))
     return blocks.run_page(page, folder)
 
 
@@ -27,10 +27,10 @@ def read_losses(output):
     return [float(loss) for loss in re.findall(r"final loss ([\d.e-]+)", output)]
 
 
-def test_offbeat_new_writes_the_script_of_the_readme(tmp_path):
-    new("script", str(tmp_path / "mine"))
-    (shown,) = (one.text for one in blocks.find_blocks(README) if one.argument == "train.py")
-    assert (tmp_path / "mine.py").read_text() == shown
+def test_the_readme_shows_the_output_that_the_tutorial_checks():
+    (shown,) = re.findall(r"```text\n.*?```", README.read_text(), re.DOTALL)
+    tutorial = README.with_name("docs") / "tutorials" / "emulate-stragglers.md"
+    assert f"<!-- output: checked -->\n{shown}" in tutorial.read_text()
 
 
 @pytest.mark.soak
@@ -57,5 +57,6 @@ def test_the_core_methods_learn_on_emulated_ray_actors(tmp_path):
 def test_two_machines_finish_with_one_model_after_the_third_is_killed(method, tmp_path):
     output = run_marked_blocks(tmp_path, "hosts.toml", method)
     assert re.search(r"m3 left at step \d+: its connection was closed", output), output
+    assert re.search(r"offbeat: step [\d,]+ after [\d.]+ s, loss ", output)
     first, second = read_losses(output)
     assert first == second < 0.05

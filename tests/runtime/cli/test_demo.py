@@ -29,19 +29,23 @@ def run_part(name, folder):
 
 @pytest.mark.wide
 def test_shuffling_reaches_the_lowest_loss_without_waiting(tmp_path):
-    plain, pure, shuffled = run_part("asgrad", tmp_path).values()
+    plain, pure, balanced, shuffled = run_part("asgrad", tmp_path).values()
+    assert balanced["loss"] == pytest.approx(shuffled["loss"], rel=0.05)
     assert shuffled["loss"] < plain["loss"] < demo.PARTS[0].target < pure["loss"]
     assert shuffled["busy"] > 0.9 > 0.5 > plain["busy"]
 
 
 @pytest.mark.wide
 def test_int4_without_waiting_is_four_times_sooner_than_allreduce(tmp_path, capsys):
-    plain, exact, quantised = run_part("async-allreduce", tmp_path).values()
+    plain, exact, waiting, quantised = run_part("async-allreduce", tmp_path).values()
+    assert 2 * quantised["time_s"] < waiting["time_s"]
     assert {end["reason"] for end in (plain, exact, quantised)} == {"target loss"}
     assert 4 * quantised["time_s"] < plain["time_s"]
     assert quantised["time_s"] < exact["time_s"] < plain["time_s"]
     # Of a round's 8 s, the mean node computes for 1.75 s, and the transfer takes 4 s.
-    assert re.search(r"^allreduce +\d+ +22% +50% +28%", capsys.readouterr().out, re.MULTILINE)
+    assert re.search(
+        r"^allreduce compressor=None +\d+ +22% +50% +28%", capsys.readouterr().out, re.MULTILINE
+    )
 
 
 @pytest.mark.wide
@@ -66,9 +70,9 @@ def test_delayed_nesterov_needs_less_than_half_the_time(tmp_path):
 
 
 @pytest.mark.wide
-def test_motef_needs_more_steps_and_less_time(tmp_path):
-    plain, ring, changing = run_part("motef", tmp_path).values()
-    assert changing["time_s"] < ring["time_s"] < plain["time_s"]
+def test_motef_needs_more_steps_and_on_the_changing_graph_less_time(tmp_path):
+    plain, quantised, ring, changing = run_part("motef", tmp_path).values()
+    assert changing["time_s"] < quantised["time_s"] < ring["time_s"] < plain["time_s"]
     assert min(changing["step"], ring["step"]) > plain["step"]
 
 
@@ -82,9 +86,11 @@ def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
 def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monkeypatch):
     short = demo.PARTS[0]._replace(experiment=demo.PARTS[0].experiment | {"stop": {"steps": 20}})
     monkeypatch.setattr(demo, "PARTS", (short,))
+    monkeypatch.setattr(demo.demo_script, "RUNS", {"allreduce": ["allreduce", "--steps", "20"]})
     monkeypatch.setattr(demo, "find_spec", lambda name: None)
     for _ in range(2):
         output = invoke("demo", "--out", str(tmp_path))
+    assert "allreduce reaches val_loss" in output
     assert "pip install" in output
     assert "offbeat advise" in output.splitlines()[-1]
     assert (tmp_path / short.name / "picture.png").exists()
