@@ -391,7 +391,8 @@ class GossipNode(ABC, Stateful):
     @property
     def rate_factor(self) -> float | None:
         """The measured factor of its optimiser's rate; None if the method measures none."""
-        return read_metrics([getattr(self.node, OPTIMIZER_STATE, {})]).get(RATE_FACTOR)
+        node = getattr(self, "node", None)  # a process reports before it has its model
+        return read_metrics([getattr(node, OPTIMIZER_STATE, {})]).get(RATE_FACTOR)
 
     @property
     def reached(self) -> int:
