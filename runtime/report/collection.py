@@ -1,5 +1,6 @@
 """The runs of several run folders and studies, gathered for a report, a figure or a table."""
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -296,11 +297,24 @@ def _list_names(runs: Sequence[RecordedRun]) -> str:
     return ", ".join(names[:MAX_NAMED_RUNS]) + (", ..." if len(names) > MAX_NAMED_RUNS else "")
 
 
+def _read_stand_in_size(fleet: object) -> str:
+    """Return the ``parameters`` of a fleet, which a study keeps as it was given; else "".
+
+    >>> [_read_stand_in_size(one) for one in (4, "4 parameters=1B", {"parameters": 2000})]
+    ['', '1B', '2,000']
+    """
+    if isinstance(fleet, str):
+        found = re.search(r"\bparameters=(\S+)", fleet)
+        return found[1] if found else ""
+    size = fleet.get("parameters") if isinstance(fleet, dict) else None
+    return f"{size:,}" if isinstance(size, int) else str(size or "")
+
+
 def _describe_stand_ins(runs: Sequence[RecordedRun]) -> list[str]:
     """Return a note for each size of a model for which a smaller one has stood in."""
-    sizes = {run.line["settings"].get("fleet", {}).get("parameters") for run in runs}
+    sizes = {_read_stand_in_size(run.line["settings"].get("fleet")) for run in runs}
     return [
-        f"With parameters={size:,}, the times are those of a model of that size, but the loss is "
+        f"With parameters={size}, the times are those of a model of that size, but the loss is "
         "that of the small model that has stood in for it."
-        for size in sorted(sizes - {None})
+        for size in sorted(sizes - {""})
     ]
