@@ -86,6 +86,7 @@ def estimate_loop_memory(
 def _count_tracking_models(method: Gossip, neighbours: int) -> float:
     """Return what MoTEF holds. The neighbours' copies of X take one sum, and those of V two."""
     vectors = TRACKING_VECTORS + min(neighbours, 1) + min(neighbours, 2) + 2 * (method.points - 1)
+    vectors += 1  # in the first exchange, a start value outlives the copies that are made of it
     name = method.compressor.spec and method.compressor.spec.name
     return vectors + (SLICES if name in ("int4", "int1") else COMPRESSION_MODELS)
 

@@ -257,7 +257,7 @@ def test_the_gpu_holds_the_stated_models_and_a_few_slices(
 
 
 def measure_motef(rank, method, graph):
-    """Return the models that MoTEF adds on the GPU at its peak."""
+    """Return the models that MoTEF adds on the GPU between steps, and at its peak."""
     with (
         simulate_cuda() as device,
         open_strict_group() as group,
@@ -272,7 +272,7 @@ def measure_motef(rank, method, graph):
         with offbeat.DistributedOptimizer(model, inner, method, graph, group=group) as optimizer:
             for _ in range(5):
                 optimizer.step()
-            return (device.peak_bytes - before) / 2**20
+            return (device.live_bytes - before) / 2**20, (device.peak_bytes - before) / 2**20
 
 
 @pytest.mark.each(4)
@@ -281,7 +281,8 @@ def measure_motef(rank, method, graph):
 def test_motef_holds_eight_models_on_any_fixed_graph(method, graph, neighbours, pool):
     models = estimate_loop_memory(ALGORITHMS.parse(method), neighbours=neighbours).gpu
     assert models <= 10
-    for peak in pool.run(measure_motef, method, graph):
+    for held, peak in pool.run(measure_motef, method, graph):
+        assert 8 <= held <= 8.75
         assert models - 0.75 <= peak <= models
 
 
