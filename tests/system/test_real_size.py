@@ -81,7 +81,7 @@ def test_a_speed_is_relative_to_ddp_in_the_same_part(real_size, monkeypatch, cap
     assert (tmp_path / "race.png").exists()
 
     monkeypatch.setattr(sys, "argv", ["real_size.py", "--parameters", "1e6", *options])
-    with pytest.raises(SystemExit, match="no runs with these --parameters"):
+    with pytest.raises(SystemExit, match="no runs with this --parameters"):
         real_size.main()
 
 

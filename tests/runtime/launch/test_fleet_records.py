@@ -101,14 +101,14 @@ def test_a_report_tells_the_runs_apart(tmp_path, monkeypatch):
     record_run(b, SETTINGS + 'balance = "micro-batches"')
     record_run(c, fleet="2 1s")
     data = report.collect_data([a, b])
-    assert (data["measures"][0]["key"], data["y"][-1]) == ("time_s", "alive")
+    assert (data["measures"][0]["key"], data["y"][-1]) == ("seconds_to_target", "alive")
     first, second = data["timelines"]
     assert (first["name"], second["name"]) == ("allreduce", "allreduce with balance")
     assert first["shares"]["away"] == 4.5 / 30
     assert sum(first["load"][1]) == pytest.approx(80, abs=0.1)
     monkeypatch.setattr(script_timeline, "MAX_SPANS", 4)
     cut = report.collect_data([a, c])["timelines"][1]
-    assert (cut["name"], cut["until_s"], cut["end_s"]) == ("allreduce · 2 1s", 5, 15)
+    assert (cut["name"], cut["until_s"], cut["end_s"]) == ("2 1s", 5, 15)
 
 
 def test_a_journal_is_read_whole_and_stays_small(tmp_path, monkeypatch):
