@@ -7,6 +7,8 @@ a new name is not enough, the target is a wrapper in ``runtime.compat``.
 
 # Old "module:name" -> where it is now. The module ends with ``__getattr__ = old_names(__name__)``.
 NAMES = {
+    "algorithms.compression.row_formats:spread_rows": "runtime.compat.helpers:spread_rows",
+    "core.clock:use_emulated_time": "runtime.compat.helpers:use_emulated_time",
     "algorithms.compression.coding:Reader": "algorithms.compression.coding:BitReader",
     "algorithms.server.method:Order": "algorithms.server.method:Picker",
     "algorithms.server.method:Round": "runtime.compat.algorithms:Round",

@@ -10,6 +10,7 @@ import numpy as np
 
 from offbeat.algorithms.compression.absmax import STEPS
 from offbeat.algorithms.compression.arrays import allocate_like, cast, view_as
+from offbeat.core.deprecation import old_names
 from offbeat.core.tensors import get_namespace, is_tensor
 
 __all__: list[str] = []
@@ -40,8 +41,8 @@ def find_row_maxima(blocks: Any) -> Any:
     return blocks.amax(1) if is_tensor(blocks) else blocks.max(1)
 
 
-def measure_rows(blocks: Any) -> Any:
-    """Return the largest magnitude in each row of ``blocks``."""
+def measure_rows(blocks: Any, scratch: Any = None) -> Any:
+    """Return the largest magnitude in each row of ``blocks``. It needs no ``scratch``."""
     if blocks.shape[1] == 1:
         return abs(blocks[:, 0])
     if is_tensor(blocks):
@@ -196,3 +197,6 @@ class IntegerRows(RowFormat):
         levels = cast((lib.round if is_tensor(blocks) else np.rint)(rounded, out=rounded), np.int8)
         rounded *= steps
         return levels
+
+
+__getattr__ = old_names(__name__)
