@@ -86,11 +86,12 @@ def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
 def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monkeypatch):
     short = demo.PARTS[0]._replace(experiment=demo.PARTS[0].experiment | {"stop": {"steps": 20}})
     monkeypatch.setattr(demo, "PARTS", (short,))
-    monkeypatch.setattr(demo.demo_script, "RUNS", {"allreduce": ["allreduce", "--steps", "20"]})
+    runs = {name: [name, "--steps", "20"] for name in ("allreduce", "async-allreduce")}
+    monkeypatch.setattr(demo.demo_script, "RUNS", runs)
     monkeypatch.setattr(demo, "find_spec", lambda name: None)
     for _ in range(2):
         output = invoke("demo", "--out", str(tmp_path))
-    assert "allreduce reaches val_loss" in output
+    assert re.search(r"allreduce reaches val_loss [\d.]+ first", output)
     assert "pip install" in output
     assert "offbeat advise" in output.splitlines()[-1]
     assert (tmp_path / short.name / "picture.png").exists()
