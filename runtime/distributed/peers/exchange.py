@@ -15,7 +15,7 @@ import msgspec
 from numpy.typing import NDArray
 
 from offbeat.core import clock
-from offbeat.core.errors import ComputeError, PeerError, Refused
+from offbeat.core.errors import ComputeError, Diverged, PeerError, Refused
 from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.peers.fetching import StateFetcher
@@ -26,7 +26,7 @@ from offbeat.runtime.distributed.peers.stages import StageIsOver, StageLinks
 from offbeat.runtime.distributed.reporting.journal import MeanArrived, RoundEntered, journal
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
 from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
-from offbeat.runtime.distributed.rounds.graph_updates import GraphUpdates
+from offbeat.runtime.distributed.rounds.graph_updates import CallMismatch, GraphUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.emulation.machine import EmulatedMachine
@@ -41,7 +41,7 @@ from offbeat.runtime.run.loop_folder import describe_save
 
 log = logging.getLogger("offbeat")
 
-LEAVE = "leave"  # with the reason and whether that is a crash; its sender needs nothing more
+LEAVE = "leave"  # with a ``Departure``; its sender needs nothing more
 IDLE_S = 0.1
 POLL_S = 0.05  # between the empty rounds that a waiting script begins,
 POLL_SHARE = 0.1  # or this share of its wait so far or of its batches, if that is longer
@@ -52,6 +52,25 @@ AWAY_FACTOR = 12  # times the limit of a batch, for an evaluation or a save
 
 # Opens the links, given the functions that wake the thread and reply to ``offbeat status``.
 LinkOpener = Callable[[Callable[[], None], Callable[[], dict[str, Any]]], StageLinks]
+
+
+# The errors that follow from a round's result, and so end the run on every machine. Those who raise
+# one leave at once, which cancels the round for a slower machine. So they pass the error on.
+SHARED_ERRORS = {"calls": CallMismatch, "diverged": Diverged}
+
+
+class Departure(msgspec.Struct, array_like=True):
+    """Why a machine leaves.
+
+    Attributes:
+        why: The reason, for the log.
+        has_crashed: Whether it may restart, so that its batches stay reserved.
+        shared_error: A key of ``SHARED_ERRORS`` and the error's message, if it has raised one.
+    """
+
+    why: str
+    has_crashed: bool
+    shared_error: tuple[str, str] | None = None
 
 
 class PeerExchange:
@@ -165,11 +184,14 @@ class PeerExchange:
     def _say_goodbye(self) -> None:
         """At the run's end, stay until all have its last round, which a leaver would cancel."""
         views = self._rounds.views
-        why = msgspec.msgpack.encode(
-            (self._why_leaving or "the run has ended", self._has_crashed or self._is_hanging)
-        )
+        why = self._why_leaving or "the run has ended"
+        departure = Departure(why, self._has_crashed or self._is_hanging)
+        for name, error_type in SHARED_ERRORS.items():
+            if isinstance(self._mailbox.failure, error_type):
+                departure.shared_error = name, str(self._mailbox.failure)
+        item = msgspec.msgpack.encode(departure)
         self.links.is_leaving = True
-        self.links.send(Send(node, LEAVE, 0, (why,)) for node in views.own.links)
+        self.links.send(Send(node, LEAVE, 0, (item,)) for node in views.own.links)
         end_s = clock.read_s() + self._launch.timeout_s
         is_staying = self._member.ledger.has_ended and self._mailbox.failure is None
         while is_staying and (now_s := clock.read_s()) < end_s:
@@ -219,9 +241,10 @@ class PeerExchange:
     def _read_message(self, message: Envelope, now_s: float) -> None:
         node, fields = message.frm, (message.kind, message.number, message.items)
         if message.kind == LEAVE:
-            why, has_crashed = decode_item(next(iter(message.items), None), tuple[str, bool])
+            departure = decode_item(next(iter(message.items), None), Departure)
+            self._raise_shared_error(departure)
             self._leavers.add(node)
-            self._note_departure(node, why, has_crashed, now_s)
+            self._note_departure(node, departure.why, departure.has_crashed, now_s)
         elif message.kind == GOSSIP and self._relay is not None:
             self._relay.receive(message)
         elif message.kind in snapshots.KINDS:
@@ -230,6 +253,15 @@ class PeerExchange:
                 self._mailbox.changed.notify_all()
         else:
             self._rounds.receive(node, *fields)
+
+    def _raise_shared_error(self, departure: Departure) -> None:
+        if departure.shared_error is None:
+            return
+        name, text = departure.shared_error
+        if name not in SHARED_ERRORS:
+            raise PeerError("a machine has left with an unknown kind of error")
+        if not self.links.is_leaving:
+            raise SHARED_ERRORS[name](text)
 
     def _reject(self, node: int, error: PeerError, now_s: float) -> None:
         self.links.reject(node, error)

@@ -36,6 +36,10 @@ from offbeat.runtime.gossip.quorum.attempt import RoundValues
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 
+class CallMismatch(ConfigError):
+    """The machines' scripts have made different calls."""
+
+
 class CallKind(IntEnum):
     """The kinds of calls. If the nodes' numbers in a JOIN or a COMPARE differ, a MEAN follows."""
 
@@ -296,8 +300,8 @@ def _check_same_calls(calls: Mapping[int, CallNote]) -> None:
         raise _make_mismatch_error([call.step for call in calls.values()])
 
 
-def _make_mismatch_error(steps: Sequence[int]) -> ConfigError:
-    return ConfigError(
+def _make_mismatch_error(steps: Sequence[int]) -> CallMismatch:
+    return CallMismatch(
         f"gossip: the machines have made different calls, at the steps {list(steps)}. All must "
         "call step() for every batch, and averaged(), consensus_distance() and close() at the same "
         "steps. To skip a batch, call zero_grad() and then step()."
