@@ -10,8 +10,9 @@ import torch
 from simulated_machines import WIDTH, Cluster
 from simulated_ranks import Simulation
 
-from offbeat.core.errors import ConfigError, PeerError
+from offbeat.core.errors import ConfigError, Diverged, PeerError
 from offbeat.runtime.distributed.comm import overlapping_node
+from offbeat.runtime.distributed.peers.member import RunMember
 from offbeat.runtime.distributed.rounds.graph_messages import NeighbourMessages, OpenPost
 from offbeat.runtime.distributed.settings import make_topology
 from offbeat.runtime.distributed.steppers.gossip_transport import estimate_largest_lead
@@ -215,6 +216,29 @@ def test_machines_that_make_different_calls_get_an_error(mistake, graph, method,
     if (mistake, method) != ("skips the last", MOTEF):  # there, no node needs that step's messages
         assert len(errors) == 5
     assert all("have made different calls" in error for error in errors.values())
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_divergence_reaches_the_machines_that_have_not_finished_its_round(seed, tmp_path):
+    finished, errors = [], []
+    apply_result = RunMember.apply_result
+
+    def diverge_once(member, result):
+        """Raise on the first machine only, as if its leaving had cancelled the round for all."""
+        if result.position.rounds == 3 and not finished:
+            finished.append(member)
+            raise Diverged("the mean overflows")
+        apply_result(member, result)
+
+    def train(machine):
+        try:
+            train_steadily(40)(machine)
+        except Diverged as error:
+            errors.append(str(error))
+
+    with patch.object(RunMember, "apply_result", diverge_once):
+        make_cluster(seed, tmp_path, train, 5, "dsgd", "ring").run()
+    assert errors == ["the mean overflows"] * 5
 
 
 def test_a_meeting_that_needs_no_other_script_passes(tmp_path):

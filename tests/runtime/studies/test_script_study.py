@@ -155,9 +155,12 @@ def test_a_study_tunes_compares_continues_and_keeps_a_failure_as_a_row(script, t
         "seeds": 2,
         "experiment": {
             "script": f"{script} --graph {{graph}} --lr {{lr}} --seed {{seed}}",
-            "fleet": "3 100ms",
+            "fleet": "4 100ms",
         },
-        "grid": {"graph": {"mine": nx.path_graph(3), "ring": "ring", "wrong": "rnig"}},
+        # A slope against the spectral gap needs three graphs.
+        "grid": {
+            "graph": {"mine": nx.path_graph(4), "ring": "ring", "all": "complete", "wrong": "rnig"}
+        },
         "tune": {"grid": {"lr": [0.1, 0.5]}},
         "target": {"val_loss": 0.5},
     }
@@ -171,7 +174,7 @@ def test_a_study_tunes_compares_continues_and_keeps_a_failure_as_a_row(script, t
         assert (row["lr"], float(row["steps_to_target"])) == ("0.5", pytest.approx(4))
         assert float(row["seconds_to_target"]) == pytest.approx(0.4, rel=1e-3)
         assert float(rows[graph, "1"]["val_loss"]) == pytest.approx(9 / 2**8)
-    assert float(rows["ring", "0"]["gap"]) == pytest.approx(1)
+    assert float(rows["ring", "0"]["gap"]) == pytest.approx(2 / 3)
     assert 'did you mean "ring"' in rows["wrong", "0"]["error"]
 
     data = collect_data([folder])
