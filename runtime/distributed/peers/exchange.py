@@ -123,7 +123,7 @@ class PeerExchange:
         self._modelless_s = math.inf  # since when no machine that it reaches has had the model
         self._reported_s = -math.inf  # when it has last said whom the script waits for
         self._last_wait: object = None  # what the script was waiting for in the last update
-        self._reminder = Reminder(now_s=self._began_s)
+        self._reminder: Reminder | None = Reminder(now_s=self._began_s)  # None in a view
         self._pause = ""  # why there are no rounds
         self._why_leaving = ""
         self._is_hanging = self._has_crashed = False
@@ -375,7 +375,9 @@ class PeerExchange:
                 self._mailbox.changed.notify_all()
             elif self._pause:
                 member.add_event("resumed", launch.index, "")
-            self._pause, self._reminder = "", Reminder(now_s=now_s)
+            self._pause, self._reminder = "", None
+        elif self._reminder is None:  # the last poll may be long ago, so the pause counts from now
+            self._reminder = Reminder(now_s=now_s)
         elif self._reminder.due(now_s):
             was_paused, self._pause = bool(self._pause), self._explain_pause()
             if not self.has_joined and now_s > self._began_s + MAX_START_S:

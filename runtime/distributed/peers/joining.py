@@ -23,7 +23,7 @@ from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.emulation.machine_links import EmulatedLinks
-from offbeat.runtime.gossip.quorum.views import Position
+from offbeat.runtime.gossip.quorum.views import BEGUN, Position
 from offbeat.runtime.network.links import PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 
@@ -116,7 +116,7 @@ def _find_place(launch: LaunchSettings, start: Start) -> tuple[Ledger, Position]
         if size == launch.world_size:
             progress, batches = saved_progress, saved_batches
     if start.is_saved:  # also after only one round, it has trained
-        progress = max(progress, 1)
+        progress = max(progress, BEGUN)
     if start.is_reopened:  # so it wins against the same state on a machine without --continue
         progress += 1
     starts = {name: one["used"] for name, one in saved["feeds"].items() if "used" in one}

@@ -13,6 +13,9 @@ from collections.abc import Callable, Mapping
 import msgspec
 from msgspec.structs import replace
 
+# The progress of a state that was saved before a second round had counted the work of the first.
+BEGUN = 1
+
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
     """A place in the history of a run."""
@@ -153,15 +156,24 @@ def choose_source(standings: Mapping[int, Standing]) -> int | None:
 
     Untrained models do not count once any member knows that the run has trained. Nor does a
     script's checkpoint of one run, if a member is known to have trained another.
+
+    A saved state that has only ``BEGUN`` does not displace members that are still in their first
+    rounds, although their own progress is zero.
     """
     trained = [one for one in standings.values() if one.position.progress]
     known_runs = {one.position.run for one in trained if not one.is_checkpoint}
+    has_only_begun = all(one.position.progress == BEGUN for one in trained)
     ranks = {}
     for node, one in standings.items():
         model = one.model_position
-        if model is None or (trained and not (model.progress or model.rounds)):
+        if model is None:
+            continue
+        progress = model.progress
+        if trained and has_only_begun and one.last_view:
+            progress = BEGUN
+        if trained and not (progress or model.rounds):
             continue
         if not (one.is_checkpoint and known_runs and model.run not in known_runs):
             seniority = model.rounds, one.last_view, len(one.last_updates)
-            ranks[node] = model.progress, one.has_model, *seniority
+            ranks[node] = progress, one.has_model, *seniority
     return max(ranks, key=ranks.__getitem__, default=None)

@@ -9,6 +9,7 @@ from fleets import launch_fleet
 
 SCRIPT = """
 import hashlib, random, sys, time
+from contextlib import nullcontext
 from pathlib import Path
 
 import torch
@@ -29,10 +30,11 @@ optimizer = offbeat.DistributedOptimizer(model, adam, method, topology, balance=
 for step in range(optimizer.run_step, steps):
     for share in optimizer.batches(loader, accumulate=2):
         optimizer.zero_grad()
-        for inputs, targets in share:
+        for index, (inputs, targets) in enumerate(share):
             time.sleep(random.random() / 500)  # each run meets other real times
-            loss = torch.nn.functional.mse_loss(model(inputs), targets)
-            (loss / len(share)).backward()
+            with optimizer.no_sync() if index < len(share) - 1 else nullcontext():
+                loss = torch.nn.functional.mse_loss(model(inputs), targets)
+                (loss / 2).backward()
             optimizer.record(loss=loss)
         optimizer.step()
 own = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy().tobytes()
@@ -74,6 +76,7 @@ def train(folder, method, balance="", *options, width=8, steps=14):
         run.check_end(0)
     changes = [(row["machine"], row["event"]) for row in run.read_rows("events.jsonl")]
     assert [one for one in changes if one[0] != "all"] == [("w1", "left"), ("w1", "joined")]
+    assert "paused" not in (run.out / "logs" / "w0.log").read_text()
     assert run.summary["repeatable"]
     paths = [*(folder / f"weights-{rank}" for rank in range(4)), *map(run.out.joinpath, RECORDS)]
     return {path.name: path.read_text() for path in paths}

@@ -20,7 +20,7 @@ from offbeat.runtime.gossip.quorum import snapshots
 from offbeat.runtime.gossip.quorum.attempt import InvalidMessage
 from offbeat.runtime.gossip.quorum.healing import Healer
 from offbeat.runtime.gossip.quorum.rounds import QuorumRounds, count_majority
-from offbeat.runtime.gossip.quorum.views import Position
+from offbeat.runtime.gossip.quorum.views import BEGUN, Position, Standing, choose_source
 
 SIZES = [3, 4, 4]
 EVENTS = ["kill", "freeze", "split", "cut", "repair", "reset", "save"]
@@ -499,6 +499,25 @@ def test_fresh_nodes_do_not_outvote_one_that_has_trained_more():
     assert 0 < cluster.nodes[0].work < len(updates)
     cluster.finish()
     assert cluster.nodes[0].list_updates()[: len(updates)] == updates
+
+
+@pytest.mark.parametrize(
+    ("saved_progress", "rounds", "last_view", "source"),
+    [
+        (BEGUN, 0, 1, "running"),  # it is in its first round
+        (BEGUN, 1, 1, "running"),
+        (BEGUN, 0, 0, "restarted"),  # it has just started too, without a state
+        (8, 0, 1, "restarted"),  # it has missed the others' training
+    ],
+)
+def test_a_state_of_the_first_round_does_not_displace_a_running_node(
+    saved_progress, rounds, last_view, source
+):
+    standings = {
+        "restarted": Standing(Position("run", b"saved", saved_progress), True, 0, None, ()),
+        "running": Standing(Position("run", b"live", 0, rounds), True, last_view, None, ()),
+    }
+    assert choose_source(standings) == source
 
 
 def test_a_copy_continues_after_a_lost_link_while_the_others_train():
