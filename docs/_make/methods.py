@@ -31,6 +31,8 @@ WORKERS = 8
 SPEEDS = "1..8"
 SECONDS = 2000
 RATES = (0.1, 0.03, 0.01, 0.003, 0.001)  # the picture shows the best one
+# For a module with many methods, the one page that has its docstring.
+FAMILY_PAGES = {"asgrad": "shuffled", "local_sgd": "delayed-nesterov", "motef": "motef"}
 WINDOW = 64  # the seconds that the timeline shows
 
 
@@ -179,6 +181,12 @@ def module_of(name: str) -> Any:
     return inspect.getmodule(inspect.unwrap(ALGORITHMS[name]))
 
 
+def find_family_page(name: str) -> str | None:
+    """Return the other method whose page has the docstring of this method's module, if any."""
+    family = FAMILY_PAGES.get(module_of(name).__name__.rpartition(".")[2])
+    return None if family == name else family
+
+
 def write_page(name: str, run: Mapping[str, str]) -> str:
     """Return a method's page; ``run`` has the command-line options of the run in its picture."""
     factory, module = ALGORITHMS[name], module_of(name)
@@ -194,6 +202,7 @@ def write_page(name: str, run: Mapping[str, str]) -> str:
         more=to_markdown(more.strip()),
         when=NOTES["method"][name]["when"],
         docstring=to_markdown(inspect.cleandoc(module.__doc__ or "")),
+        family=find_family_page(name),
         options=options(factory),
         run=run,
         file=Path(module.__file__).resolve().relative_to(ROOT),
