@@ -5,11 +5,15 @@ import datetime
 import json
 import os
 import platform
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")
+RESULTS = Path(__file__).with_name(
+    "results"
+)  # from which ``make generate`` writes the docs' tables
 
 
 def arguments(

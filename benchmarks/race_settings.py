@@ -28,7 +28,6 @@ CASES = {
     "both": Case(stragglers=2, transfer_steps=4),
     "very slow links": Case(transfer_steps=50),
     "random steps": Case(sigma=0.5),
-    "random times": Case(sigma=1.0),  # of ``race_core.py``
     "non-IID": Case(stragglers=2),
     "neither, micro-batches": Case(micro_batches=4),
     "stragglers, micro-batches": Case(stragglers=2, micro_batches=4),
@@ -115,15 +114,11 @@ CONTENDERS = {
     "async-diloco, int4, 2 steps, no momentum": Contender(
         method="async-diloco(compressor=int4, lr=1, momentum=0)", local_steps=2
     ),
-    # Those of the quick race and ``race_core.py``:
+    # Those of the quick race:
     "async-diloco": Contender(method="async-diloco", local_steps=8),
     "motef": Contender(method="motef(lr={lr}, gamma=0.5)", topology=GRAPH),
     "choco": Contender(method="choco(gamma=0.5, order='overlapped')", topology=GRAPH),
     "balanced allreduce": Contender(method="allreduce", is_balanced=True),
-    "pure": Contender(method="pure", is_on_zmq=True, steps_on_server=True),
-    "shuffled": Contender(method="shuffled", is_on_zmq=True, steps_on_server=True),
-    "dylu": Contender(method="dylu-tuned", local_steps=24, is_on_zmq=True),
-    "motef, AdamW": Contender(method="motef-tuned", topology=GRAPH, is_on_zmq=True),
 }
 
 

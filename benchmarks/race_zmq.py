@@ -1,4 +1,4 @@
-"""One real run of ``race_core.py`` on ZeroMQ: eight processes, and a server if the method has one.
+"""One real run of ``advice.py`` on ZeroMQ: eight processes, and a server if the method has one.
 
 They sleep like the ranks of ``race_training.py``, and the kernel limits their TCP connections.
 """

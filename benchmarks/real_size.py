@@ -1,8 +1,8 @@
 """Race DistributedDataParallel (DDP) and its hooks against offbeat, with a model of real size.
 
-It reports seconds per step, and says nothing about the loss: ``race.py`` measures that. Four real
-ranks hold 25M parameters in 24 layers. Each layer sleeps in place of a GPU, forwards and backwards,
-so that an all-reduce can overlap the backward pass. A step computes for 1.5 s. The cases are:
+It reports seconds per step, and says nothing about the loss: ``time_to_loss.py`` measures that.
+Four real ranks hold 25M parameters in 24 layers. Each layer sleeps in place of a GPU, forwards and
+backwards, so that an all-reduce can overlap the backward pass. A step computes for 1.5 s. Cases:
 
     equal                 the bytes of one all-reduce take half a step, at 1.6 Gbit/s
     equal, micro-batches  the same, and a step has four micro-batches
@@ -27,15 +27,7 @@ import torch
 from common import arguments, finish, where
 from race_cluster import enter_cluster
 from race_settings import DDP, POWER_SGD, SLOWDOWN
-from real_size_report import (
-    TITLES,
-    Record,
-    Table,
-    draw_speeds,
-    list_headliners,
-    print_tables,
-    tabulate_records,
-)
+from real_size_report import Record, Table, print_tables, tabulate_records
 from real_size_settings import CASES, CONTENDERS, FLOAT16, PARAMETERS, RANKS, STEP_S, Run
 from real_size_training import Timing, time_run
 
@@ -84,6 +76,27 @@ FURTHER_FIELDS = {  # those that a full race adds
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
     "two sites": [POWER_SGD, "allreduce, int4", MOTEF],
 }
+README_FIELDS = {  # those of the README's table
+    "equal": [
+        "launch, allreduce, int4",
+        "launch, shuffled-auto, int4",
+        f"launch, {NESTEROV}",
+        f"launch, {MOTEF}",
+    ],
+    "straggler": [
+        "launch, allreduce, int4, balance",
+        f"launch, {SHUFFLED}",
+        f"launch, {NESTEROV}",
+        f"launch, {MOTEF}, balance",
+    ],
+    "slow links": [
+        POWER_SGD,
+        "launch, allreduce, int4",
+        "launch, shuffled-auto, int4",
+        f"launch, {NESTEROV}",
+        f"launch, {ONE_BIT}",
+    ],
+}
 AIMS = {  # in times DDP's speed
     ("equal", "allreduce"): 0.98,
     ("equal, micro-batches", BALANCED): 0.98,
@@ -110,9 +123,9 @@ def plan_run(name: str, case: str, steps: int, parameters: int, step_s: float) -
     contender = CONTENDERS[name]
     if not contender.depends_on_time and (CASES[case].stragglers or CASES[case].transfer_steps > 1):
         steps = max(steps // 2, 1)
-    if name == NESTEROV:  # its ranks wait once per job, so the span needs several
+    if name.endswith(NESTEROV):  # its ranks wait once per job, so the span needs several
         steps = max(steps, 2 * contender.local_steps)
-    elif name.startswith("shuffled"):  # its queues come and go
+    elif contender.method.startswith("shuffled"):  # its queues come and go
         steps *= 2
     whole_rounds = contender.local_steps * math.ceil(steps / contender.local_steps)
     return Run(name, case, whole_rounds, parameters, step_s)
@@ -185,7 +198,6 @@ def main() -> None:
         seconds={"type": float, "default": STEP_S, "help": "of computing per step"},
         optimizer={"choices": ["SGD", "AdamW"], "default": "SGD", "help": "of all contenders"},
         steps={"type": int, "default": TIMED_STEPS, "help": "how many are timed"},
-        picture={"type": Path, "help": "draw the chart into this file"},
         results={
             "type": Path,
             "default": Path("real_size.jsonl"),
@@ -194,14 +206,14 @@ def main() -> None:
     )
     if min(args.parameters, args.seconds) <= 0 or args.steps < 3:
         raise SystemExit("--parameters and --seconds must be positive, and --steps at least 3.")
-    cases = list(TITLES if args.readme else CASES) if args.cases is None else args.cases
+    cases = list(README_FIELDS if args.readme else CASES) if args.cases is None else args.cases
     sizes = args.steps, round(args.parameters), args.seconds
     if cases:
         enter_cluster(RANKS)
         print(f"{where()}, torch {torch.__version__}, {offbeat.__path__[0]}", flush=True)
     for case in cases:
         names = args.contenders or QUICK_FIELDS[case] + ([] if args.quick else FURTHER_FIELDS[case])
-        names = list_headliners(case) if args.readme else names
+        names = README_FIELDS[case] if args.readme else names
         runs = [plan_run(name, case, *sizes) for name in dict.fromkeys([DDP, *names])]
         race_case([run._replace(optimizer=args.optimizer) for run in runs], args.results)
 
@@ -218,8 +230,6 @@ def main() -> None:
             f"{args.results} has no runs with this --parameters, --seconds and --optimizer."
         )
     print_tables(table)
-    if args.picture:
-        draw_speeds(table, size[0], args.picture)
     figures = {
         case: {name: entry._asdict() for name, entry in entries.items()}
         for case, entries in table.items()

@@ -66,12 +66,20 @@ CONTENDERS = {
     "motef-auto": MOTEF,
     "motef-auto, balance": MOTEF._replace(divides_steps=True),
     "motef-auto, int1": MOTEF_INT1,
-    "launch, motef-auto": MOTEF._replace(is_launched=True),
-    "launch, motef-auto, int1": MOTEF_INT1._replace(is_launched=True),
     "launch": ASYNC._replace(is_launched=True),
     "launch, int4": ASYNC_INT4._replace(is_launched=True),
-    "launch, allreduce, int4": INT4._replace(is_launched=True),
 }
+LAUNCHED = (
+    "allreduce, int4",
+    "allreduce, int4, balance",
+    "shuffled-auto, int4",
+    "shuffled-auto, int4, balance",
+    "delayed-nesterov-auto, int4",
+    "motef-auto",
+    "motef-auto, balance",
+    "motef-auto, int1",
+)
+CONTENDERS |= {f"launch, {name}": CONTENDERS[name]._replace(is_launched=True) for name in LAUNCHED}
 
 
 class Run(NamedTuple):

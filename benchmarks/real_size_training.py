@@ -26,6 +26,7 @@ from offbeat import DistributedOptimizer, SharedBatchSampler
 
 FORWARD_SHARE = 1 / 3  # of a pass
 BURST_BYTES = 2**20  # with less, the kernel's shaper would take much of the processors' time
+BALANCED_GOSSIP_STEPS = 18  # the speeds travel once in eight steps, and apply eight steps later
 WARM_STEPS = 2  # DDP settles its buckets in them, and offbeat measures the ranks' speeds
 LAUNCH_TIMEOUT_S = 600
 SAMPLES = range(10_000)  # the model ignores them
@@ -144,6 +145,8 @@ class Trainer:
 def count_settling_steps(run: Run) -> int:
     """Return the first steps at real speeds that are not timed, in which a contender adapts."""
     contender = CONTENDERS[run.contender]
+    if contender.topology and contender.divides_steps:
+        return BALANCED_GOSSIP_STEPS
     if contender.topology and CASES[run.case].stragglers:
         return RANKS  # gossip nodes run ahead of a straggler, until its delay has reached them all
     if contender.method.startswith("shuffled"):

@@ -34,17 +34,6 @@ def test_the_quick_race_trains_on_a_slow_cluster(tmp_path):
     assert all(one["loss"] < 0.8 * math.log(10) for one in figures.values())
 
 
-@needed
-@pytest.mark.soak
-@pytest.mark.skipif(not IMAGES.exists(), reason="needs the package dataset-fashion-mnist")
-def test_the_quick_race_on_zeromq_trains_on_sleeping_workers(tmp_path):
-    command = [sys.executable, SCRIPT.with_name("race_core.py"), "--quick"]
-    output = subprocess.check_output(command, cwd=tmp_path, timeout=300)
-    figures = json.loads(output.splitlines()[-1])["figures"]
-    assert figures["seconds"] > 8 * 24 / (6 / 0.05 + 2 / 0.2)
-    assert figures["loss"] < 0.8 * math.log(10)
-
-
 SAME_LOSSES = """
 from race import DDP, POWER_SGD, Results, Run, enter_cluster, simplify_run
 

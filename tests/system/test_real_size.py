@@ -17,7 +17,6 @@ SCRIPT = Path(__file__).parents[2] / "benchmarks" / "real_size.py"
 @pytest.fixture
 def real_size(monkeypatch):
     pytest.importorskip("torch")
-    pytest.importorskip("matplotlib")
     monkeypatch.syspath_prepend(SCRIPT.parent)
     with patch.dict(os.environ), warnings.catch_warnings():  # the script limits the threads
         warnings.simplefilter("ignore", DeprecationWarning)  # from torch.distributed.optim
@@ -36,6 +35,7 @@ def test_the_quick_race_has_each_case_and_the_full_one_each_contender(real_size)
     quick, further = real_size.QUICK_FIELDS, real_size.FURTHER_FIELDS
     assert list(quick) == list(further) == list(real_size.CASES)
     names = {name for case in quick for name in quick[case] + further[case]}
+    names |= {name for field in real_size.README_FIELDS.values() for name in field}
     assert names | {"DDP"} == set(real_size.CONTENDERS)
     assert all(name in quick[case] for case, name in real_size.AIMS)
 
@@ -71,14 +71,13 @@ def test_a_speed_is_relative_to_ddp_in_the_same_part(real_size, monkeypatch, cap
     for name in (real_size.BALANCED, "async-allreduce, balance"):
         real_size.race_case([real_size.Run(one, "straggler", 3) for one in ("DDP", name)], results)
 
-    options = ["--results", str(results), "--picture", str(tmp_path / "race.png"), "--cases"]
+    options = ["--results", str(results), "--cases"]
     monkeypatch.setattr(sys, "argv", ["real_size.py", *options])
     with pytest.raises(SystemExit, match="1"):  # 2.0 misses the aim
         real_size.main()
     output = capsys.readouterr().out
     assert "| DDP | 7.00 (1.00) |\n| allreduce, balance | 3.00 (2.00) |" in output
-    assert "| allreduce | 2.0 |\n| async-allreduce | 4.0 |" in output
-    assert (tmp_path / "race.png").exists()
+    assert "| async-allreduce, balance | 2.00 (4.00) |" in output
 
     monkeypatch.setattr(sys, "argv", ["real_size.py", "--parameters", "1e6", *options])
     with pytest.raises(SystemExit, match="no runs with this --parameters"):

@@ -1,0 +1,76 @@
+"""One run of ``time_to_loss.py``: a perceptron trains until it has DDP's held-out loss."""
+
+import argparse
+from contextlib import nullcontext
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+import offbeat
+
+STEP_SAMPLES = 128  # of all workers together
+DDP_STEPS = 128
+MAX_STEPS = 5 * DDP_STEPS // 2
+EVALUATION_PERIOD = 16  # two jobs of delayed Nesterov
+
+
+def build_model(seed: int, lr: float) -> tuple[nn.Module, torch.optim.Optimizer]:
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(14 * 14, 96), nn.ReLU(), nn.Linear(96, 10))
+    return model, torch.optim.AdamW(model.parameters(), lr, betas=(0.9, 0.99))
+
+
+def build_loader(stored: dict, is_iid: bool, batch: int, seed: int) -> DataLoader:
+    data = TensorDataset(*stored["train"])
+    if is_iid:
+        sampler = offbeat.SharedBatchSampler(data, batch, seed=seed)
+        return DataLoader(data, batch_sampler=sampler)
+    rank = offbeat.get_rank()
+    own = TensorDataset(*data[stored["shards"][seed][rank]])
+    generator = torch.Generator().manual_seed(1000 * seed + rank)
+    return DataLoader(own, batch, shuffle=True, drop_last=True, generator=generator)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("stored", help="the file with the data and DDP's losses")
+    parser.add_argument("algorithm")
+    parser.add_argument("--balance", action="store_const", const="micro-batches")
+    parser.add_argument("--data", choices=["shuffled", "non-IID"], default="shuffled")
+    parser.add_argument("--accumulate", type=int, default=1)
+    parser.add_argument("--lr", type=float, required=True)
+    parser.add_argument("--seed", type=int, default=0)
+    args = parser.parse_args()
+
+    torch.distributed.init_process_group("gloo")
+    stored = torch.load(args.stored, mmap=True)
+    held_out_inputs, held_out_targets = stored["held out"]
+    ddp_loss = stored["losses"][args.lr]
+    batch = STEP_SAMPLES // (offbeat.get_world_size() * args.accumulate)
+    loader = build_loader(stored, args.data == "shuffled", batch, args.seed)
+    model, adam = build_model(args.seed, args.lr)
+    topology = "ring" if args.algorithm.startswith("motef") else None
+    optimizer = offbeat.DistributedOptimizer(
+        model, adam, args.algorithm, topology, balance=args.balance, seed=args.seed
+    )
+    for step in range(optimizer.run_step, MAX_STEPS):
+        for micro_batches in optimizer.batches(loader, accumulate=args.accumulate):
+            optimizer.zero_grad()
+            for index, (inputs, targets) in enumerate(micro_batches):
+                with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
+                    (cross_entropy(model(inputs), targets) / args.accumulate).backward()
+            optimizer.step()
+        if (step + 1) % EVALUATION_PERIOD == 0:
+            with optimizer.averaged(), torch.no_grad():
+                relative_loss = cross_entropy(model(held_out_inputs), held_out_targets) / ddp_loss
+                optimizer.record(relative_loss=relative_loss)
+            if relative_loss <= 1:  # all ranks have evaluated the same model
+                break
+    optimizer.close()
+    torch.distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
