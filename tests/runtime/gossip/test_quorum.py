@@ -408,7 +408,7 @@ def run_schedule(seed):
 
 
 def test_all_live_nodes_end_with_one_model_that_has_no_update_twice():
-    counts = sum(map(run_schedule, range(52)), Counter())
+    counts = sum(map(run_schedule, range(74)), Counter())
     faults = "stalled", "invalid", "failed", "in recovery", "spare", "backlog", "early", "withdrawn"
     assert all(counts[kind] for kind in ("result", "state", "next", *faults)), str(counts)
 
