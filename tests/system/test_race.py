@@ -34,6 +34,28 @@ def test_the_quick_race_trains_on_a_slow_cluster(tmp_path):
     assert all(one["loss"] < 0.8 * math.log(10) for one in figures.values())
 
 
+ON_ZEROMQ = """
+from race import CONTENDERS, Results, Run, enter_cluster
+from race_settings import Contender
+
+enter_cluster(8)
+CONTENDERS["pure"] = Contender(method="pure", is_on_zmq=True, steps_on_server=True)  # as advice.py
+outcome = Results(None).measure_run(Run("non-IID", "pure", "stragglers", 0.005, 24, 1))
+print(outcome.seconds, outcome.loss)
+"""
+
+
+@needed
+@pytest.mark.soak
+@pytest.mark.skipif(not IMAGES.exists(), reason="needs the package dataset-fashion-mnist")
+def test_the_quick_race_on_zeromq_trains_on_sleeping_workers():
+    command = [sys.executable, "-c", ON_ZEROMQ]
+    output = subprocess.check_output(command, cwd=SCRIPT.parent, timeout=300)
+    seconds, loss = map(float, output.split()[-2:])
+    assert seconds > 8 * 24 / (6 / 0.05 + 2 / 0.2)
+    assert loss < 0.8 * math.log(10)
+
+
 SAME_LOSSES = """
 from race import DDP, POWER_SGD, Results, Run, enter_cluster, simplify_run
 
