@@ -40,7 +40,7 @@ CLUSTERS = {
     "high latency": {"workers": WORKERS, "speeds": 0.1, "latency_s": 0.1},
     "non-IID": STRAGGLERS,
 }
-ALL_REDUCES = {  # where another one than the synchronous int4 all-reduce is best
+ALL_REDUCES = {  # for the clusters that the synchronous int4 all-reduce does not suit
     "random times": "async-allreduce(compressor=int4)",
     "high latency": "async-allreduce(overlap=true)",
 }

@@ -53,7 +53,6 @@ AWAY_FACTOR = 12  # times the limit of a batch, for an evaluation or a save
 # Opens the links, given the functions that wake the thread and reply to ``offbeat status``.
 LinkOpener = Callable[[Callable[[], None], Callable[[], dict[str, Any]]], StageLinks]
 
-
 # The errors that follow from a round's result, and so end the run on every machine. Those who raise
 # one leave at once, which cancels the round for a slower machine. So they pass the error on.
 SHARED_ERRORS = {"calls": CallMismatch, "diverged": Diverged}
