@@ -367,6 +367,7 @@ class StackedNodes(MethodNode):
     def revert(self, snapshot: Snapshot, nodes: NDArray) -> None:
         """Undo a round for the unavailable nodes in the mask ``nodes``."""
         fields, values = snapshot
+        self._update_meters()
         for key, old in fields.items():
             new = getattr(self, key)
             if key == OPTIMIZER_STATE:

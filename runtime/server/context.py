@@ -21,7 +21,7 @@ from offbeat.workers.layout import find_embeddings, is_network
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.contract import WorkerState, copy_rows
-from offbeat.workers.work.optimizers.step_length import METER, read_metrics
+from offbeat.workers.work.optimizers.step_length import METER, read_metrics, update_meters
 from offbeat.workers.work.steps import LocalSteps
 
 if TYPE_CHECKING:
@@ -313,6 +313,7 @@ class OptimizingServerState(ServerState):
 
     def dump_optimizer(self) -> WorkerState:
         """Return a copy of the optimiser's state on the host."""
+        update_meters(self._optimizer_state)
         return {name: to_numpy(values).copy() for name, values in self._optimizer_state.items()}
 
     def load_optimizer(self, state: Mapping[str, NDArray]) -> None:

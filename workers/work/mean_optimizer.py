@@ -9,6 +9,11 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.contract import TENSORS, WorkerState, copy_rows
+from offbeat.workers.work.optimizers.step_length import (
+    defer_meter_updates,
+    take_meter_updates,
+    update_meters,
+)
 from offbeat.workers.work.torch_steps import TorchSteps
 
 __all__: list[str] = []
@@ -68,6 +73,7 @@ class MeanOptimizer:
         self, x: Array, gradient: Array, state: WorkerState, index: int
     ) -> tuple[Array, WorkerState]:
         """Return the model and the state after step number ``index``; the inputs are unchanged."""
+        update_meters(state)
         state = copy_rows(state)
         return self.step_in_place(x, gradient, state, index), state
 
@@ -87,6 +93,7 @@ class MeanOptimizer:
         model's device, are replaced; the others are modified. ``lr_factor`` scales the step.
         ``momentum`` is MoTEF's M, if the method measures the length of its steps.
         """
+        update_meters(state)
         if TENSORS in state and not is_tensor(state[TENSORS]):
             if is_tensor(x):
                 state[TENSORS] = as_declared(x.new_tensor(state[TENSORS]))
@@ -105,8 +112,11 @@ class MeanOptimizer:
     ) -> Array:
         rows = {name: values[None] for name, values in state.items()}
         if self._is_beside_jobs:
-            return self.steps.apply_beside_jobs(x, gradient, rows, index, self.progress)
-        return self.steps.apply_gradient(x, gradient, rows, index, self.progress, momentum)
+            stepped = self.steps.apply_beside_jobs(x, gradient, rows, index, self.progress)
+        else:
+            stepped = self.steps.apply_gradient(x, gradient, rows, index, self.progress, momentum)
+        defer_meter_updates(state, take_meter_updates(rows))
+        return stepped
 
     def _step_rows(
         self, x: Array, gradient: Array, state: WorkerState, index: int, momentum: Array | None
@@ -128,10 +138,13 @@ class NodeOptimizers(MeanOptimizer):
         self, x: Array, gradient: Array, state: WorkerState, index: int, momentum: Array | None
     ) -> Array:
         stepped = get_namespace(x).empty_like(x)
+        meter_updates = []
         for node in range(len(x)):
             own = {name: rows[node] for name, rows in state.items()}
             own_momentum = None if momentum is None else momentum[node]
             stepped[node] = self._step_vector(x[node], gradient[node], own, index, own_momentum)
+            meter_updates += take_meter_updates(own)
+        defer_meter_updates(state, meter_updates)
         return stepped
 
 

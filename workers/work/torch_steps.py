@@ -45,6 +45,7 @@ from offbeat.workers.work.optimizers.step_length import (
     EntrySample,
     StepMeter,
     StepOptions,
+    defer_meter_updates,
     make_meter_state,
     read_step_options,
 )
@@ -471,6 +472,7 @@ class TorchSteps(LocalSteps):
             x: The model, which is not modified.
             gradient: The gradient ``[d]``, which is not modified.
             state: One optimiser's state, with one row. It must be writable, and is updated.
+                If it has a meter, call ``update_meters`` before its next use.
             index: The number of earlier steps.
             progress: How far the run has come, if the schedule follows that.
             momentum: MoTEF's M, if the method measures the length of its steps.
@@ -568,7 +570,7 @@ class TorchSteps(LocalSteps):
                 )
             _collect_parameters(model, y)
         if meter is not None and samples:
-            self._add_sample(meter, samples[0])
+            defer_meter_updates(state, [partial(self._add_sample, meter, samples[0])])
         return y if is_tensor(x) else to_numpy(y)
 
     def _add_sample(self, meter: StepMeter, sample: PendingSample) -> None:

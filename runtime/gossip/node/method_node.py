@@ -12,6 +12,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.state import MovedArrays, Stateful, check_keys, move_arrays
 from offbeat.core.tensors import get_device, is_tensor
 from offbeat.runtime.gossip.node.formulas import Targets
+from offbeat.workers.work.optimizers.step_length import update_meters
 
 if TYPE_CHECKING:
     import torch
@@ -153,8 +154,14 @@ class MethodNode(Stateful):
         """End the start phase: from now on, published values must be sent."""
         self._starting = False
 
+    def _update_meters(self) -> None:
+        state = vars(self).get(OPTIMIZER_STATE)
+        if isinstance(state, dict):  # a custom method may use that name for something else
+            update_meters(state)
+
     def fields(self) -> dict[str, Any]:
         """Return the method's state."""
+        self._update_meters()
         return {key: value for key, value in vars(self).items() if not key.startswith("_")}
 
     def _move_to(self, device: "torch.device", moved: MovedArrays) -> None:
@@ -167,6 +174,7 @@ class MethodNode(Stateful):
 
     def _dump_fields(self) -> dict[str, Any]:
         """Return the method's state as a tree."""
+        self._update_meters()
         return copy_optimizer_state(super().state())
 
     def state(self) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import torch
 from forked_launches import launch_functions
 from gossip_ranks import N, flatten, make_problem, save_and_load
 from server_script import PlainFactor
+from simulated_device import Event
 from strict_group import open_strict_group, simulate_cuda
 from torch import nn
 from torch.nn.functional import mse_loss
@@ -21,6 +22,8 @@ from offbeat.runtime.distributed.comm.ranks import Ranks, list_island_groups
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.peers.saved_state import StateFolder
 from offbeat.runtime.distributed.steppers.changed_steps import ShardSampler
+from offbeat.workers.work import torch_steps
+from offbeat.workers.work.mean_optimizer import MeanOptimizer
 from offbeat.workers.work.optimizers.step_length import READINGS, Readings
 
 ADAM = {"lr": 0.01, "betas": [0.8, 0.99], "weight_decay": 0.1}
@@ -42,11 +45,13 @@ def take_steps(model, optimizer, inputs, targets, count):
         optimizer.step()
 
 
-def simulate(method, optimizer=None, steps=STEPS, task=None, **settings):
+def simulate(method, optimizer=None, steps=STEPS, task=None, fleet=N, **settings):
     settings |= {"topology": "ring"} if method.startswith("motef") else {}
     optimizer = optimizer or {"name": "AdamW", **ADAM}
     stop = {"steps": steps}
-    return offbeat.run(task or make_task(), method, N, optimizer=optimizer, stop=stop, **settings)
+    return offbeat.run(
+        task or make_task(), method, fleet, optimizer=optimizer, stop=stop, **settings
+    )
 
 
 def make_task(**options):
@@ -271,6 +276,37 @@ def test_in_a_run_the_sample_leaves_the_gpu_during_the_step(name):
     (fixed, _), (measured, result) = map(count_stream_waits, (f"{name}(rate=fixed)", name))
     assert measured <= fixed + 1  # the sample's positions go to the device once
     assert result.final["rate_factor"] == pytest.approx(simulate(name).final["rate_factor"])
+
+
+@pytest.mark.parametrize("name", ["motef-auto", "shuffled-auto"])
+def test_in_a_run_no_step_waits_for_its_own_sample(name, monkeypatch):
+    step_in_place, copies, waited = MeanOptimizer.step_in_place, [], []
+
+    def watch_step(*arguments, **options):
+        earlier = len(copies)
+        stepped = step_in_place(*arguments, **options)
+        waited.extend(event.is_known for event in copies[earlier:])
+        return stepped
+
+    monkeypatch.setattr(MeanOptimizer, "step_in_place", watch_step)
+    monkeypatch.setattr(Event, "record", lambda event, stream: copies.append(event))
+    with simulate_cuda():
+        simulate(name, task=make_task(device=GPU))
+    assert len(waited) >= STEPS - 1
+    assert not any(waited)
+    assert all(event.is_known for event in copies)
+
+
+@pytest.mark.parametrize("method", PRESETS)
+def test_reading_the_sample_later_changes_nothing_when_workers_fail(method, monkeypatch):
+    def train():
+        fleet = offbeat.Fleet(workers=N, availability="failures(4, 2)")
+        return simulate(method, steps=40, fleet=fleet, evaluate={"steps": 100}).x
+
+    deferred = train()
+    monkeypatch.setattr(torch_steps, "defer_meter_updates", lambda state, updates: updates[0]())
+    np.testing.assert_array_equal(deferred, train())
+    assert not np.array_equal(deferred, simulate(method, steps=40).x)
 
 
 def find_final_factor(rank, engine):

@@ -19,7 +19,7 @@ from the steps before it, so that the sample can leave a GPU in the meantime.
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, fields
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -40,6 +40,9 @@ __all__: list[str] = []
 
 RATE_FACTOR = "rate_factor"  # the name of the metric
 METER = "step meter"  # the key of a meter's state. A state without it keeps the fixed factor.
+# Between two steps of ``offbeat.run``, an optimiser's state also has this key. Its value lists the
+# calls that give the last step's samples to the meters.
+PENDING_UPDATES = "pending meter updates"
 
 SAMPLED_ENTRIES = 4096
 MIN_ENTRIES = 16  # of each tensor, since a small one may have most of the norm
@@ -193,9 +196,33 @@ def make_meter_state(sample: EntrySample, is_trained: bool = False) -> NDArray:
     return state
 
 
-def read_metrics(states: Iterable[Mapping[str, Any]]) -> dict[str, float]:
+def defer_meter_updates(state: dict[str, Any], updates: Sequence[Callable[[], None]]) -> None:
+    """Keep ``updates`` in an optimiser's ``state``, while their samples leave the GPU."""
+    if updates:
+        state.setdefault(PENDING_UPDATES, []).extend(updates)
+
+
+def take_meter_updates(state: dict[str, Any]) -> list[Callable[[], None]]:
+    """Remove the deferred updates from an optimiser's ``state``, and return them."""
+    return list(state.pop(PENDING_UPDATES, ()))
+
+
+def update_meters(state: dict[str, Any]) -> None:
+    """Give the meters in an optimiser's ``state`` the samples of its last step.
+
+    Call this before reading or copying the state, which then holds only arrays.
+    """
+    for update in take_meter_updates(state):
+        update()
+
+
+def read_metrics(states: Iterable[object]) -> dict[str, float]:
     """Return the mean factor of the meters in optimisers' ``states``, if they have any."""
-    factors = [state[METER][..., 0] for state in states if METER in state]
+    factors = []
+    for state in states:
+        if isinstance(state, dict) and METER in state:  # a custom method may keep any value
+            update_meters(state)
+            factors.append(state[METER][..., 0])
     return {RATE_FACTOR: float(np.where(factors, factors, 1.0).mean())} if factors else {}
 
 
