@@ -1,15 +1,24 @@
 """Starts the nodes of a Ray cluster on a machine that other tests keep busy."""
 
+from offbeat.runtime.engines.ray.start import START_ATTEMPTS, kill_unfinished_node
 
-def add_node(cluster, **options):
-    """Start a node, which is the head if it is the first.
+
+def retry_start(start, *arguments, **options):
+    """Return the result of a function that starts a node.
 
     A raylet aborts if its agent needs more than 15 s for its imports. As in offbeat's own start of
-    Ray, that timeout is retried once.
+    Ray, that timeout is retried.
     """
-    try:
-        return cluster.add_node(**options)
-    except Exception as error:
-        if "timed out during startup" not in str(error):
-            raise
-    return cluster.add_node(**options)
+    for _ in range(START_ATTEMPTS - 1):
+        try:
+            return start(*arguments, **options)
+        except Exception as error:
+            kill_unfinished_node(error)
+            if "timed out during startup" not in str(error):
+                raise
+    return start(*arguments, **options)
+
+
+def add_node(cluster, **options):
+    """Start a node, which is the head if it is the first."""
+    return retry_start(cluster.add_node, **options)

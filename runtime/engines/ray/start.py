@@ -9,6 +9,7 @@ import socket
 import sys
 import tempfile
 import time
+import traceback
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,7 @@ MIN_VERSION = 2, 40
 # Ray's own log lines about events that the run reports itself.
 NOISE = "A worker died or was killed|PYTHON worker processes have been|Raylet is terminated"
 PROCESSES = {"gcs_server", "raylet"}
+START_ATTEMPTS = 4  # of a local Ray that times out
 CONNECT_TIMEOUT_S = 5.0  # timeout for connecting to a cluster
 CHECK_INTERVAL_S = 1.0  # interval between checks of Ray's processes
 FILE_CHECK_S = 30.0  # for the cluster's machines to say whether they have a file
@@ -241,10 +243,10 @@ def _check_reachable(address: str) -> None:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
 
 
-def _start_local(ray: ModuleType, tries: int = 2) -> Session:
+def _start_local(ray: ModuleType, tries: int = START_ATTEMPTS) -> Session:
     """Start a private Ray that listens on loopback only, in a temporary folder.
 
-    Ray gives its processes 30 s to start however busy the machine is, so a timeout is retried.
+    Ray gives its agents 15 s to start however busy the machine is, so a timeout is retried.
     """
     if os.environ.get("RAY_ADDRESS"):
         log.warning('RAY_ADDRESS is ignored; use engine = "ray(address=auto)" to follow it')
@@ -263,6 +265,7 @@ def _start_local(ray: ModuleType, tries: int = 2) -> Session:
         with _keep_working_folder(ray), _keep_sigterm_handler():
             ray.init("local", include_dashboard=False, _temp_dir=folder, **_make_quiet_options())
     except BaseException as error:
+        kill_unfinished_node(error)
         stop()
         if isinstance(error, ConfigError) or not isinstance(error, Exception):
             raise
@@ -272,6 +275,20 @@ def _start_local(ray: ModuleType, tries: int = 2) -> Session:
         raise ConfigError(f'engine = "ray": Ray does not start ({_first_line(error)})') from None
     began = [child for child in psutil.Process().children() if child.name() in PROCESSES]
     return Session(stop, began)
+
+
+def kill_unfinished_node(error: BaseException) -> None:
+    """End the processes of a Ray node whose constructor has raised ``error``.
+
+    ``ray.shutdown()`` does not know that node, and only the traceback still refers to it.
+    """
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        node: Any = frame.f_locals.get("self")
+        if frame.f_globals.get("__name__") == "ray._private.node" and hasattr(
+            node, "all_processes"
+        ):
+            node.kill_all_processes(check_alive=False, wait=True)
+            return
 
 
 def make_temp_folder(among: str = system.SHORT_TEMP_FOLDER) -> tuple[str, IO[bytes]]:

@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 import ray
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+from ray_nodes import retry_start
 
 from offbeat.runtime.engines.ray.actors import ActorSupervisor
 from offbeat.runtime.engines.ray.base_actor import SupervisedActor
@@ -22,7 +23,9 @@ def cluster():
         tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder,
         loopback_only(),
     ):
-        ray.init("local", num_cpus=3, num_gpus=2, include_dashboard=False, _temp_dir=folder)
+        retry_start(
+            ray.init, "local", num_cpus=3, num_gpus=2, include_dashboard=False, _temp_dir=folder
+        )
         yield
         ray.shutdown()
 
