@@ -74,8 +74,13 @@ def pytest_addoption(parser):
     parser.addoption("--suite", choices=[*LISTS, REST], help="run only this part of CI")
 
 
-def pytest_configure():
+def pytest_configure(config):
     import forks  # noqa: F401 - it records the environment, before any test changes that
+
+    # Linux divides the cores equally among sessions (autogroup), and each launched machine has its
+    # own. In one session, all workers and their Ray clusters would get only one machine's share.
+    if hasattr(config, "workerinput"):
+        os.setsid()
 
 
 def pytest_ignore_collect(collection_path, config):
