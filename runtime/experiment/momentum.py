@@ -1,6 +1,5 @@
 """Keeps the momentum of a run's optimiser from coming on top of its method's."""
 
-import math
 from typing import TYPE_CHECKING, TypeGuard
 
 from offbeat.algorithms.base import get_method_name
@@ -15,6 +14,7 @@ from offbeat.workers.work.optimizers.momentum import (
     StepChanges,
     divides_by_magnitude,
     find_momentum,
+    find_noise_factor,
     find_stale_factor,
     read_momentum,
     takes_measured_factor,
@@ -45,7 +45,7 @@ def replaces_momentum(method: Algorithm | Gossip) -> TypeGuard[Tracking]:
 def find_rate_factor(method: Algorithm | Gossip) -> float:
     """Return the fixed factor by which the method shortens the steps of an Adam."""
     if replaces_momentum(method) and method._keeps_step_length:
-        return math.sqrt(method.lam / (2 - method.lam))
+        return find_noise_factor(method.lam)
     return 1.0
 
 

@@ -87,49 +87,68 @@ class PlainWorker:
         return nn.utils.parameters_to_vector(parameters).detach()
 
 
-def run_plain_motef():
-    """Return the nodes' mean model and their last factors."""
+def run_plain_motef(lr=0.01, steps=STEPS):
+    """Return the nodes' mean model, their last factors, and whether their V has ever reversed."""
     workers, lam = [PlainWorker() for _ in range(N)], 0.2
     x = nn.utils.parameters_to_vector(workers[0].model.parameters()).detach().repeat(N, 1)
     m = v = published = torch.zeros_like(x)
     factors, given, implied = torch.ones(N, dtype=torch.float64), 0, 0
+    has_reversed = torch.zeros(N, dtype=torch.bool)
 
     def mix(rows):
         return (rows.roll(1, 0) + rows.roll(-1, 0) - 2 * rows) / 3
 
-    for step in range(1, STEPS + 1):
+    for step in range(1, steps + 1):
+        last_v = v
         noise = torch.stack([one.compute_gradient(x[i], i) for i, one in enumerate(workers)]) - m
         m, v = m + lam * noise, v + mix(published) + lam * noise
         published = v if step > 1 else published
         x, corrected = x + mix(x), v / (1 - (1 - lam) ** step)
         x = torch.stack(
-            [one.step(x[i], corrected[i], 0.01, factors[i].item()) for i, one in enumerate(workers)]
+            [one.step(x[i], corrected[i], lr, factors[i].item()) for i, one in enumerate(workers)]
         )
         given = 0.99 * given + corrected.square().sum(1)
         implied = 0.99 * implied + corrected.square().sum(1) + noise.square().sum(1) / N
-        factors = (given / implied).sqrt()
-    return x.mean(0), factors
+        limits = torch.where(has_reversed, 1.04 * factors, torch.inf)
+        if step > 3:
+            reverses = (v * last_v).sum(1) < 0
+            limits[reverses] = (lam / (2 - lam)) ** 0.5
+            has_reversed |= reverses
+        factors = (given / implied).sqrt().minimum(limits)
+    return x.mean(0), factors, has_reversed
 
 
-def train_script(rank, method):
+def train_script(rank, method, lr=0.01, steps=STEPS):
     model, inputs, targets = make_problem()
-    inner = torch.optim.AdamW(model.parameters(), **ADAM)
+    inner = torch.optim.AdamW(model.parameters(), **ADAM | {"lr": lr})
     with wrap(model, inner, method) as optimizer:
-        take_steps(model, optimizer, inputs[rank], targets[rank], STEPS)
+        take_steps(model, optimizer, inputs[rank], targets[rank], steps)
         optimizer.synchronize()
         stats = optimizer.stats()
-    assert inner.param_groups[0].items() >= {"lr": 0.01, "weight_decay": 0.1}.items()
+    assert inner.param_groups[0].items() >= {"lr": lr, "weight_decay": 0.1}.items()
     assert stats.means == stats.sums == stats.counts == {}
     return np.asarray(flatten(model)), stats.rate_factor
 
 
 def test_motef_equals_a_plain_loop_in_a_script_and_in_the_simulator(pool):
-    expected, factors = run_plain_motef()
+    expected, factors, _ = run_plain_motef()
     for found, factor in pool.run(train_script, MOTEF):
         np.testing.assert_allclose(found, expected, atol=1e-12)
         assert factor == pytest.approx(factors.mean().item(), rel=0.1)  # a mean over all steps
     result = simulate(MOTEF)
     np.testing.assert_allclose(result.x, expected, atol=1e-12)
+    assert result.final["rate_factor"] == pytest.approx(factors.mean().item())
+
+
+def test_an_oscillation_lowers_the_factor_as_in_a_plain_loop_also_after_a_resume(pool, tmp_path):
+    lr, steps = 0.5, 30
+    assert run_plain_motef(lr, steps - 8)[2].all()
+    expected, factors, _ = run_plain_motef(lr, steps)
+    for found, _ in pool.run(train_script, MOTEF, lr, steps):
+        np.testing.assert_allclose(found, expected, atol=1e-9)
+    simulate(MOTEF, {"name": "AdamW", **ADAM, "lr": lr}, steps - 8, folder=tmp_path)
+    result = offbeat.resume(tmp_path, overrides=[f"stop.steps={steps}"], task=make_task())
+    np.testing.assert_allclose(result.x, expected, atol=1e-9)
     assert result.final["rate_factor"] == pytest.approx(factors.mean().item())
 
 
@@ -300,7 +319,7 @@ def test_in_a_run_no_step_waits_for_its_own_sample(name, monkeypatch):
 @pytest.mark.parametrize("method", PRESETS)
 def test_reading_the_sample_later_changes_nothing_when_workers_fail(method, monkeypatch):
     def train():
-        fleet = offbeat.Fleet(workers=N, availability="failures(4, 2)")
+        fleet = offbeat.Fleet(workers=N, availability="failures(4, 2)", on_outage="lose")
         return simulate(method, steps=40, fleet=fleet, evaluate={"steps": 100}).x
 
     deferred = train()

@@ -1,5 +1,6 @@
 """Reads the momentum of a torch optimiser, and turns it off for a method that has its own."""
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -114,6 +115,11 @@ def takes_measured_factor(
     that is DDP's step already. AsGrad's steps on single gradients partly cancel, with LAMB too.
     """
     return divides_by_magnitude(group) and not (is_tracked and has_trust_ratio(optimizer, group))
+
+
+def find_noise_factor(lam: float) -> float:
+    """Return the size of a moving average of pure noise, relative to the size of that noise."""
+    return math.sqrt(lam / (2 - lam))
 
 
 def find_stale_factor(

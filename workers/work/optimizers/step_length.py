@@ -10,6 +10,10 @@ D estimates the squared norm of the mean gradient, and the averages use Adam's s
     MoTEF     is given V, corrected for its start at zero.    D = |V|^2 + |g - M|^2 / n
     AsGrad    is given one gradient at a time.                D = |the mean of n in a row|^2
 
+At a high rate, MoTEF's neighbours oscillate against each other, which would pass for signal and
+keep the factor high. So when V points against the last V, the factor falls to its value for pure
+noise, sqrt(lam / (2 - lam)), and from then on it rises only slowly.
+
 SGD needs no such factor. But delays and sparse graphs lower its largest stable rate, above which
 the gradients reverse their direction and grow. The rate is then limited, and the limit rises again
 slowly.
@@ -29,6 +33,7 @@ from numpy.typing import NDArray
 from offbeat.workers.work.optimizers.momentum import (
     Measurement,
     StepChanges,
+    find_noise_factor,
     read_momentum,
     takes_measured_factor,
 )
@@ -49,7 +54,7 @@ MIN_ENTRIES = 16  # of each tensor, since a small one may have most of the norm
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 DEFAULT_BETA = 0.999
 
-# The limit on the rate of SGD:
+# The limit on the rate of SGD. RECOVERY and FIRST_STEPS also apply to MoTEF's factor.
 REVERSAL_BETA = 0.7  # of the averages that show whether the gradients reverse
 MIN_REVERSAL = 0.6  # the part of an earlier gradient that a later one must point against
 NORM_BETA = 0.9  # of the average squared norm
@@ -149,9 +154,9 @@ class Readings:
         start_weight: The weight that MoTEF's start at zero still has in its momentum.
         given: The average squared norm of what the optimiser is given.
         implied: The average of D.
-        count: The gradients in AsGrad's incomplete mean.
-        squares: The sum of their squared norms.
-        steps: The gradients, or AsGrad's means, that SGD's limit has been derived from.
+        count: The gradients in AsGrad's incomplete mean, or the reversals of MoTEF's V.
+        squares: The sum of those gradients' squared norms.
+        steps: The gradients, or AsGrad's means, that a limit has been derived from.
         max_lr: That limit; 0 for none.
         against_last: The average of minus a gradient's product with the last one.
         against_earlier: The same with the last but one.
@@ -234,7 +239,7 @@ class StepMeter:
         self._sample = sample
         self._state = state
         self._readings = Readings(*state[:READINGS].tolist())
-        # MoTEF's last M or AsGrad's incomplete sum, and the last two gradients of SGD.
+        # MoTEF's last M or AsGrad's incomplete sum, and SGD's last two gradients or the last V.
         self._kept, self._last, self._earlier = state[READINGS:].reshape(VECTORS, -1)
 
     # -- Before a step ---------------------------------------------------------------------------
@@ -282,8 +287,22 @@ class StepMeter:
             given = square * self.find_gradient_scale(options) ** 2
             signal = square / self._find_momentum_weight() ** 2
             implied = signal + _dot(noise, noise) / self._measurement.nodes
+            last_factor = self._readings.factor
             self._update_factor(given, implied, options.beta)
+            self._damp_oscillation(v, last_factor, lam)
         self._kept[:] = m
+
+    def _damp_oscillation(self, v: NDArray, last_factor: float, lam: float) -> None:
+        """Lower MoTEF's factor if ``v`` has reversed, and limit its rise after that."""
+        readings = self._readings
+        readings.steps += 1
+        # In the first steps, V turns from the node's own gradient to the mean of all.
+        if readings.steps > FIRST_STEPS and _dot(v, self._last) < 0:
+            readings.count += 1
+            readings.factor = min(readings.factor, find_noise_factor(lam))
+        elif readings.count:
+            readings.factor = min(readings.factor, RECOVERY * last_factor)
+        self._last[:] = v
 
     def _add_gradient(self, gradient: NDArray, options: StepOptions) -> None:
         readings = self._readings
