@@ -317,7 +317,7 @@ def choose_suite(page):
     if page == ROOT / "README.md":
         return ()
     starts_cluster = re.search(
-        r"torchrun|--engine|offbeat (calibrate|demo|launch)", read_code(page)
+        r"torchrun|--engine|offbeat (calibrate|demo|launch|new script)", read_code(page)
     )
     return pytest.mark.soak if starts_cluster else pytest.mark.wide
 
@@ -339,7 +339,8 @@ def test_a_page_runs_in_an_empty_folder_and_agrees_with_its_output(page, tmp_pat
 def test_the_simulations_of_the_tutorial_on_graphs_print_what_it_shows(tmp_path):
     page = DOCS / "tutorials" / "study-topologies.md"
     output = blocks.run_page(page, tmp_path, with_commands=False)
-    assert find_unprinted_lines(page.read_text(), output) == [], output
+    _, simulations = page.read_text().split("\n## 2. ")  # the first section runs a command
+    assert find_unprinted_lines(simulations, output) == [], output
 
 
 @pytest.mark.brief
