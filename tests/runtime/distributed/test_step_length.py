@@ -111,7 +111,8 @@ def run_plain_motef(lr=0.01, steps=STEPS):
         implied = 0.99 * implied + corrected.square().sum(1) + noise.square().sum(1) / N
         limits = torch.where(has_reversed, 1.04 * factors, torch.inf)
         if step > 3:
-            reverses = (v * last_v).sum(1) < 0
+            is_large = v.square().sum(1) > 0.1 * m.square().sum(1)
+            reverses = ((v * last_v).sum(1) < 0) & is_large
             limits[reverses] = (lam / (2 - lam)) ** 0.5
             has_reversed |= reverses
         factors = (given / implied).sqrt().minimum(limits)

@@ -53,6 +53,7 @@ SAMPLED_ENTRIES = 4096
 MIN_ENTRIES = 16  # of each tensor, since a small one may have most of the norm
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 DEFAULT_BETA = 0.999
+MIN_TRACKED_SHARE = 0.1  # of |V|^2 in |M|^2, below which a reversal of V is no oscillation
 
 # The limit on the rate of SGD. RECOVERY and FIRST_STEPS also apply to MoTEF's factor.
 REVERSAL_BETA = 0.7  # of the averages that show whether the gradients reverse
@@ -289,15 +290,17 @@ class StepMeter:
             implied = signal + _dot(noise, noise) / self._measurement.nodes
             last_factor = self._readings.factor
             self._update_factor(given, implied, options.beta)
-            self._damp_oscillation(v, last_factor, lam)
+            self._damp_oscillation(v, m, last_factor, lam)
         self._kept[:] = m
 
-    def _damp_oscillation(self, v: NDArray, last_factor: float, lam: float) -> None:
+    def _damp_oscillation(self, v: NDArray, m: NDArray, last_factor: float, lam: float) -> None:
         """Lower MoTEF's factor if ``v`` has reversed, and limit its rise after that."""
         readings = self._readings
         readings.steps += 1
         # In the first steps, V turns from the node's own gradient to the mean of all.
-        if readings.steps > FIRST_STEPS and _dot(v, self._last) < 0:
+        has_reversed = readings.steps > FIRST_STEPS and _dot(v, self._last) < 0
+        # On non-IID data, V is the small mean of large momenta, and one batch can reverse it.
+        if has_reversed and _dot(v, v) > MIN_TRACKED_SHARE * _dot(m, m):
             readings.count += 1
             readings.factor = min(readings.factor, find_noise_factor(lam))
         elif readings.count:
