@@ -23,7 +23,9 @@ from offbeat.runtime.studies.study import open_study
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
 
-RELEASES = sorted(path.name for path in Path(__file__).parent.glob("releases/*"))
+RELEASES = sorted(
+    path.parent.name for path in Path(__file__).parent.glob("releases/*/expected.json")
+)
 SINCE_0_2 = [release for release in RELEASES if release not in ("4b9d885", "9b5398e", "ba5da97")]
 # Their top-k peers have a model with ties; see test_stored_runs.py.
 WITH_TIES = sorted(path.parent.name for path in Path(__file__).parent.glob("releases/*/tie-free"))

@@ -2,7 +2,8 @@
 
 Run it with ``run_in_release.py``. It writes the state dicts of the three presets to
 ``optimizer_states/VERSION-presets.pt``. To ``launch_states/VERSION`` it adds their saved states,
-and those of two runs that ``request_stop()`` has finished.
+and those of two runs that ``request_stop()`` has finished. For a new format before its release,
+run it directly with tests/support on PYTHONPATH, and pass a VERSION such as 0.8.0.dev.
 """
 
 import io
@@ -72,8 +73,8 @@ def store_launch(destination, names, options, later=None):
     (destination / "expected.json").write_text(json.dumps(expected) + "\n")
 
 
-def main():
-    release = version("offbeat")
+def main(release=None):
+    release = release or version("offbeat")
     path = COMPAT / "optimizer_states" / f"{release}-presets.pt"
     if path.exists():
         sys.exit(f"{path} exists, and fixtures are never replaced.")
@@ -95,7 +96,7 @@ def run_machine(folder, name, options):
 
 
 if __name__ == "__main__":
-    if len(sys.argv) > 1:  # this file is also the script of each machine
+    if len(sys.argv) > 2:  # this file is also the script of each machine
         run_machine(sys.argv[1], sys.argv[2], json.loads(sys.argv[3]))
     else:
-        main()
+        main(*sys.argv[1:])

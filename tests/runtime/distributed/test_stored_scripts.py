@@ -6,6 +6,7 @@ A preset whose rule changes must therefore keep the earlier rule for such a stat
 
 import json
 import shutil
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,9 @@ import pytest
 import torch
 from compat.tools.write_script_states import STOPPED_RUNS
 from forked_launches import launch_functions
+
+from offbeat.runtime.distributed.peers.saved_state import StateFolder
+from offbeat.workers.work.optimizers.step_length import READINGS, Readings
 
 COMPAT = Path(__file__).parents[2] / "compat"
 RELEASES = sorted(
@@ -48,8 +52,26 @@ def copy_stored_run(release, name, folder):
     return json.loads((folder / "expected.json").read_text())
 
 
-@pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("preset", scripts.PRESETS)
+# AsGrad's measured factor follows the order of the gradients, which depends on real time.
+MEASURED_ASGRAD = [("shuffled-auto", release) for release in RELEASES if release != "0.7.0"]
+REPEATABLE = [case for case in product(scripts.PRESETS, RELEASES) if case not in MEASURED_ASGRAD]
+
+
+@pytest.mark.parametrize(("preset", "release"), MEASURED_ASGRAD)
+def test_the_saved_state_of_asgrad_continues_with_its_meter(preset, release, launch, tmp_path):
+    def read_summed_squares():
+        state = StateFolder(tmp_path / "a" / "state").read(checks_sum=True)
+        return Readings(*state["method"]["meters"]["0"][:READINGS].tolist()).given
+
+    copy_stored_run(release, preset, tmp_path)
+    stored = read_summed_squares()
+    options = {"preset": preset, "steps": scripts.STORED_STEP + 2}
+    found = launch(scripts.MACHINES[preset], "preset_scripts.train_launched", **options)
+    assert found["first"] == scripts.STORED_STEP
+    assert read_summed_squares() > stored > 0  # a new meter would have only these two steps
+
+
+@pytest.mark.parametrize(("preset", "release"), REPEATABLE)
 def test_the_saved_state_of_a_preset_continues_by_its_releases_rule(
     release, preset, launch, tmp_path
 ):
