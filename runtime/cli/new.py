@@ -15,11 +15,11 @@ import argparse
 from contextlib import nullcontext
 
 import torch
-from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import offbeat
+from offbeat.workers.data import load
 
 
 def main():
@@ -35,8 +35,7 @@ def main():
 
     torch.distributed.init_process_group("gloo")
     torch.manual_seed(args.seed)
-    x, y = load_digits(return_X_y=True)
-    x, y = torch.tensor(x / 16).float(), torch.tensor(y)
+    x, y = map(torch.tensor, load("digits"))  # 1,797 images of 8x8 pixels, and their labels
     held_out = torch.arange(len(y)) % 5 == 0
     data = TensorDataset(x[~held_out], y[~held_out])
     if args.non_iid:
