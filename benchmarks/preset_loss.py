@@ -165,7 +165,7 @@ def compare_methods(
         rows.append(
             {
                 "problem": title,
-                "lr": f"{problem.lr:g}",
+                "lr": f"{problem.lr:f}".rstrip("0"),
                 "ddp_loss": f"{ddp_loss:.3f}",
                 "method": name,
                 "excess_loss": f"{score.loss / ddp_loss - 1:+.0%}",
@@ -174,6 +174,17 @@ def compare_methods(
             }
         )
     return rows[1:]
+
+
+def save_results(rows: list[dict[str, str]]) -> None:
+    """Replace these rows of the results that the docs show, and keep the others."""
+    path = RESULTS / "preset_loss.csv"
+    stored = csv.DictReader(path.read_text().splitlines())
+    merged = {(row["problem"], float(row["lr"]), row["method"]): row for row in [*stored, *rows]}
+    with path.open("w", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(merged.values())
 
 
 def main() -> None:
@@ -186,8 +197,10 @@ def main() -> None:
         stragglers={"action": "store_true", "help": "compare at equal time"},
         nodes={"type": int},
         steps={"type": int, "help": "those of DDP"},
-        save={"action": "store_true", "help": "replace the results that the docs show"},
+        save={"action": "store_true", "help": "replace these rows of the docs' results"},
     )
+    if args.save and (args.quick or args.stragglers or args.nodes or args.steps):
+        raise SystemExit("--save needs the docs' runs. Remove --quick, --stragglers and the sizes.")
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     methods = args.methods or list(STRAGGLER_METHODS if args.stragglers else METHODS)
@@ -206,10 +219,7 @@ def main() -> None:
             case = case._replace(seeds=case.seeds[:1], lengths=())
         rows += compare_methods(name, case, methods, args.stragglers)
     if args.save:
-        with (RESULTS / "preset_loss.csv").open("w", newline="") as file:
-            writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
-            writer.writeheader()
-            writer.writerows(rows)
+        save_results(rows)
 
 
 if __name__ == "__main__":
