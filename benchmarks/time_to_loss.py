@@ -3,12 +3,14 @@
 This is one study of ``time_to_loss_training.py``. It trains a perceptron on Fashion-MNIST
 with AdamW at a constant rate. The target is the mean held-out loss of ten plain PyTorch runs, after
 128 steps with DDP's whole batch. The rates are their best one, and a twentieth of it.
+The first seed tries three all-reduces on each cluster, and the others run only the fastest.
 
 An interrupted study continues. Emulated time does not depend on the host, which need not be idle.
 It needs the package dataset-fashion-mnist.
 """
 
 import csv
+import math
 import shlex
 from pathlib import Path
 from statistics import fmean
@@ -40,35 +42,40 @@ CLUSTERS = {
     "high latency": {"workers": WORKERS, "speeds": 0.1, "latency_s": 0.1},
     "non-IID": STRAGGLERS,
 }
-ALL_REDUCES = {  # for the clusters that the synchronous int4 all-reduce does not suit
-    "random times": "async-allreduce(compressor=int4)",
-    "high latency": "async-allreduce(overlap=true)",
-}
-COLUMNS = "cluster", "method", "lr", "seed", "steps_to_target", "seconds_to_target"
+ALL_REDUCE = "all-reduce"
+ASYNCHRONOUS_ALL_REDUCES = (
+    "async-allreduce(compressor=int4)",
+    "async-allreduce(compressor=int4, overlap=true)",
+)
+COSTS = "steps_to_target", "seconds_to_target"
+
+Row = dict[str, Any]
 
 
 class Contender(NamedTuple):
-    """A method, and whether it has ``balance="micro-batches"``."""
+    """A method's name in the tables, its spec, and whether it has ``balance="micro-batches"``."""
 
+    method: str
     algorithm: str
-    is_balanced: bool
+    is_balanced: bool = False
 
 
-def list_contenders(cluster: str) -> dict[str, Contender]:
+def list_contenders(cluster: str) -> list[Contender]:
     """Return the methods with the settings that the guides recommend for a cluster."""
-    has_stragglers = "stragglers" in CLUSTERS[cluster]
-    nesterov = Contender("delayed-nesterov-auto(compressor=int4)", False)
-    if cluster == "non-IID":
-        nesterov = Contender("delayed-nesterov-auto(compressor=int4, correct_drift=true)", True)
-    all_reduce = ALL_REDUCES.get(cluster, "allreduce(compressor=int4)")
+    has_stragglers, is_non_iid = "stragglers" in CLUSTERS[cluster], cluster == "non-IID"
+    correction = ", correct_drift=true" if is_non_iid else ""
+    nesterov = f"delayed-nesterov-auto(compressor=int4{correction})"
+    weights = "equal" if is_non_iid else "steps"
     bits = "int1" if cluster == "slow links" else "int4"
-    return {
-        "DDP": Contender("allreduce", False),
-        "all-reduce": Contender(all_reduce, has_stragglers),
-        "AsGrad": Contender("shuffled-auto(compressor=int4)", has_stragglers),
-        "delayed Nesterov": nesterov,
-        "MoTEF": Contender(f"motef-auto(compressor={bits})", has_stragglers),
-    }
+    return [
+        Contender("DDP", "allreduce"),
+        Contender(ALL_REDUCE, "allreduce(compressor=int4)", has_stragglers),
+        *(Contender(ALL_REDUCE, algorithm) for algorithm in ASYNCHRONOUS_ALL_REDUCES),
+        Contender("async DiLoCo", f"async-diloco(compressor=int4, weights={weights})"),
+        Contender("AsGrad", "shuffled-auto(compressor=int4)", has_stragglers),
+        Contender("delayed Nesterov", nesterov, is_non_iid),
+        Contender("MoTEF", f"motef-auto(compressor={bits})", has_stragglers),
+    ]
 
 
 def train_reference(lr: float, seed: int) -> float:
@@ -100,42 +107,59 @@ def write_fleet(cluster: str, folder: Path) -> str:
     return str(path)
 
 
-def describe_study(stored: Path, clusters: list[str], rates: list[float], seeds: int) -> dict:
-    rows = [
+def list_settings(folder: Path, clusters: list[str], rates: list[float]) -> list[Row]:
+    """Return the study's axes for each contender, on each cluster and at each rate."""
+    return [
         {
             "label.cluster": cluster,
-            "label.method": method,
-            "fleet": write_fleet(cluster, stored.parent),
+            "label.method": contender.method,
+            "label.variant": f"{contender.algorithm} at {lr:g}",
+            "fleet": write_fleet(cluster, folder),
             "algorithm": contender.algorithm,
             "balance": "--balance" if contender.is_balanced else "",
             "accumulate": MICRO_BATCHES if "stragglers" in CLUSTERS[cluster] else 1,
             "data": "non-IID" if cluster == "non-IID" else "shuffled",
+            "lr": lr,
         }
+        for lr in rates
         for cluster in clusters
-        for method, contender in list_contenders(cluster).items()
+        for contender in list_contenders(cluster)
     ]
+
+
+def is_fastest_variant(setting: Row, results: list[Row]) -> bool:
+    """Return whether a setting has the fastest algorithm of its method, cluster and rate."""
+    keys = "label.cluster", "label.method", "lr"
+    variants = [row for row in results if all(row[key] == setting[key] for key in keys)]
+    fastest = min(variants, key=lambda row: row.get("seconds_to_target") or math.inf)
+    return bool(fastest["algorithm"] == setting["algorithm"])
+
+
+def describe_study(stored: Path, settings: list[Row], seeds: int) -> dict:
     command = shlex.join([str(SCRIPT), str(stored)])
     command += " {algorithm} {balance} --accumulate {accumulate} --data {data}"
     command += " --lr {lr} --seed {seed}"
     return {
         "seeds": seeds,
         "experiment": {"script": command, "fleet": str(WORKERS)},
-        "zip": [{key: [row[key] for row in rows] for key in rows[0]}],
-        "grid": {"lr": rates},
+        "zip": [{key: [row[key] for row in settings] for key in settings[0]}],
         "target": {"relative_loss": 1.0},
     }
 
 
-def write_results(rows: list[dict[str, Any]], path: Path) -> None:
-    """Write the columns that the docs need. A run that misses the target has empty ones."""
+def check_results(rows: list[Row]) -> None:
     if failed := [row for row in rows if row["error"]]:
         raise SystemExit(f"{len(failed)} runs have failed. The first: {failed[0]['error']}")
+
+
+def write_results(rows: list[Row], path: Path) -> None:
+    """Write the columns that the docs need. A run that misses the target has empty ones."""
     with path.open("w", newline="") as file:
         writer = csv.writer(file, lineterminator="\n")
-        writer.writerow(COLUMNS)
+        writer.writerow(["cluster", "method", "algorithm", "lr", "seed", *COSTS])
         for row in rows:
-            costs = ["" if row.get(key) is None else f"{row[key]:.4g}" for key in COLUMNS[4:]]
-            names = row["label.cluster"], row["label.method"]
+            costs = ["" if row.get(key) is None else f"{row[key]:.4g}" for key in COSTS]
+            names = row["label.cluster"], row["label.method"], row["algorithm"]
             writer.writerow([*names, row["lr"], row["seed"], *costs])
 
 
@@ -158,8 +182,12 @@ def main() -> None:
     stored.parent.mkdir(parents=True, exist_ok=True)
     data = {"train": train.tensors, "held out": held_out.tensors, "shards": shards}
     torch.save(data | {"losses": losses}, stored)
-    study = describe_study(stored, args.clusters, list(losses), seeds)
-    result = offbeat.study(study, args.out, jobs=args.jobs)
+    settings = list_settings(stored.parent, args.clusters, list(losses))
+    trials = offbeat.study(describe_study(stored, settings, 1), args.out, jobs=args.jobs).rows
+    check_results(trials)
+    settings = [setting for setting in settings if is_fastest_variant(setting, trials)]
+    result = offbeat.study(describe_study(stored, settings, seeds), args.out, jobs=args.jobs)
+    check_results(result.rows)
     print(result.table())
     if args.save:
         write_results(result.rows, RESULTS / "time_to_loss.csv")

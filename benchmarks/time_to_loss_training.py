@@ -52,8 +52,9 @@ def main() -> None:
     loader = build_loader(stored, args.data == "shuffled", batch, args.seed)
     model, adam = build_model(args.seed, args.lr)
     topology = "ring" if args.algorithm.startswith("motef") else None
+    rounds = {"local_steps": 8} if args.algorithm.startswith("async-diloco") else {}
     optimizer = offbeat.DistributedOptimizer(
-        model, adam, args.algorithm, topology, balance=args.balance, seed=args.seed
+        model, adam, args.algorithm, topology, balance=args.balance, seed=args.seed, **rounds
     )
     for step in range(optimizer.run_step, MAX_STEPS):
         for micro_batches in optimizer.batches(loader, accumulate=args.accumulate):

@@ -88,6 +88,7 @@ def draw_pictures() -> None:
     with tempfile.TemporaryDirectory() as folder:
         blocks.run_page(DOCS / "tutorials" / "emulate-stragglers.md", Path(folder))
         save_panels(pictures.draw_script_timelines(Path(folder, "runs")), IMAGES / "timeline.png")
+        save_image(Image.open(Path(folder, "study.png")), IMAGES / "starter-study.png")
 
 
 def draw_page_pictures() -> None:

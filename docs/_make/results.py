@@ -10,7 +10,7 @@ from statistics import median
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 DDP = "DDP"
-METHODS = "all-reduce", "AsGrad", "delayed Nesterov", "MoTEF"
+METHODS = "all-reduce", "async DiLoCo", "AsGrad", "delayed Nesterov", "MoTEF"
 TIE = 1.15  # the ratio of two times below which they count as equal
 REAL_CASES = {
     "equal": "Equal ranks, 1.6 Gbit/s",
