@@ -1,22 +1,23 @@
 """Starts the nodes of a Ray cluster on a machine that other tests keep busy."""
 
-from offbeat.runtime.engines.ray.start import START_ATTEMPTS, kill_unfinished_node
+from offbeat.runtime.engines.ray.slow_start import assign_agent_ports
+from offbeat.runtime.engines.ray.start import kill_unfinished_node
 
 
 def retry_start(start, *arguments, **options):
     """Return the result of a function that starts a node.
 
     A raylet aborts if its agent needs more than 15 s for its imports. As in offbeat's own start of
-    Ray, that timeout is retried.
+    Ray, the retry avoids that limit.
     """
-    for _ in range(START_ATTEMPTS - 1):
-        try:
-            return start(*arguments, **options)
-        except Exception as error:
-            kill_unfinished_node(error)
-            if "timed out during startup" not in str(error):
-                raise
-    return start(*arguments, **options)
+    try:
+        return start(*arguments, **options)
+    except Exception as error:
+        kill_unfinished_node(error)
+        if "timed out during startup" not in str(error):
+            raise
+    with assign_agent_ports():
+        return start(*arguments, **options)
 
 
 def add_node(cluster, **options):

@@ -30,6 +30,7 @@ from offbeat.core.user_pickle import has_helper_modules
 from offbeat.runtime.compute.shipment import Shipment, names_own_code
 from offbeat.runtime.engines.ray.job import read_job_environment
 from offbeat.runtime.engines.ray.loopback import loopback_only
+from offbeat.runtime.engines.ray.slow_start import assign_agent_ports
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.signals import defer_interrupts, is_main_thread
 from offbeat.workers.tasks.isolation import is_builtin
@@ -246,7 +247,7 @@ def _check_reachable(address: str) -> None:
 def _start_local(ray: ModuleType, tries: int = START_ATTEMPTS) -> Session:
     """Start a private Ray that listens on loopback only, in a temporary folder.
 
-    Ray gives its agents 15 s to start however busy the machine is, so a timeout is retried.
+    Ray gives its agents 15 s to start however busy the machine is. A retry avoids that limit.
     """
     if os.environ.get("RAY_ADDRESS"):
         log.warning('RAY_ADDRESS is ignored; use engine = "ray(address=auto)" to follow it')
@@ -262,6 +263,8 @@ def _start_local(ray: ModuleType, tries: int = START_ATTEMPTS) -> Session:
 
     try:
         confinement.enter_context(loopback_only())
+        if tries < START_ATTEMPTS:
+            confinement.enter_context(assign_agent_ports())
         with _keep_working_folder(ray), _keep_sigterm_handler():
             ray.init("local", include_dashboard=False, _temp_dir=folder, **_make_quiet_options())
     except BaseException as error:

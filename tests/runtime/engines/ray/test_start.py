@@ -1,5 +1,6 @@
 """Starting Ray."""
 
+import os
 from types import SimpleNamespace
 
 import psutil
@@ -46,6 +47,28 @@ def test_a_start_that_fails_leaves_no_process_running(monkeypatch):
     with pytest.raises(offbeat.ConfigError, match="the raylet is missing"):
         start.start()
     assert not [process for process in started if process.is_running()]
+
+
+SLOW_AGENTS = """
+import sys, time
+if any(word.endswith(("dashboard/agent.py", "agent/main.py")) for word in sys.orig_argv):
+    time.sleep(16)
+"""
+
+
+@pytest.mark.wide
+def test_ray_starts_although_its_agents_exceed_the_raylets_limit(monkeypatch, tmp_path, caplog):
+    (tmp_path / "sitecustomize.py").write_text(SLOW_AGENTS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    ray = start.load()
+    session = start.start()
+    try:
+        read = ray.remote(lambda: os.environ["COLOUR"])
+        needs_agent = read.options(runtime_env={"env_vars": {"COLOUR": "red"}})
+        assert ray.get(needs_agent.remote(), timeout=120) == "red"
+    finally:
+        session.stop()
+    assert "Ray did not start in time" in caplog.text
 
 
 @pytest.mark.parametrize("address", ["ray://127.0.0.1:10001", "http://127.0.0.1:8265"])
