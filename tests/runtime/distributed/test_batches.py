@@ -156,7 +156,9 @@ def run_jobs(rank, seeds):
     ids=str,
 )
 def test_any_run_ends_with_its_schedule_and_uses_each_sample_once_per_epoch(seeds, pool):
-    assert pool.run(run_jobs, seeds)[0] > len(seeds)  # some have resumed
+    # The pool's limit for a hang applies to each call, and eight seeds exceed it under load.
+    jobs = sum(pool.run(run_jobs, [seed])[0] for seed in seeds)
+    assert jobs > len(seeds)  # some have resumed
 
 
 def train_like_ddp(rank):

@@ -127,9 +127,12 @@ def play_sequences(rank, seeds):
 @pytest.mark.each(2)
 @pytest.mark.parametrize("seeds", [range(6), range(6, 126)])
 def test_any_sequence_of_events_equals_ddp_or_is_refused_on_both_ranks(seeds, pool):
-    refusals = pool.run(play_sequences, seeds)
-    assert refusals[::2] == refusals[1::2]
-    assert (refusals[0] + refusals[2]).count(None) > len(seeds) / 2
+    accepted = 0
+    for start in range(0, len(seeds), 20):  # the pool's limit for a hang applies to each call
+        refusals = pool.run(play_sequences, seeds[start : start + 20])
+        assert refusals[::2] == refusals[1::2]
+        accepted += (refusals[0] + refusals[2]).count(None)
+    assert accepted > len(seeds) / 2
 
 
 # -- Who owns the model ------------------------------------------------------------------------
