@@ -158,11 +158,13 @@ def choose_source(standings: Mapping[int, Standing]) -> int | None:
     script's checkpoint of one run, if a member is known to have trained another.
 
     A saved state that has only ``BEGUN`` does not displace members that are still in their first
-    rounds, although their own progress is zero.
+    rounds, although their own progress is zero. After rounds, the same number is counted work.
     """
     trained = [one for one in standings.values() if one.position.progress]
     known_runs = {one.position.run for one in trained if not one.is_checkpoint}
-    has_only_begun = all(one.position.progress == BEGUN for one in trained)
+    has_only_begun = all(
+        one.position.progress == BEGUN and not one.position.rounds for one in trained
+    )
     ranks = {}
     for node, one in standings.items():
         model = one.model_position

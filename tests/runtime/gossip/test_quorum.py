@@ -520,6 +520,14 @@ def test_a_state_of_the_first_round_does_not_displace_a_running_node(
     assert choose_source(standings) == source
 
 
+def test_a_running_node_with_one_update_prevails_over_more_rounds_without_any():
+    standings = {
+        "idle": Standing(Position("other", b"idle", 0, 4), True, 1, None, ()),
+        "trained": Standing(Position("run", b"trained", 1, 2), True, 1, None, ()),
+    }
+    assert choose_source(standings) == "trained"
+
+
 def test_a_copy_continues_after_a_lost_link_while_the_others_train():
     cluster = Cluster(0, 3)
     cluster.gives_up = 0
