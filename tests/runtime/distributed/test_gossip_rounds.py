@@ -131,7 +131,14 @@ def check_seed(seed, folder):
     return run
 
 
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=WIDE)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(3), marks=pytest.mark.brief),
+        pytest.param(range(3, 20), marks=WIDE),
+        pytest.param(range(20, 60), marks=pytest.mark.soak),
+    ],
+)
 def test_kills_returns_stops_and_meetings_keep_the_nodes_consistent(seeds, tmp_path):
     runs = [check_seed(seed, tmp_path) for seed in seeds]
     assert max(run.lead_at_faults for run in runs) >= 2

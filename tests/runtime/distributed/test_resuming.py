@@ -69,7 +69,13 @@ def draw_script(draw, seed):
     }
 
 
-@pytest.mark.parametrize("seed", range(4 * len(scripts.SCHEDULES)))
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=[pytest.mark.soak] if seed >= 2 * len(scripts.SCHEDULES) else [])
+        for seed in range(4 * len(scripts.SCHEDULES))
+    ],
+)
 def test_a_resumed_run_has_the_rates_of_a_plain_loop(launch, seed):
     draw = random.Random(seed)
     options = draw_script(draw, seed)

@@ -46,7 +46,11 @@ from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.gradient_round import Gradient
 from offbeat.runtime.gossip.quorum.views import Position
 
-SEEDS = [range(2), pytest.param(range(2, 60), marks=pytest.mark.wide)]
+SEEDS = [
+    pytest.param(range(2), marks=pytest.mark.brief),
+    pytest.param(range(2, 20), marks=pytest.mark.wide),
+    pytest.param(range(20, 60), marks=pytest.mark.soak),
+]
 STEP_S = 0.05  # of the fastest replica
 BATCHES = 200  # more than any replica takes
 

@@ -407,6 +407,7 @@ def run_schedule(seed):
     return cluster.counts
 
 
+@pytest.mark.brief
 def test_all_live_nodes_end_with_one_model_that_has_no_update_twice():
     counts = sum(map(run_schedule, range(74)), Counter())
     faults = "stalled", "invalid", "failed", "in recovery", "spare", "backlog", "early", "withdrawn"
@@ -414,7 +415,13 @@ def test_all_live_nodes_end_with_one_model_that_has_no_update_twice():
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("first", range(1000, 4000, 250))
+@pytest.mark.parametrize(
+    "first",
+    [
+        *range(1000, 2000, 250),
+        *(pytest.param(first, marks=pytest.mark.soak) for first in range(2000, 4000, 250)),
+    ],
+)
 def test_thousands_of_schedules(first):
     assert sum(map(run_schedule, range(first, first + 250)), Counter())["result"]
 
