@@ -4,11 +4,13 @@ import gc
 import multiprocessing.forkserver
 import os
 import signal
+import subprocess
 import sys
 from collections import defaultdict
 from importlib.util import find_spec
 from itertools import groupby
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -50,6 +52,7 @@ settings.register_profile("suite", deadline=None, suppress_health_check=[HealthC
 settings.load_profile("suite")
 
 SLOW_IMPORTS = "offbeat.runtime.engines.zmq.launcher.SLOW_IMPORTS"
+LAUNCHERS_SUBPROCESS = "offbeat.runtime.engines.zmq.launcher.subprocess"
 PRELOADED = [  # by the fork server, for the processes of studies and peers
     "offbeat.runtime.cli.commands",
     "offbeat.runtime.cli.network",
@@ -194,6 +197,22 @@ def preload_no_sklearn():
     """Collecting the tests imports sklearn, which none of their ZeroMQ processes needs."""
     with patch(SLOW_IMPORTS, ("torch", "torch._dynamo")):
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def fork_supervisors():
+    """Save each run on the ZeroMQ engine the imports of its supervisor, which take seconds."""
+    from forks import fork_supervisor
+
+    forking = SimpleNamespace(**vars(subprocess) | {"Popen": fork_supervisor})
+    with patch(LAUNCHERS_SUBPROCESS, forking):
+        yield
+
+
+@pytest.fixture
+def spawn_supervisors(monkeypatch):
+    """Start the supervisors of the ZeroMQ engine in new interpreters, as a user's run does."""
+    monkeypatch.setattr(LAUNCHERS_SUBPROCESS, subprocess)
 
 
 @pytest.fixture

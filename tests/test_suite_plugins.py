@@ -6,7 +6,8 @@ import sys
 
 import pytest
 from durations import Duration, choose_file, find_durations, read_stored
-from forks import run_forked
+from forks import read_network_namespace, run_forked
+from namespaces import Net, needed
 from suite_lists import TESTS
 
 EXAMPLE = """
@@ -27,6 +28,23 @@ def test_what_the_tests_have_imported_does_not_prevent_forks():
     """If a library sets a variable that a fork cannot take over, all tests silently get slower."""
     command = [sys.executable, "-c", "import sys; print('torch' in sys.modules)"]
     assert run_forked(command, capture_output=True, text=True).stdout == "True\n"
+
+
+def test_a_fork_without_torch_has_only_the_commands():
+    code = (
+        "import sys; print('torch' in sys.modules, 'offbeat.runtime.cli.commands' in sys.modules)"
+    )
+    done = run_forked([sys.executable, "-c", code], with_torch=False, capture_output=True)
+    assert done.stdout == b"False True\n"
+
+
+@needed
+def test_a_command_stays_in_the_network_namespace_of_its_caller():
+    command = [sys.executable, "-c", "import os; print(os.readlink('/proc/self/ns/net'))"]
+    with Net(1) as net, net[0].entered():
+        inside = read_network_namespace()
+        done = run_forked(command, capture_output=True, text=True)
+    assert done.stdout.strip() == inside != read_network_namespace()
 
 
 def test_each_worker_takes_the_longest_file_of_its_kind():

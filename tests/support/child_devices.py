@@ -18,6 +18,7 @@ import os
 import struct
 import sys
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -100,8 +101,9 @@ class CountsFile:
         RECORD.pack_into(self.memory, 0, *counts, max(peaks), mask, visible)
 
 
+@cache
 def enter_child():
-    """Start simulating or counting in this process; ``child_site/sitecustomize.py`` calls it."""
+    """Start simulating or counting in this process, unless it is a fork of one that does."""
     name = os.environ[NAME]
     if name in SIMULATED:
         counter = ENTERED.enter_context(simulate(torch.device(name).type))

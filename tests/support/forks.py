@@ -24,9 +24,15 @@ from offbeat.runtime.forking.server import ForkServer, request_fork
 from offbeat.runtime.launch.start_method import PRELOADED
 
 SUPPORT = Path(__file__).parent
+MODULES_WITHOUT_TORCH = (
+    "offbeat.runtime.cli.commands",
+    "offbeat.runtime.engines.zmq.gossip",
+    "offbeat.runtime.engines.zmq.server",
+    "offbeat.runtime.engines.zmq.worker",
+)
 MODULES = (
     *PRELOADED,
-    "offbeat.runtime.cli.commands",
+    *MODULES_WITHOUT_TORCH,
     "offbeat.runtime.launch.fleet.driver",
     "offbeat.runtime.distributed.torchrun.backend",
     "torch.distributed.run",
@@ -34,44 +40,67 @@ MODULES = (
 TRAINERS = tuple(  # a value of ``preload``
     f"offbeat.integrations.{name}" for name in ("transformers", "lightning") if find_spec(name)
 )
-# A command that changes one of these needs a new interpreter. child_site reads the last.
-START_VARIABLES = (*INTERPRETER_VARIABLES, *LIBRARY_VARIABLES, "DEVICE_COUNTS_", "HF_")
+# A command that changes one of these needs a new interpreter.
+START_VARIABLES = (*INTERPRETER_VARIABLES, *LIBRARY_VARIABLES, "HF_")
 ENVIRONMENT = dict(os.environ)
+PYTHONPATH = os.pathsep.join(filter(None, [ENVIRONMENT.get("PYTHONPATH"), str(SUPPORT)]))
 TORCHRUN_HANDLER = "torch.distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler"
 
 
+def read_network_namespace():
+    """Return the name of the calling thread's network namespace."""
+    return os.readlink("/proc/thread-self/ns/net")
+
+
+NETWORK_NAMESPACE = read_network_namespace()
+
+
 @cache
-def get_server(preload=()):
-    """Return the server that has also imported ``preload``. The first call starts it."""
-    path = os.pathsep.join(filter(None, [ENVIRONMENT.get("PYTHONPATH"), str(SUPPORT)]))
-    server = ForkServer([*MODULES, __name__, *preload], ENVIRONMENT | {"PYTHONPATH": path})
+def get_server(modules):
+    """Return the server that has imported these ``modules``. The first call starts it."""
+    server = ForkServer([*modules, __name__], ENVIRONMENT | {"PYTHONPATH": PYTHONPATH})
     atexit.register(server.close)
-    return server, path
+    return server
+
+
+def needs_new_interpreter(python, environment, options):
+    """Return whether a fork of a server would lack something that the caller has set up."""
+    if python != sys.executable or options.get("preexec_fn"):
+        return True
+    if read_network_namespace() != NETWORK_NAMESPACE:
+        return True
+    changed = Preloaded(ENVIRONMENT).list_changed_variables(environment, START_VARIABLES)
+    if changed == ["PYTHONPATH"]:
+        folders = environment.get("PYTHONPATH", "").split(os.pathsep)
+        return not set(folders) <= set(PYTHONPATH.split(os.pathsep))
+    return bool(changed)
 
 
 class ForkedPopen(subprocess.Popen):
     """A ``Popen`` for ``python -m MODULE``, ``python -c CODE`` or ``python SCRIPT``.
 
     The process is the server's child, in the server's process group unless it starts a session.
+    That server has also imported the modules in ``preload``. Without ``with_torch``, the process
+    imports torch itself if it needs it, as a new interpreter would.
     """
 
     _fork = None
 
-    def __init__(self, args, preload=(), **options):
-        self._preload, self._options = tuple(preload), options
+    def __init__(self, args, preload=(), with_torch=True, **options):
+        self._modules = (*(MODULES if with_torch else MODULES_WITHOUT_TORCH), *preload)
+        self._options = options
         super().__init__(args, **options)
 
     def _execute_child(self, args, *rest):
         python, *words = map(str, args)
         environment = dict(self._options.get("env") or os.environ)
-        changed = Preloaded(ENVIRONMENT).list_changed_variables(environment, START_VARIABLES)
         if get_preloaded() is not None:  # this is a fork of torchrun, whose ranks are its children
             start = fork_program
-        elif python != sys.executable or changed:
+        elif needs_new_interpreter(python, environment, self._options):
             return super()._execute_child(args, *rest)
         else:
-            server, environment["PYTHONPATH"] = get_server(self._preload)
-            start = partial(request_fork, server.address)
+            environment["PYTHONPATH"] = PYTHONPATH
+            start = partial(request_fork, get_server(self._modules).address)
         pipes = stdin, _, _, stdout, _, stderr = rest[9:15]
         descriptors = {n: n if end == -1 else end for n, end in enumerate((stdin, stdout, stderr))}
         descriptors |= {number: number for number in self._options.get("pass_fds", ())}
@@ -97,10 +126,16 @@ class ForkedPopen(subprocess.Popen):
         return self.returncode
 
 
-def run_forked(command, preload=(), **options):
+def run_forked(command, preload=(), with_torch=True, **options):
     """Like ``subprocess.run``, with a ``ForkedPopen``."""
-    with patch("subprocess.Popen", partial(ForkedPopen, preload=preload)):
+    with patch("subprocess.Popen", partial(ForkedPopen, preload=preload, with_torch=with_torch)):
         return subprocess.run(command, **options)
+
+
+def fork_supervisor(command, **options):
+    """Start the supervisor of the ZeroMQ engine, with torch if its ``command`` asks for that."""
+    slow_imports = command[4].split(",")
+    return ForkedPopen(command, with_torch="torch" in slow_imports, **options)
 
 
 def main():
@@ -109,6 +144,10 @@ def main():
     if words[:2] == ["-m", "torch.distributed.run"]:
         vars(sys.modules[TORCHRUN_HANDLER])["Popen"] = ForkedPopen  # so that it forks its ranks
     sys.orig_argv = [sys.executable, *words]
+    if "DEVICE_COUNTS_NAME" in os.environ and "torch" in sys.modules:
+        from child_devices import enter_child  # child_site does this when torch is imported
+
+        enter_child()
     if words[0] == "-m":
         sys.path.insert(0, os.getcwd())
         sys.argv = words[1:]

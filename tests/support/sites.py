@@ -12,6 +12,7 @@ import time
 from contextlib import suppress
 
 import numpy as np
+from forks import ForkedPopen
 from processes import free_port
 
 import offbeat
@@ -79,8 +80,9 @@ class Site:
         said = self.folder / f"{len(self.processes)}.said"
         with said.open("w") as file:
             to = subprocess.PIPE if "--log" in words else file
-            process = subprocess.Popen(
+            process = ForkedPopen(
                 [sys.executable, *program, *words, *option],
+                with_torch=False,
                 stdout=to,
                 stderr=to,
                 text=True,

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import tomli_w
+from forks import ForkedPopen
 from processes import free_port
 
 import offbeat
@@ -200,12 +201,14 @@ class StallingRun:
     def start_command(self, command):
         environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "COLUMNS": "1000"}
         with (self.folder / "log").open("a") as log:
-            return psutil.Popen(command, cwd=self.folder, stdout=log, stderr=log, env=environment)
+            options = {"cwd": self.folder, "stdout": log, "stderr": log, "env": environment}
+            return ForkedPopen(command, with_torch=self.engine == "torch", **options)
 
     def list_processes(self):
         """Return the commands' processes and all their descendants, including former ones."""
-        for process in self.processes:
+        for pid in [process.pid for process in self.processes if process.poll() is None]:
             with suppress(psutil.NoSuchProcess):
+                process = psutil.Process(pid)
                 self._all += [process, *process.children(recursive=True)]
         self._all = [*{process.pid: process for process in self._all}.values()]
         return self._all

@@ -19,6 +19,8 @@ from offbeat.runtime.engines.zmq.local_objects import (
 )
 from offbeat.runtime.experiment.engines import Zmq
 
+pytestmark = pytest.mark.usefixtures("spawn_supervisors")  # which have imported nothing yet
+
 MODEL_FILE = """
 import torch
 from layers import Net
