@@ -218,7 +218,8 @@ class Deadly:
 def test_an_actor_that_is_killed_joins_again(mode, tmp_path):
     task, method = canonical(), dsgt(lr=0.05)
     engine = Deadly([(20, 1), (60, 2)])
-    options = {"mode": mode, "evaluate": {"steps": 100}, "folder": tmp_path / "run"}
+    # Killing acts at evaluations. Rarer ones would leave too few steps after the last return.
+    options = {"mode": mode, "evaluate": {"steps": 20}, "folder": tmp_path / "run"}
     # Saving would release the nodes that Killing holds back.
     options["record"] = {"save_every_s": 1e6}
     result = run(method, engine, "random-regular", f"{N} 0.01", 450, task, **options)
