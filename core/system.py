@@ -55,6 +55,7 @@ MACOS_MAX_OPEN_FILES = 10240  # OPEN_MAX; the hard limit there is "unlimited", b
 OWN_CGROUPS = "/proc/self/cgroup"
 OWN_MAPPINGS = "/proc/self/smaps"
 MAP_NORESERVE = 0x4000  # a flag of mmap(2) on Linux
+LINUX_TCP_NOTSENT_LOWAT = 25  # a socket option that conda's builds of Python have no name for
 MOUNTS = "/proc/self/mountinfo"
 UNLIMITED_BYTES = 2**60  # version 1 of cgroups shows no limit as a larger number
 CPU_INFO = "/proc/cpuinfo"
@@ -789,13 +790,14 @@ def _read_tcp_info(connection: socket.socket, fields: struct.Struct) -> tuple[in
 
 def limit_unsent_bytes(descriptor: int, nbytes: int) -> None:
     """Limit the unsent bytes that the kernel accepts for a TCP connection, where it can."""
-    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+    default = LINUX_TCP_NOTSENT_LOWAT if sys.platform == "linux" else None
+    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", default)) is not None:
         # It may be closed by now, or not be TCP.
         with (
             suppress(OSError),
             socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as copy,
         ):
-            copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, nbytes)
+            copy.setsockopt(socket.IPPROTO_TCP, option, nbytes)
 
 
 def is_in_signal_handler() -> bool:

@@ -145,3 +145,11 @@ def test_usable_cores_respect_the_mask_and_the_quotas(tmp_path, monkeypatch, own
     monkeypatch.setattr(system, "MOUNTS", str(tmp_path / "mounts"))
     monkeypatch.setattr(system, "OWN_CGROUPS", str(tmp_path / "own"))
     assert system.count_usable_cores() == cores
+
+
+def test_unsent_bytes_are_limited_also_if_python_has_no_name_for_that_option(monkeypatch):
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", system.LINUX_TCP_NOTSENT_LOWAT)
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)  # as under conda
+    with socket.socket() as stream:
+        system.limit_unsent_bytes(stream.fileno(), 12345)
+        assert stream.getsockopt(socket.IPPROTO_TCP, option) == 12345

@@ -98,7 +98,9 @@ def test_peers_use_several_streams(tmp_path):
         spoke = [len(peer.sockets.limiter._by_address) for peer in peers]
         list(peers[0].sockets.probe(0.0))  # the run may end before the next poll
         ours = [one.socket for one in peers[0].sockets.limiter._table.values()]
-        unsent = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) for one in ours]
+        unsent = [
+            one.getsockopt(socket.IPPROTO_TCP, system.LINUX_TCP_NOTSENT_LOWAT) for one in ours
+        ]
     assert unsent.count(UNSENT_BYTES) == 3
     assert spoke == [4, 4]  # three streams and the heartbeat connection
     x = np.mean([api.read_checkpoint(folder)["x"] for folder in folders], axis=0)
