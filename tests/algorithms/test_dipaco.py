@@ -1,8 +1,8 @@
 """DiPaCo: each module is updated by its own paths, and survives the loss of any worker."""
 
 import numpy as np
-import psutil
 import pytest
+from processes import list_local_processes
 
 import offbeat
 from offbeat import ConfigError
@@ -97,9 +97,7 @@ def test_a_worker_killed_in_mid_path_loses_no_module():
     class Killer:
         def on_evaluation(self, row):
             if row["step"] == 20:
-                # Take the newest child, because an earlier test's study may have left one.
-                fork_server = max(psutil.Process().children(), key=psutil.Process.create_time)
-                killed.extend(fork_server.children()[:1])
+                killed.append(next(one for one in list_local_processes() if not one.children()))
                 killed[0].kill()
 
     result = run(

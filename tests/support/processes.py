@@ -11,6 +11,7 @@ import time
 import urllib.request
 from contextlib import suppress
 
+import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
 from offbeat.core import logs
@@ -45,6 +46,16 @@ def wait_for(condition, process, limit_s=60.0):
         assert time.monotonic() < until, "it did not happen in time"
         assert process.poll() is None, process.communicate()
         time.sleep(0.002)
+
+
+def list_local_processes():
+    """Return the workers or peers that ``offbeat.run`` has started, and their supervisor."""
+    found = []
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):  # one of another test, which has just ended
+            if "offbeat.runtime.engines.zmq.local" in process.cmdline():
+                found.append(process)
+    return found
 
 
 def checkpoints(folder):

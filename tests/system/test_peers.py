@@ -3,7 +3,6 @@
 import json
 import resource
 import signal
-from contextlib import suppress
 from unittest.mock import Mock
 
 import deploying
@@ -11,7 +10,7 @@ import numpy as np
 import psutil
 import pytest
 from peering import LIMIT_S, MOTEF, SUSPECT_S, Ring, free_port, keyring, made, sound, table
-from processes import Told, metrics, start, wait_for
+from processes import Told, list_local_processes, metrics, start, wait_for
 from typer.testing import CliRunner
 
 import offbeat
@@ -278,16 +277,6 @@ def test_a_peer_takes_its_timeouts_from_the_experiment(
     words = ["peer", str(file), "--hosts", str(hosts), "--node", "a-0", *options]
     CliRunner().invoke(app, words, catch_exceptions=False)
     assert seen.call_args.kwargs["suspect_after_s"] == taken
-
-
-def list_local_processes():
-    """Return the peers that ``offbeat.run`` has started, and their supervisor."""
-    found = []
-    for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):  # one of another test, which has just ended
-            if "offbeat.runtime.engines.zmq.local" in process.cmdline():
-                found.append(process)
-    return found
 
 
 @pytest.mark.wide
