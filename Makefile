@@ -50,9 +50,10 @@ all: $(VENV)/.trainers  ## those three suites and the wide tests: every method, 
 # Each setting makes torch or MKL round as on another processor.
 KERNELS := ATEN_CPU_CAPABILITY=default MKL_CBWR=AVX2 MKL_CBWR=COMPATIBLE
 
+# One file has nearly all of these tests, so they are not divided by file.
 rounding: $(VENV)/.installed  ## the tests that compare with stored numbers, with other processors' rounding
 	for setting in $(KERNELS); do \
-	    echo "$$setting"; env "$$setting" $(SUITE) -m "not soak" @tests/rounding.txt $(TESTS) \
+	    echo "$$setting"; env "$$setting" $(SUITE) --dist load -m "not soak" @tests/rounding.txt $(TESTS) \
 	        $(ROUNDING_PROGRESS:%=--progress=%/$$setting) || exit; \
 	done
 
