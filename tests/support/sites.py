@@ -179,6 +179,13 @@ class Proxy:
             with suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
 
+    def cut_busiest(self):
+        """As the first cut, reset the connection that has sent the most bytes to the server."""
+        assert not self.cuts  # so that each record still has the index of its connection
+        busiest = max(range(len(self.pairs)), key=lambda index: len(self.recorded[index]))
+        self.pairs.insert(0, self.pairs.pop(busiest))
+        self.cut(1)
+
     def cut(self, most=None):
         """Reset every connection, or the ``most`` oldest, in both directions."""
         pairs, self.pairs = self.pairs[:most], self.pairs[len(self.pairs[:most]) :]

@@ -62,7 +62,7 @@ def test_no_piece_is_refused_after_a_stream_broke_with_a_window_in_flight(monkey
         if len(frames[-1]) == 2**12:
             answers.append(why)
             if len(answers) == 700:  # during the first update
-                proxy.cut(1 if streams > 1 else None)
+                cut()
         return why
 
     def noticed(link, now_s):
@@ -74,6 +74,7 @@ def test_no_piece_is_refused_after_a_stream_broke_with_a_window_in_flight(monkey
     monkeypatch.setattr(ReliableChannel, "lost", noticed)
     with ExitStack() as stack:
         proxy = Proxy(address, stack)
+        cut = proxy.cut_busiest if streams > 1 else proxy.cut  # the oldest may be the heartbeats'
         stack.enter_context(working(f"{proxy.address}?streams={streams}"))
         stop = {"steps": 3, "wall_s": 30.0}
         result = offbeat.run("quadratic(256_000)", "pure", "1 real", engine=engine, stop=stop)
