@@ -10,7 +10,6 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-from forks import ForkedPopen
 from processes import free_port
 
 import offbeat
@@ -60,7 +59,7 @@ RUN = "run", "ring.toml", "--engine", "torch"
 
 
 @contextmanager
-def open_launcher(folder, is_cold=False):
+def open_launcher(folder):
     """Yield a function that starts torchrun with two ranks, in a folder with the files."""
     (folder / "task.py").write_text(TASK)
     (folder / "ring.toml").write_text(EXPERIMENT)
@@ -72,7 +71,7 @@ def open_launcher(folder, is_cold=False):
         if rendezvous == "c10d":
             options = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"]
         options += ["--local-addr=127.0.0.1", "--nproc-per-node=2", f"--max-restarts={restarts}"]
-        process = (subprocess.Popen if is_cold else ForkedPopen)(
+        process = subprocess.Popen(
             [sys.executable, "-m", "torch.distributed.run", *options, "-m", "offbeat", *words],
             env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "SLOW": slow},
             stdout=subprocess.PIPE,
@@ -103,7 +102,7 @@ def launch(tmp_path):
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
     """The result of a launch that nothing interrupts."""
-    with open_launcher(tmp_path_factory.mktemp("whole"), is_cold=True) as start:
+    with open_launcher(tmp_path_factory.mktemp("whole")) as start:
         assert finish(start(*RUN, "--out", "whole")).count("picture:") == 1
         return offbeat.resume(Path("whole").absolute())
 
