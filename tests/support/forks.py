@@ -11,6 +11,7 @@ import sys
 from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
+from subprocess import Popen
 from unittest.mock import patch
 
 from offbeat.runtime.forking.preloading import (
@@ -58,7 +59,8 @@ NETWORK_NAMESPACE = read_network_namespace()
 @cache
 def get_server(modules):
     """Return the server that has imported these ``modules``. The first call starts it."""
-    server = ForkServer([*modules, __name__], ENVIRONMENT | {"PYTHONPATH": PYTHONPATH})
+    with patch("subprocess.Popen", Popen):  # ``run_forked`` may have replaced it
+        server = ForkServer([*modules, __name__], ENVIRONMENT | {"PYTHONPATH": PYTHONPATH})
     atexit.register(server.close)
     return server
 
