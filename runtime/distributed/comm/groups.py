@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from itertools import product
 from typing import Any, TypedDict
 from weakref import WeakKeyDictionary
 
@@ -25,12 +26,14 @@ _spare_groups: WeakKeyDictionary[dist.ProcessGroup | None, dict[str, list[dist.P
     WeakKeyDictionary()
 )
 _borrowed: WeakKeyDictionary[dist.ProcessGroup, list[dist.ProcessGroup]] = WeakKeyDictionary()
-_connections: list[object] = []  # a forked loader would hang if it collected one as garbage
+_connections: list[Any] = []  # a forked loader would hang if it collected one as garbage
 
 MIN_PAUSE_S = 0.001  # between two reads of the store
 MAX_PAUSE_S = 0.05
 MAX_POLLS_PER_S = 4000  # of all ranks together, in one kind of wait
 WATCHED_RANKS = 8  # whose keys a poll reads
+UNUSED_TAG = 2**30  # no rank sends a message with it
+SHORTEST_TIMEOUT = timedelta(milliseconds=1)
 
 
 class GroupSettings(TypedDict, total=False):
@@ -123,6 +126,23 @@ def connect_ranks(ranks: list[int], store: dist.Store, timeout: timedelta) -> di
 def disconnect(gloo: object) -> None:
     """Let the result of ``connect_by_gloo`` end with its last reference."""
     _connections.remove(gloo)
+
+
+def break_connections(*groups: Any) -> None:
+    """Make every wait fail on these gloo ``groups`` and on those of ``connect_by_gloo``.
+
+    Call this at exit, to end the threads that wait for other ranks. If such a wait returned while
+    Python shuts down, the process would abort. gloo cannot cancel a wait, but it closes all
+    connections of a network interface once a receive has timed out. The tag selects the interface.
+    """
+    interfaces = len(os.environ.get("GLOO_SOCKET_IFNAME", "").split(","))
+    for group in {*groups, *_connections}:
+        peers = [peer for peer in range(group.size()) if peer != group.rank()]
+        for peer, tag in product(peers, range(UNUSED_TAG, UNUSED_TAG + interfaces)):
+            try:
+                group.recv([torch.empty(1, device="cpu")], peer, tag).wait(SHORTEST_TIMEOUT)
+            except RuntimeError as error:  # the timeout, or a connection that is closed already
+                log.debug("closed the connection to member %d of a group: %s", peer, error)
 
 
 def open_store(prefix: str, for_threads: bool = False) -> dist.Store:

@@ -34,7 +34,12 @@ from offbeat.core import clock
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.errors import ComputeError, is_raised_by_script
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
-from offbeat.runtime.distributed.comm.groups import connect_by_gloo, disconnect, get_group_store
+from offbeat.runtime.distributed.comm.groups import (
+    break_connections,
+    connect_by_gloo,
+    disconnect,
+    get_group_store,
+)
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
 
 log = logging.getLogger("offbeat")
@@ -43,6 +48,7 @@ SLACK = 1 / 64  # of the capacity for compressed bytes, beyond the previous mess
 MIN_SLACK_BYTES = 32
 LENGTH_BYTES = 8
 MIN_WAIT_S = 0.0005  # a request that ends sooner was complete already
+JOIN_S = 5.0  # how long the exit waits for a thread whose connections it has closed
 STAGED_ENTRIES = 2**20  # of a host vector that are on the GPU at a time
 WireItem: TypeAlias = Array | bytes | None  # a vector, a compressed frame, or nothing
 
@@ -96,6 +102,10 @@ class ThreadRequest:
         """Return whether the function has ended."""
         return not self._thread.is_alive()
 
+    def join(self, timeout_s: float) -> None:
+        """Wait at most ``timeout_s`` for the function, and ignore its outcome."""
+        self._thread.join(timeout_s)
+
     def wait(self) -> None:
         """Wait for the function, and raise its error if it has failed."""
         self._thread.join()
@@ -120,6 +130,7 @@ class PostedTransfers:
 # have yet to post their side, so they outlive the transport, and the process waits at its end.
 _unfinished: dict["weakref.ref[Transport]", list[PostedTransfers]] = {}
 _wire_devices: set[torch.device] = set()
+_groups_of_threads: "weakref.WeakKeyDictionary[ThreadRequest, Any]" = weakref.WeakKeyDictionary()
 
 
 def wait_for_stream(device: torch.device) -> None:
@@ -146,7 +157,17 @@ def _drain_at_exit() -> None:
             _drain(exchanges)
         for device in _wire_devices:  # also finished exchanges may still be queued there
             wait_for_stream(device)
+    _interrupt_threads()
     _unfinished.clear()
+
+
+def _interrupt_threads() -> None:
+    """End the threads that still wait for other ranks."""
+    running = [request for request in _groups_of_threads if not request.is_completed()]
+    if running:
+        break_connections(*(_groups_of_threads[request] for request in running))
+    for request in running:
+        request.join(JOIN_S)
 
 
 def choose_wire_device(group: dist.ProcessGroup, device: torch.device) -> torch.device:
@@ -382,7 +403,7 @@ class Transport:
         """Run a ``function`` that makes collectives. No other may start until it is finished."""
         assert self._has_host_backend
         exchange = PostedTransfers(self.group, {})
-        exchange.requests = [ThreadRequest(function, self.model_device)]
+        exchange.requests = [self._run_on_thread(function)]
         self._posted.append(exchange)
         return exchange
 
@@ -390,11 +411,16 @@ class Transport:
         """Run a ``function`` that posts and finishes messages on a copy of this transport."""
         exchange = PostedTransfers(self.group, {})
         self._posted.insert(0, exchange)  # at the exit, only its thread may wait for those
-        exchange.requests = [ThreadRequest(function, self.model_device)]
+        exchange.requests = [self._run_on_thread(function)]
         return exchange
 
+    def _run_on_thread(self, function: Callable[[], None]) -> ThreadRequest:
+        request = ThreadRequest(function, self.model_device)
+        _groups_of_threads[request] = self.group
+        return request
+
     def finish_collective(self, exchange: PostedTransfers) -> None:
-        """Wait for what one of these three methods has returned."""
+        """Wait for the result of ``start_collective``, ``start_thread`` or ``start_exchanges``."""
         self._posted.remove(exchange)
         with self.waiting_for(None, stops_host=False):
             exchange.requests[0].wait()

@@ -1,6 +1,7 @@
 """The script's side of the rounds under torchrun. Each rank has a thread, also within an island."""
 
 import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -347,6 +348,10 @@ def _stop_thread(
         if mailbox.is_sending:
             script.request_rounds(store, mailbox.rounds + 1)
     thread.join(JOIN_S)
+    is_exiting = not threading.main_thread().is_alive()
+    if is_exiting and thread.is_alive:  # it waits for a rank that has stalled
+        groups.break_connections()
+        thread.join(JOIN_S)
 
 
 def _record_round(

@@ -56,10 +56,10 @@ if ending in ("destroy", "global"):
 OVERLAPPED = "dsgd(order=combine-then-adapt)"
 
 
-def launch(folder, launcher, *arguments):
+def launch(folder, launcher, *arguments, text=SCRIPT):
     """Return the exit code and the output of each process."""
     script = folder / "train.py"
-    script.write_text(SCRIPT)
+    script.write_text(text)
     port = str(free_port())
     if launcher == "torchrun":
         command = ["-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
@@ -135,3 +135,69 @@ def test_a_call_that_only_one_rank_makes_fails_when_the_others_end(tmp_path):
     codes, outputs = launch(tmp_path, "env", "motef", "ring", "alone")
     assert codes[1] == 1, outputs  # a neighbour that is still training may fail with it
     assert "Every rank must call averaged()" in outputs[1]
+
+
+# Rank 1 fails while its thread waits for the others. They end while its Python is shutting down,
+# which would wake that thread.
+FAILING_SCRIPT = """
+import ctypes, os, signal, sys, time
+import torch, torch.distributed as dist
+import offbeat
+
+method, topology, marker = sys.argv[1:]
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+
+class SlowShutdown:
+    def __del__(self, mkdir=os.mkdir, sleep=time.sleep, marker=marker):
+        mkdir(marker)
+        sleep(3)
+
+def fail(*arguments):
+    time.sleep(1)
+    sys.modules["slow_shutdown"] = SlowShutdown()
+    raise ValueError("a bug in the script")
+
+def stall():  # it keeps the GIL, so that this rank's threads stall too
+    command = f"until [ -e '{marker}' ] || ! kill -0 {os.getpid()}; do sleep 0.1; done"
+    ctypes.PyDLL(None).system(command.encode())
+    os._exit(0)
+
+def take_step(is_last):
+    for batch in optimizer.batches(loader):
+        optimizer.zero_grad()
+        hidden = model[0](batch)
+        if is_last and method.startswith("allreduce"):  # it sends during the backward pass
+            hidden.register_hook(fail)
+        model[1:](hidden).square().mean().backward()
+        optimizer.step()
+
+model = torch.nn.Sequential(*(torch.nn.Linear(1500, 1500) for _ in range(4)))
+inner = torch.optim.SGD(model.parameters(), lr=0.01)
+optimizer = offbeat.DistributedOptimizer(model, inner, method, topology or None)
+loader = torch.randn(5, 2, 1500)
+for _ in range(3):
+    take_step(is_last=False)
+optimizer.synchronize()
+dist.barrier()
+if rank != 1:
+    stall()
+time.sleep(1)
+if method.startswith("async"):  # its step waits for the round thread
+    signal.signal(signal.SIGALRM, fail)
+    signal.alarm(3)
+take_step(is_last=True)
+signal.alarm(0)
+fail()
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "topology"),
+    [("motef-auto", "ring"), ("allreduce(compressor=int4)", ""), ("async-allreduce", "")],
+)
+def test_a_rank_that_fails_while_its_thread_waits_does_not_abort(method, topology, tmp_path):
+    marker = tmp_path / "shutting-down"
+    codes, outputs = launch(tmp_path, "env", method, topology, marker, text=FAILING_SCRIPT)
+    assert codes == [0, 1, 0, 0], outputs
+    assert "a bug in the script" in outputs[1]
