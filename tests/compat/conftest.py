@@ -31,7 +31,6 @@ def stored(unpack, tmp_path, monkeypatch):
     def copy(release, name):
         home = unpack(release)
         monkeypatch.setenv("HOME", str(home))  # stored runs name their data as "~/..."
-        monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
         monkeypatch.chdir(home)
         return Path(shutil.copytree(home / name, tmp_path / name))
 

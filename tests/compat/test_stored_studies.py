@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from compat.tools import stored_runs
+from forks import ForkedPopen
 
 import offbeat
 from offbeat.runtime.api import api
@@ -30,7 +31,16 @@ SINCE_0_2 = [release for release in RELEASES if release not in ("4b9d885", "9b53
 # Their top-k peers have a model with ties; see test_stored_runs.py.
 WITH_TIES = sorted(path.parent.name for path in Path(__file__).parent.glob("releases/*/tie-free"))
 TOP_K_PEERS = [name for name, (method, _) in stored_runs.ADAMW_PEERS.items() if "topk" in method]
-COMMAND = "offbeat.runtime.cli.start:main"
+
+
+@pytest.fixture(autouse=True)
+def fork_commands(monkeypatch):
+    """Save each peer and server its imports, which take longer than its run."""
+
+    def start_command(*words):
+        return ForkedPopen([sys.executable, "-m", "offbeat", *words], stdout=subprocess.DEVNULL)
+
+    monkeypatch.setattr(stored_runs, "start_command", start_command)
 
 
 def read_losses(folder):
@@ -119,9 +129,8 @@ def test_stored_peers_replay_together(stored, release):
 @pytest.mark.wide
 @pytest.mark.parametrize("mode", ["asynchronous", "synchronous"])
 @pytest.mark.parametrize("release", RELEASES)
-def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
+def test_stored_peers_continue(stored, tmp_path, release, mode):
     folder = stored(release, f"peers-{mode}")
-    monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
     traces = {path: path.read_bytes() for path in folder.glob("*/trace.jsonl")}
     stored_runs.run_peers(f"peers-{mode}.toml", folder, tmp_path, "--set", "stop.steps=24")
     assert len(traces) == 2
@@ -134,12 +143,11 @@ def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
 @pytest.mark.wide
 @pytest.mark.parametrize("name", stored_runs.ADAMW_PEERS)
 @pytest.mark.parametrize("release", SINCE_0_2)
-def test_stored_peers_with_adamw_reach_the_same_model(stored, tmp_path, monkeypatch, release, name):
+def test_stored_peers_with_adamw_reach_the_same_model(stored, tmp_path, release, name):
     if release in WITH_TIES and name in TOP_K_PEERS:
         release = f"{release}/tie-free"
     expected = stored(release, f"peers-{name}-adamw-continued")
     folder = stored(release, f"peers-{name}-adamw")
-    monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
     stored_runs.run_peers(f"{folder.name}.toml", folder, tmp_path, *stored_runs.CONTINUE_PEERS)
     for node in ("n0", "n1"):
         state, reference = api.read_checkpoint(folder / node), api.read_checkpoint(expected / node)
@@ -151,9 +159,8 @@ def test_stored_peers_with_adamw_reach_the_same_model(stored, tmp_path, monkeypa
 @pytest.mark.wide
 @pytest.mark.parametrize("name", TOP_K_PEERS)
 @pytest.mark.parametrize("release", WITH_TIES)
-def test_stored_peers_with_ties_continue(stored, tmp_path, monkeypatch, release, name):
+def test_stored_peers_with_ties_continue(stored, tmp_path, release, name):
     folder = stored(release, f"peers-{name}-adamw")
-    monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
     stored_runs.run_peers(f"{folder.name}.toml", folder, tmp_path, *stored_runs.CONTINUE_PEERS)
     for node in ("n0", "n1"):
         state = api.read_checkpoint(folder / node)
@@ -163,14 +170,13 @@ def test_stored_peers_with_ties_continue(stored, tmp_path, monkeypatch, release,
 
 @pytest.mark.wide
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_stored_run_of_a_users_loop_continues(stored, monkeypatch, release):
+def test_a_stored_run_of_a_users_loop_continues(stored, release):
     folder = stored(release, "loop")
-    monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
     before = api.read_checkpoint(folder)
     address = f"tcp://127.0.0.1:{stored_runs.find_free_ports(1)[0]}"
     words = ["--set", "stop.steps=12", "--engine", f"zmq({address!r}, processes=0)"]
     server = stored_runs.start_command("resume", str(folder), *words)
-    stored_runs.wait_for(server, subprocess.Popen([sys.executable, "loop.py", address]))
+    stored_runs.wait_for(server, ForkedPopen([sys.executable, "loop.py", address]))
     rows = [json.loads(row) for row in (folder / "metrics.jsonl").read_text().splitlines()]
     assert (before["step"], rows[-1]["step"]) == (6, 12)
     assert rows[-1]["loss"] < next(row["loss"] for row in rows if row["step"] == 6)
