@@ -149,7 +149,7 @@ def train_quadratic(nodes, steps):
 @pytest.mark.parametrize(
     "steps",
     [
-        pytest.param(1000, marks=pytest.mark.wide),
+        pytest.param(1000, marks=[pytest.mark.wide, pytest.mark.brief]),
         pytest.param(100_000, marks=pytest.mark.soak),
     ],
 )
