@@ -30,3 +30,11 @@ def test_a_resumed_run_makes_nine_tenths_of_ddps_progress(method, shards, ddp_lo
     first, last = ddp_losses
     assert "resumed at step" in text
     assert first - loss > 0.9 * (first - last) > 0.1
+
+
+@pytest.mark.brief
+def test_a_short_run_resumes_and_lowers_the_loss(tmp_path):
+    _, (first, *_) = train(tmp_path, "async-allreduce", "--steps=6", "--stop-at=2")
+    text, (last,) = train(tmp_path, "async-allreduce", "--steps=6")
+    assert "resumed at step" in text
+    assert last < first
