@@ -1,6 +1,7 @@
 """A training loop's machines, who left or joined, and the graphs of their gossip."""
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypedDict
 
@@ -8,7 +9,7 @@ import numpy as np
 
 from offbeat.runtime.api.scenes import Frame, GraphScene
 from offbeat.runtime.experiment.metrics import METRICS
-from offbeat.runtime.report.recorded import read_evaluations
+from offbeat.runtime.report.recorded import RecordedRun, read_evaluations
 from offbeat.runtime.run.loop_folder import ACTIVITIES, Event, Machine, read_events, read_machines
 from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
 from offbeat.runtime.studies.table import Row
@@ -149,5 +150,19 @@ def describe_healing(folder: Path, run: str = "") -> GraphScene | None:
         ),
         rounds=rounds,
         frames=frames,
-        caption=f"{len(names)} machines",
+        caption=f"{len(names)} machines, with the edges of all rounds",
     )
+
+
+def describe_distinct_graphs(runs: Iterable[tuple[RecordedRun, str]]) -> list[GraphScene]:
+    """Return the graphs of these named runs of scripts. Runs with the same graph share a scene."""
+    groups: dict[str, list[GraphScene]] = {}
+    for run, name in runs:
+        if run.folder and (scene := describe_healing(run.folder, name)):
+            # A time-varying graph may have the edges of a fixed one, but has another spectral gap.
+            key = json.dumps([{**scene, "name": ""}, run.line.get("topology")])
+            groups.setdefault(key, []).append(scene)
+    for first, *others in groups.values():
+        if others:
+            first["name"] += f", and of {len(others):,} more"
+    return [group[0] for group in groups.values()]

@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from itertools import starmap, zip_longest
+from itertools import zip_longest
 from pathlib import Path
 
 from offbeat.core.errors import StorageError
@@ -19,7 +19,7 @@ from offbeat.runtime.report import sections
 from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
-from offbeat.runtime.report.machines import describe_healing, list_marks, tabulate_machines
+from offbeat.runtime.report.machines import describe_distinct_graphs, list_marks, tabulate_machines
 from offbeat.runtime.report.sections import Column, ReportData
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
@@ -120,8 +120,10 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
     names = sections.name_runs(runs, layout)
     # The first seed of every setting comes before any second one.
     order = [index for turn in zip_longest(*layout.members) for index in turn if index is not None]
-    scripts = [index for index in order if runs[index].is_training_loop][: sections.MAX_TIMELINES]
-    folders = [(folder, names[index]) for index in scripts if (folder := runs[index].folder)]
+    scripts = [index for index in order if runs[index].is_training_loop]
+    script_graphs = describe_distinct_graphs((runs[index], names[index]) for index in scripts)
+    shown = scripts[: sections.MAX_TIMELINES]
+    folders = [(folder, names[index]) for index in shown if (folder := runs[index].folder)]
     order = order if scripts else list(range(len(runs)))
     return ReportData(
         title=title,
@@ -152,7 +154,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
             [runs[at] for at in order], [names[at] for at in order]
         ),
         timelines_of=sum(bool(run.trace_path or run.timeline_path) for run in runs),
-        graphs=[*sections.describe_graphs(runs), *filter(None, starmap(describe_healing, folders))],
+        graphs=[*sections.describe_graphs(runs), *script_graphs[: sections.MAX_GRAPHS]],
         table=sections.build_summary_table(collection, layout, groups),
         machines=[
             table for one, name in folders for table in tabulate_machines(one, MAX_EVENTS, name)

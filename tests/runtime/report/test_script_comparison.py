@@ -108,6 +108,32 @@ def test_the_report_opens_with_the_time_to_what_all_that_learn_have_reached(fold
     assert titles == [f"Machines of {setting['short']}" for setting in data["settings"]]
 
 
+def test_runs_on_the_same_graph_share_its_picture(tmp_path):
+    path, triangle = "w0 - w1, w1 - w2", "w0 - w1, w0 - w2, w1 - w2"
+    graphs = {f"path{index:02}": ([path], 0.3) for index in range(13)}
+    graphs |= {
+        "triangle": ([triangle], 1.0),
+        "varying": ([triangle], 0.5),
+        "healed": ([triangle, "w0 - w1"], 1.0),
+    }
+    for name, (texts, gap) in graphs.items():
+        folder = write_run(tmp_path / name, [4.0, 2.0], 1.0, name)
+        settings = folder / "experiment.toml"
+        settings.write_text(f"spectral_gap = {gap}\n{settings.read_text()}")
+        events = [
+            {"time_s": step, "step": step, "machine": "all", "event": "graph", "why": text}
+            for step, text in enumerate(texts)
+        ]
+        (folder / "events.jsonl").write_text("".join(json.dumps(one) + "\n" for one in events))
+    scenes = collect_data([tmp_path / name for name in graphs])["graphs"]
+    assert {scene["name"]: list(map(len, scene["rounds"])) for scene in scenes} == {
+        "Graph of path00, and of 12 more": [4],
+        "Graph of triangle": [6],
+        "Graph of varying": [6],
+        "Graph of healed": [6, 2],
+    }
+
+
 def test_a_given_target_decides_in_the_report_the_table_and_the_plot(folders, tmp_path):
     data = collect_data(folders, target=Target(metric="val_loss", level=1.0))
     assert data["answer"].startswith("slow reaches val_loss 1 first, after 20 s. Of 3 settings, 2")
