@@ -199,16 +199,21 @@ def describe_answer(
     if target is None or not rows:
         return ""
     level = f"{metrics.describe(target.metric, collection.splits).label} {target.level:g}"
-    medians = [tables.median([row.get(TIME) for row in seeds]) for seeds in rows]
-    names = [setting["short"] for setting in layout.settings]
-    pairs = zip(medians, names, strict=True)
-    ranked = sorted((seconds, name) for seconds, name in pairs if seconds is not None)
+    ranked = []
+    for setting, seeds in zip(layout.settings, rows, strict=True):
+        times = [row.get(TIME) for row in seeds]
+        if (median := tables.median(times)) is not None:
+            times_s = [math.inf if time is None else time for time in times]
+            ranked.append((median, setting["short"], times_s))
     if not ranked:
         return f"No setting reaches {level} in more than half of its runs."
-    (seconds, name), *others = ranked
+    (seconds, name, best_times_s), *others = sorted(ranked)
     text = f"{name} reaches {level}{' first,' if len(rows) > 1 else ''} after {seconds:,.4g} s."
     if others:
-        text += f" Next is {others[0][1]}, after {others[0][0]:,.4g} s."
+        next_seconds, next_name, next_times_s = others[0]
+        text += f" Next is {next_name}, after {next_seconds:,.4g} s."
+        if max(best_times_s) > min(next_times_s):
+            text += " Their ranges over the seeds overlap."
     if missed := len(rows) - len(ranked):
         text += (
             f" Of {len(rows)} settings, {missed} {'does' if missed == 1 else 'do'} not reach it."

@@ -108,6 +108,23 @@ def test_the_report_opens_with_the_time_to_what_all_that_learn_have_reached(fold
     assert titles == [f"Machines of {setting['short']}" for setting in data["settings"]]
 
 
+@pytest.mark.parametrize(
+    ("last_loss", "step_s", "overlaps"), [(2.0, 3, False), (2.0, 4.5, True), (3.0, 3, True)]
+)
+def test_the_answer_says_if_the_lead_is_within_the_range_of_the_seeds(
+    last_loss, step_s, overlaps, tmp_path
+):
+    runs = {"a": [(2.0, 1), (2.0, 2), (last_loss, step_s)], "b": [(2.0, 4), (2.0, 5), (2.0, 6)]}
+    folders = [
+        write_run(tmp_path / f"{name}{seed}", [4.0, loss], seconds, f"{name} --seed {seed}")
+        for name, seeds in runs.items()
+        for seed, (loss, seconds) in enumerate(seeds)
+    ]
+    answer = collect_data(folders, target=Target(metric="val_loss", level=2.0))["answer"]
+    assert "first, after 20 s." in answer
+    assert answer.endswith("after 50 s." + overlaps * " Their ranges over the seeds overlap.")
+
+
 def test_runs_on_the_same_graph_share_its_picture(tmp_path):
     path, triangle = "w0 - w1, w1 - w2", "w0 - w1, w0 - w2, w1 - w2"
     graphs = {f"path{index:02}": ([path], 0.3) for index in range(13)}
