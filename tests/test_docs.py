@@ -288,7 +288,9 @@ def check_deployment(text, output, folder):
     assert machines[0] < first == second < 0.3
     assert re.search(r"paris-1 left at step \d+: its connection was closed", output)
     assert re.search(r"paris-1 +absent", output)
-    assert re.search(r"paris-1 joined at step \d+: it copies the model", output)
+    # It may have its copy of the model before its first round. The equal losses show that copy.
+    assert re.search(r"paris-1 joined at step [1-9]", output)
+    assert "restarted" not in (folder / "runs" / "paris-1" / "events.jsonl").read_text()
 
 
 def check_real_processes(text, output, folder):

@@ -190,7 +190,9 @@ class RunLog:
             for name, status in statuses.items():
                 self._update_machine(name, status, bytes_sent.get(name))
             self._write_evaluations(statuses, evaluation)
-            if step:  # a restarted script is at 0 until it has loaded its state
+            # A restarted script is at 0 until it has loaded its state. Until it has heard from the
+            # machines, it is then at the step of that state, which the run may have long passed.
+            if step and statuses:
                 self._row = self._make_row(step, statuses)
                 now_s, last = self._row["time_s"], self._written_row
                 spacing_s = min(ROW_SPACING * now_s, MAX_ROW_SPACING_S)

@@ -139,6 +139,21 @@ def test_a_restart_continues_after_half_a_line_and_from_an_earlier_step(tmp_path
     assert "all restarted the run had reached step 30" in render(tmp_path)[0]
 
 
+@pytest.mark.parametrize("rejoins", [False, True])
+def test_a_machine_that_waits_with_an_old_saved_state_keeps_its_curve(tmp_path, rejoins):
+    log = RunLog(tmp_path, SETTINGS, NAMES)
+    lose_and_regain_oslo(log)
+    log.close(False)
+    log = RunLog(tmp_path, SETTINGS, NAMES)
+    log.write(1, {}, {})  # it has loaded step 1, and has yet to reach the others
+    if rejoins:
+        log.write(50, {"paris": make_status(5, loss=0.5)}, {})
+    log.close(rejoins)
+    steps = [row["step"] for row in recorded.read_evaluations(tmp_path)]
+    assert steps == [10, 20, 30] + rejoins * [50]
+    assert "restarted" not in render(tmp_path)[0]
+
+
 def test_the_folder_of_another_run_stays_unchanged(tmp_path):
     offbeat.run("quadratic(2)", "pure", stop={"steps": 2}, folder=tmp_path / "run")
     RunLog(tmp_path / "loop", SETTINGS | {"optimizer": "SGD"}, NAMES).close(True)
