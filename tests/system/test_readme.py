@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from processes import free_port
 from test_docs import blocks
 
 from offbeat.runtime.cli.new import new
@@ -11,11 +12,15 @@ from offbeat.runtime.report.report import collect_data
 
 README = Path(__file__).parents[2] / "README.md"
 MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
+FIXED_PORTS = r"559%s\n' $i $i"
 
 
 def run_marked_blocks(folder, word, method="delayed-nesterov-auto"):
     """Return what the marked blocks with this ``word`` print, beside the starter script."""
     text = README.read_text().replace("delayed-nesterov-auto --steps", f"{method} --steps")
+    ports = " ".join(str(free_port()) for _ in range(3))  # cases may run at the same time
+    assert FIXED_PORTS in text
+    text = text.replace(FIXED_PORTS, rf"%s\n' $i $(echo {ports} | cut -d ' ' -f $i)")
     new("script", str(folder / "train"))
     marked = re.findall(f"{MARK}(```sh\n.*?```\n)", text, re.DOTALL)
     page = folder / "page.md"
