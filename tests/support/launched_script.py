@@ -99,8 +99,8 @@ def main(folder, name, options):
                 next(model.parameters()).data[0, 0] += 50
             optimizer.zero_grad()
             loss = (model(inputs.to(device)) - targets.to(device)).square().mean()
-            (loss * float("nan") if is_ordered("nan") else loss).backward()
             report("step", number=int(indices[0]) // BATCH)
+            (loss * float("nan") if is_ordered("nan") else loss).backward()
             optimizer.step()
             optimizer.record(loss=loss)
             rate = optimizer.param_groups[0]["lr"]

@@ -161,7 +161,7 @@ def test_the_others_go_on_without_a_machine_until_it_returns(machines, method):
     assert {one.machine for one in events if one.event in ("left", "rejected")} == {"a"}
     assert max(Counter(row["number"] for row in machines.read("bc", "batch")).values()) == 1
     numbers = {row["number"] for row in machines.read("abc", "batch")}
-    # A script that ends inside step() may have sent its gradient, but cannot report the batch.
+    # A script that ends in backward() or step() may have sent its gradient, but cannot report that.
     numbers |= {row["number"] for row in machines.read("a", "step")} - {
         row["number"] for row in machines.read("a", "batch")
     }
