@@ -7,9 +7,11 @@ messages. The difference is the unread data, which includes a message that never
 thread checks it, because the main thread may be busy with a model.
 
 The number of connections that have not yet sent a valid message is limited, and so is the number
-of connections per key. The oldest one is closed when a limit is exceeded. The kernel does not
-count bytes on ``ipc`` sockets, so anyone who can write to the socket file is trusted. Only
-Linux counts them on TCP sockets, so on macOS the unread data of a connection is not limited.
+of connections per key. When a limit is exceeded, the one that has been silent longest is closed.
+
+The kernel does not count bytes on ``ipc`` sockets, so anyone who can write to the socket file is
+trusted. Only Linux counts them on TCP sockets, so on macOS the unread data of a connection is not
+limited.
 """
 
 import os
@@ -109,7 +111,6 @@ class Connection:
         self.last_message_s = time.monotonic()  # when the last message was read
         self._polled_s = self.last_message_s
         self._overhead = 0.0  # received bytes that belong to no message
-        self._last_read = 0  # the value of ``read`` at the last poll
         self.drains = 0  # the drain count at which its leftover messages will have been read
 
     def poll(self, now_s: float, rate: float) -> None:
@@ -123,9 +124,6 @@ class Connection:
             allowance = self._overhead + rate * (now_s - self._polled_s)
             self._overhead = min(allowance, self.received - read)
             self._polled_s = now_s
-            if read != self._last_read:
-                self._last_read = read
-                self.last_message_s = now_s
         self.unread = max(0, round(self.received - read - self._overhead))
 
     def sent(self) -> int:
@@ -249,6 +247,7 @@ class ConnectionLimiter:
         ):
             return None
         connection.read += self._count_wire_bytes(frames, nbytes)
+        connection.last_message_s = time.monotonic()
         return connection if connection.address else None
 
     def _count_wire_bytes(self, frames: Sequence[Sized], nbytes: int) -> int:

@@ -198,6 +198,29 @@ def test_connections_per_key_are_limited(stack, folder, monkeypatch):
     assert [one.cut for one in ones] == [True, False, False]
 
 
+@pytest.mark.parametrize("keyed", [False, True])
+@pytest.mark.parametrize("poll_before", [0, 1, 2])
+def test_the_time_of_a_poll_does_not_decide_which_connection_is_closed(
+    stack, folder, monkeypatch, keyed, poll_before
+):
+    """The only poll comes between a connection's handshake and its first message."""
+    poll = ConnectionLimiter._poll
+    monkeypatch.setattr(ConnectionLimiter, "_poll", lambda self: None)
+    monkeypatch.setattr(limits, "MAX_CONNECTIONS_PER_KEY", 2)
+    place = Place(stack, folder if keyed else None)
+    place.limiter._max_silent = 2
+    connections = []
+    for index in range(3):
+        dealer = place.dealer()
+        until(lambda: len(place.limiter._table) > len(connections))
+        if index == poll_before:
+            with place.limiter._lock:
+                poll(place.limiter)
+        dealer.send(b"here")
+        connections.append(place.read())
+    assert [connection.cut for connection in connections] == [True, False, False]
+
+
 def test_recently_active_connections_stay(stack):
     """The number of connections is also limited without keys."""
     place = Place(stack)
@@ -208,10 +231,8 @@ def test_recently_active_connections_stay(stack):
     for _ in range(2):
         place.dealer().send(b"here")
         ones.append(place.read())
-        until(lambda: ones[-1]._last_read)  # otherwise one poll could give both the same time
         first.send(b"again")
         assert place.read() is ones[0]
-        until(lambda: ones[0]._last_read == ones[0].read)
     assert [one.cut for one in ones] == [False, True, False]
 
 
