@@ -161,9 +161,10 @@ def test_unread_messages_are_bounded(stack):
     one = place.read()
     for _ in range(NEEDS // 1000 - 1):
         dealer.send(bytes(1000))
-    time.sleep(3 * limits.POLL_INTERVAL_S)
-    assert 0 < one.unread <= NEEDS  # the most that it can need
-    assert not one.cut
+    until(lambda: one.received > (NEEDS // 1000 - 1) * 1000 and one.unread > NEEDS // 2)
+    with place.limiter._lock:  # that poll has ended
+        assert one.unread <= NEEDS  # the most that it can need
+        assert not one.cut
     for _ in range(limits.EXTRA_BYTES // 1000 + 100):
         dealer.send(bytes(1000))
     until(lambda: one.cut)
@@ -294,6 +295,7 @@ def leave(place, *messages):
 
 def test_data_from_closed_connections_counts_until_it_is_read(stack):
     place = Place(stack)
+    place.limiter._rate = 0.0  # otherwise a late poll takes some of the data for heartbeats
     for k in range(4):
         leave(place, *[bytes(NEEDS // 4)] * 3)
         until(lambda k=k: place.limiter._total_unread > (k + 1) * NEEDS * 3 // 4)
@@ -321,7 +323,8 @@ def test_leftover_data_is_not_charged_to_a_reused_descriptor(stack):
     for _ in range(2 * (NEEDS + limits.EXTRA_BYTES) // 10_000):
         second.send(bytes(10_000))
         one = place.read()
-    time.sleep(2 * limits.POLL_INTERVAL_S)
+    with place.limiter._lock:
+        place.limiter._poll()
     assert place.limiter._total_unread <= 10_000
     assert place.limiter.ended == 0
     assert one.heard
@@ -331,6 +334,8 @@ def test_zeromq_heartbeats_never_count_as_unread_messages(stack):
     place = Place(stack, heartbeat_s=900.0)
     dealer = place.stack.enter_context(place.context.socket(zmq.DEALER))
     dealer.linger, dealer.heartbeat_ivl = 0, 10
+    # By default, ZeroMQ disconnects if an answer takes longer than the interval.
+    dealer.heartbeat_timeout = round(1000 * LIMIT_S)
     dealer.connect(place.endpoint)
     dealer.send(b"first")
     one = place.read()
