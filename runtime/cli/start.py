@@ -27,7 +27,7 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
         "export": "Export the workers' timelines for ui.perfetto.dev.",
     },
     "Sweeps and planning": {
-        "study": "Run a parameter sweep, or continue one, and write its table and report.",
+        "study": "Run or continue a sweep of a script or a task, and write its table and report.",
         "whatif": "Predict the time to a target with other methods, graphs or workers from a "
         "recorded trace.",
         "calibrate": "Measure step times, links and methods' costs on real processes, and write "

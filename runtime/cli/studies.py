@@ -79,7 +79,7 @@ def study(
         typer.Option("--set", metavar="KEY=VALUE", help="Override a key of the file."),
     ] = None,
 ) -> None:
-    """Run a parameter sweep, or continue one, and write its table and report."""
+    """Run or continue a sweep of a script or a task, and write its table and report."""
     from offbeat.runtime.report.report import collect_data
 
     sweep = Study.read(file, overrides or [], quick)
