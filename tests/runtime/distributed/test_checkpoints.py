@@ -169,6 +169,7 @@ STORED_CASES += [
 ]
 STORED_CASES += [(4, name) for version, name in STORED_CASES if version == 3]
 STORED_CASES += [(5, name) for version, name in STORED_CASES if version == 4]
+STORED_CASES += [(6, name) for version, name in STORED_CASES if version == 5]
 
 
 def read_stored(version, name):
