@@ -385,6 +385,15 @@ class Network:
         """Return the graph of round ``k`` without losses or outages."""
         return self._whole(k if self.topology.period is None else k % self.topology.period)
 
+    def find_links(self, i: int) -> tuple[list[int], list[int]]:
+        """Return the nodes to which node ``i`` may send in any round, and those that send to it."""
+        if self.topology.period is None:
+            others = [j for j in range(self.topology.n) if j != i]
+            return others, others
+        views = [LocalView.of(self.whole(k), i) for k in range(self.topology.period)]
+        receivers = {j for view in views for j in view.shares}
+        return sorted(receivers), sorted({j for view in views for j in view.takes})
+
     def graph_key(self, k: int) -> int:
         """Return a cache key that rounds with the same graph share; -1 if nobody communicates."""
         if self._has_one_view:

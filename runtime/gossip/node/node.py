@@ -367,11 +367,8 @@ class GossipNode(ABC, Stateful):
         return self._find_neighbours()
 
     def _find_neighbours(self) -> frozenset[int]:
-        period = self.network.topology.period
-        if period is None:
-            return frozenset(range(self.n)) - {self.i}
-        views = (LocalView.of(self.network.whole(k), self.i) for k in range(period))
-        return frozenset(j for view in views for j in (*view.shares, *view.takes))
+        receivers, senders = self.network.find_links(self.i)
+        return frozenset([*receivers, *senders])
 
     @property
     def max_item_size(self) -> int:
