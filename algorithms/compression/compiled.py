@@ -17,6 +17,7 @@ from offbeat.core.jit import compile_loop
 __all__: list[str] = []
 
 LOADING_ENTRIES = 2**20  # a row of this length repays the import within a hundred steps
+ROTATED_LOADING_ENTRIES = 2**17  # the array code of a rotation is much slower than the others
 MIN_ENTRIES = 2**12  # from here on, a row uses loops that are loaded already
 BLOCK = 128  # entries of a block of signs, or of an all-reduce's row
 MAX_BLOCK = 2**14  # of absmax; a longer one would leave the cache
@@ -24,7 +25,7 @@ MAX_BLOCK = 2**14  # of absmax; a longer one would leave the cache
 NO_FLOATS = np.empty(0, np.float32)
 NO_BYTES = np.empty(0, np.uint8)
 
-Family = Literal["levels", "signs", "rows"]
+Family = Literal["levels", "signs", "rotated", "rows"]
 Loop = Callable[..., Any]
 
 log = logging.getLogger("offbeat")
@@ -53,8 +54,9 @@ def load_loop(
 
 def load_kernels(family: Family, entries: int, dtype: np.dtype) -> Kernels | None:
     """Like ``load_loop``, for both loops of a ``family``."""
-    encode = load_loop(f"encode_{family}", entries, dtype)
-    decode = encode and load_loop(f"decode_{family}", entries, dtype)
+    loading_entries = ROTATED_LOADING_ENTRIES if family == "rotated" else LOADING_ENTRIES
+    encode = load_loop(f"encode_{family}", entries, dtype, loading_entries)
+    decode = encode and load_loop(f"decode_{family}", entries, dtype, loading_entries)
     return Kernels(encode, decode) if encode and decode else None
 
 

@@ -444,6 +444,9 @@ class Compressor(ABC):
     """
     batched = True
     """Whether compressing many rows in one call uses the same random numbers as row by row."""
+    # Whether the copies of a gossip link start as the nodes' common model, and not as zeros. The
+    # compressors of release 0.8 keep their results, so their first message is the whole model.
+    _starts_from_model = False
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()

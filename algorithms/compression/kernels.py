@@ -7,6 +7,7 @@ Compiled code checks no index. So every loop first checks the sizes of its argum
 depends on their contents. numba widens arithmetic to 64 bits, and the casts to 32 undo that.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -221,6 +222,118 @@ def decode_signs(words: NDArray, scales: NDArray, out: NDArray, weight: float, a
         else:
             for i in range(len(masks)):
                 by_word[w, i] = value if uint32(word & masks[i]) else -value
+
+
+# -- Rotated signs -------------------------------------------------------------------------------
+# LLVM does not vectorise the Hadamard transform's short loops. So a block is one LLVM vector, which
+# it divides among the registers of whichever processor it compiles for.
+
+_BLOCK_FLOATS = ir.VectorType(ir.FloatType(), BLOCK)
+_BLOCK_INTEGERS = ir.VectorType(ir.IntType(32), BLOCK)
+_BLOCK_BITS = ir.IntType(BLOCK)
+
+
+def _emit_pointers(context: Any, builder: Any, signature: Any, arguments: Any) -> list[Any]:
+    """Return a pointer to the first block of each array, which has floats or packed bits."""
+    pointers = []
+    for kind, argument in zip(signature.args, arguments, strict=True):
+        data = context.make_array(kind)(context, builder, argument).data
+        block_type = _BLOCK_FLOATS if kind.dtype == float32 else _BLOCK_BITS
+        pointers.append(builder.bitcast(data, block_type.as_pointer()))
+    return pointers
+
+
+def _emit_selection(builder: Any, vector: Any, indices: Sequence[int]) -> Any:
+    mask = ir.VectorType(ir.IntType(32), len(indices))(list(indices))
+    return builder.shuffle_vector(vector, vector, mask)
+
+
+def _emit_hadamard(builder: Any, block: Any) -> Any:
+    for stride in 1, 2, 4, 8, 16, 32, 64:
+        partners = _emit_selection(builder, block, [i ^ stride for i in range(BLOCK)])
+        signs = _BLOCK_FLOATS([-1.0 if i & stride else 1.0 for i in range(BLOCK)])
+        # The product is exact, so a fused multiply-add gives the same bits.
+        signed = builder.fmul(block, signs, flags=["contract"])
+        block = builder.fadd(partners, signed, flags=["contract"])
+    return block
+
+
+@intrinsic
+def _encode_rotated_block(typing_context: Any, values: Any, factors: Any, bits: Any) -> Any:
+    """Write the signs of H (values * factors) to ``bits``, and return its mean magnitude."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        at_values, at_factors, at_bits = _emit_pointers(context, builder, signature, arguments)
+        block = builder.fmul(builder.load(at_values, align=4), builder.load(at_factors, align=4))
+        block = _emit_hadamard(builder, block)
+        is_positive = builder.fcmp_ordered(">=", block, _BLOCK_FLOATS([0.0] * BLOCK))
+        builder.store(builder.bitcast(is_positive, _BLOCK_BITS), at_bits, align=1)
+        as_integers = builder.bitcast(block, _BLOCK_INTEGERS)
+        magnitudes = builder.and_(as_integers, _BLOCK_INTEGERS([MAGNITUDE] * BLOCK))
+        sums = builder.bitcast(magnitudes, _BLOCK_FLOATS)
+        sums = builder.fmul(sums, _BLOCK_FLOATS([1 / BLOCK] * BLOCK))
+        for half in 64, 32, 16, 8, 4, 2, 1:
+            lower = _emit_selection(builder, sums, range(half))
+            sums = builder.fadd(lower, _emit_selection(builder, sums, range(half, 2 * half)))
+        return builder.extract_element(sums, ir.IntType(32)(0))
+
+    return float32(values, factors, bits), generate
+
+
+@intrinsic
+def _decode_rotated_block(typing_context: Any, bits: Any, flips: Any, levels: Any) -> Any:
+    """Write ``flips`` times H s to ``levels``, for the signs s in ``bits``."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        at_bits, at_flips, at_levels = _emit_pointers(context, builder, signature, arguments)
+        flags = builder.bitcast(builder.load(at_bits, align=1), ir.VectorType(ir.IntType(1), BLOCK))
+        signs = builder.select(flags, _BLOCK_FLOATS([1.0] * BLOCK), _BLOCK_FLOATS([-1.0] * BLOCK))
+        block = builder.fmul(_emit_hadamard(builder, signs), builder.load(at_flips, align=4))
+        builder.store(block, at_levels, align=4)
+        return context.get_dummy_value()
+
+    return types.void(bits, flips, levels), generate
+
+
+@inlined
+def _check_rotated(size: int, bits: NDArray, scales: NDArray, flips: NDArray) -> None:
+    if len(scales) != -(-size // BLOCK) or 8 * len(bits) != BLOCK * len(scales):
+        raise ValueError(WRONG_SIZES)
+    if len(flips) != BLOCK:
+        raise ValueError(WRONG_SIZES)
+
+
+def encode_rotated(
+    x: NDArray, h: NDArray, factors: NDArray, bits: NDArray, scales: NDArray
+) -> None:
+    """Encode x - h as ``RotatedSign`` does. If it is not finite, then neither are the scales."""
+    _check_rotated(len(x), bits, scales, factors)
+    if len(h) and len(h) != len(x):
+        raise ValueError(WRONG_SIZES)
+    gap = np.empty(BLOCK, np.float32)
+    for b in range(len(scales)):
+        _prefetch(x, b * BLOCK)
+        _prefetch(h if len(h) else x, b * BLOCK)
+        _read_difference(x[b * BLOCK : (b + 1) * BLOCK], h[b * BLOCK : (b + 1) * BLOCK], gap)
+        scales[b] = _encode_rotated_block(gap, factors, bits[b * (BLOCK // 8) :])
+
+
+def decode_rotated(
+    bits: NDArray, scales: NDArray, flips: NDArray, out: NDArray, weight: float, adds: bool
+) -> None:
+    """Write the values of ``RotatedSigns`` to ``out``, or add ``weight`` times them."""
+    _check_rotated(len(out), bits, scales, flips)
+    levels = np.empty(BLOCK, np.float32)
+    for b in range(len(scales)):
+        _prefetch(out, b * BLOCK)
+        _decode_rotated_block(bits[b * (BLOCK // 8) :], flips, levels)
+        values, scale = out[b * BLOCK : (b + 1) * BLOCK], scales[b]
+        if adds:
+            for i in range(len(values)):
+                values[i] += levels[i] * scale * weight
+        else:
+            for i in range(len(values)):
+                values[i] = levels[i] * scale
 
 
 # -- The rows of an all-reduce -------------------------------------------------------------------
@@ -443,6 +556,8 @@ SIGNATURES: dict[object, list[tuple[Any, ...]]] = {
     ],
     encode_signs: [(_FLOATS, _FLOATS, uint32[::1], _OUT)],
     decode_signs: [(_given(uint32), _FLOATS, one[::1], one, boolean) for one in _SUMS],
+    encode_rotated: [(_FLOATS, _FLOATS, _FLOATS, uint8[::1], _OUT)],
+    decode_rotated: [(_BYTES, _FLOATS, _FLOATS, one[::1], one, boolean) for one in _SUMS],
     encode_rows: [
         (_FLOATS, float32, _FLOATS, _OUT, uint8[:, ::1], boolean, _BYTES, _ROWS, *[boolean] * 3)
     ],

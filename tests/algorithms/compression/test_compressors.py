@@ -51,6 +51,7 @@ TABLE = {
     "int8": ["int8"],
     "int4": ["int4"],
     "int1": ["int1"],
+    "rotated1": ["rotated1"],
     "bf16": ["bf16"],
     "fp16": ["fp16"],
     "contractive": ["contractive(qsgd(2))", "contractive(natural)"],

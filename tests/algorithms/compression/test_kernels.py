@@ -17,8 +17,9 @@ from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.fast_paths import reference_path
 
 FLOAT32 = np.dtype(np.float32)
-LOOPS = [f"{verb}_{one}" for verb in ("encode", "decode") for one in ("levels", "signs", "rows")]
-NAMES = ["int4", "int8", "int1", "absmax(4, 1024)", "absmax(8, 6)"]
+FAMILIES = "levels", "signs", "rotated", "rows"
+LOOPS = [f"{verb}_{one}" for verb in ("encode", "decode") for one in FAMILIES]
+NAMES = ["int4", "int8", "int1", "rotated1", "absmax(4, 1024)", "absmax(8, 6)"]
 
 
 def install_counted(patch, loops):
@@ -83,9 +84,9 @@ def test_messages_have_the_bits_of_the_array_code(calls, name, d):
     def run():
         compressor, frames, vectors = made(name), [], []
         for message in (
-            compressor.compress(x),
-            compressor._compress_difference(x, h, None),
-            compressor.compress(np.stack([x, h])),
+            compressor.compress(x, np.random.default_rng(0)),
+            compressor._compress_difference(x, h, np.random.default_rng(1)),
+            compressor.compress(np.stack([x, h]), np.random.default_rng(2)),
         ):
             frames.append(message.encode())
             for one in message, decode(message.encode(), d):
@@ -108,16 +109,16 @@ def test_messages_have_the_bits_of_the_array_code(calls, name, d):
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf, 3e38])
 @pytest.mark.parametrize("place", [0, 2000, -1])
-@pytest.mark.parametrize("name", NAMES[:3])
+@pytest.mark.parametrize("name", NAMES[:4])
 def test_both_paths_refuse_what_is_not_finite(calls, name, place, bad):
     x, h = np.ones((2, 5003), np.float32)
     x[place], h[place] = bad, -3e38
     for is_reference in False, True:
         with reference_path(is_reference), np.errstate(over="ignore"):
             with pytest.raises(ConfigError, match=f"{name}.* not finite"):
-                made(name)._compress_difference(x, h, None)
+                made(name)._compress_difference(x, h, np.random.default_rng(0))
             with pytest.raises(ConfigError, match=f"{name}.* not finite"):
-                made(name).compress(x - h)
+                made(name).compress(x - h, np.random.default_rng(0))
     assert calls["encode"]
 
 
@@ -233,7 +234,7 @@ def damage(frame, rng):
 def test_a_damaged_frame_is_refused_or_decoded_as_by_the_array_code(checked_calls, name):
     rng, outcomes = np.random.default_rng(3), Counter()
     for d, count in (4097, 1500), (2**17 + 3, 100):
-        (valid,) = made(name).compress(draw_awkward(rng, d)).encode()
+        (valid,) = made(name).compress(draw_awkward(rng, d), rng).encode()
         for _ in range(count):
             try:
                 message = decode([damage(valid, rng)], d)
@@ -285,6 +286,8 @@ def test_a_loop_refuses_arrays_of_other_sizes_before_it_reads_them(checked_loops
         "decode_levels": (codes, most, 128, 7, 2, x, 1.0, True),
         "encode_signs": (x, x, words, most),
         "decode_signs": (words, most, x, 1.0, True),
+        "encode_rotated": (x, x, x[:128], codes[:32], most),
+        "decode_rotated": (codes[:32], most, x[:128], x, 1.0, True),
         "encode_rows": (x, 1.0, x, x, rows, True, entries, rows, True, True, True),
         "decode_rows": (rows, True, entries, True, x, True),
         "run_program": (

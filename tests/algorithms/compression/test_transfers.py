@@ -38,6 +38,7 @@ TRANSFERS = {
     "int8": (33 / 128, 0, 33 / 128),
     "int4": (17 / 128, 0, 33 / 128),
     "int1": (6 / 128, 0, 5 / 128),  # the mean of a block leaves the device as float64
+    "rotated1": (5 / 128, 0, 5 / 128),
     "bf16": (0.5, 0, 0.5),
     "fp16": (0.5, 0, 0.5),
     "powersgd(2)": (2048 / D, 1792 / D, 2048 / D),  # the factors, and the vector of 256

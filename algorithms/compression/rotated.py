@@ -1,0 +1,293 @@
+"""One bit per entry: the signs of each block of 128 entries, after a random rotation.
+
+With the Hadamard matrix H, whose entries are +1 and -1, and a diagonal matrix D of random signs,
+
+    y = H D x / 128,    s = sign(y),    c = mean |y|,    C(x) = c D H s.
+
+Plain signs keep only 1/128 of a block that has one large entry. The rotation spreads that entry
+over the block. By Khintchine's inequality, C then keeps at least half of any block's squared norm
+on average, and usually 2 / pi. This is the idea of DRIVE (Vargaftik et al., NeurIPS 2021), with the
+scale that minimises the error, and with short blocks that stay in the processor's registers.
+
+H s has integers of at most 128, which are exact in any order of addition and even in bfloat16. The
+only rounding is in the last product, so every receiver decodes the same bits on any device.
+
+All blocks of a row share one D. A frame has its seed in 4 bytes, the scales c of all blocks, and
+then 16 bytes of signs for each. D is the seed's BLAKE2b digest of 16 bytes. The lowest bit of a
+byte comes first, and a bit of 1 means +1. The last block is padded with zeros.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.compression.arrays import add_values, allocate_like, cast, move_like
+from offbeat.algorithms.compression.coding import BitReader
+from offbeat.algorithms.compression.compiled import (
+    BLOCK,
+    NO_FLOATS,
+    find_decoder,
+    find_kernels,
+    load_kernels,
+)
+from offbeat.algorithms.compression.contract import (
+    COMPRESSORS,
+    PURE,
+    Coded,
+    Compressor,
+    Message,
+    NotFinite,
+    Random,
+    codec,
+    pieces,
+)
+from offbeat.core.array_types import Array
+from offbeat.core.errors import ConfigError
+from offbeat.core.tensors import dtype_of, get_namespace, is_finite, is_tensor, to_device, to_numpy
+
+if TYPE_CHECKING:
+    import torch
+
+__all__ = ["rotated1"]
+
+SEED_BYTES = 4
+BLOCK_BYTES = BLOCK // 8
+# The entries that the array code processes at a time. It has up to four temporaries of that size.
+HOST_PIECE, DEVICE_PIECE = 2**15, 2**20
+
+
+def _count_blocks(d: int) -> int:
+    return -(-d // BLOCK)
+
+
+def _iter_pieces(x: Array) -> Iterator[tuple[slice, slice, slice]]:
+    """Yield the rows, the entries and the blocks of each piece of ``x [n, d]``."""
+    n, d = x.shape
+    size = DEVICE_PIECE if is_tensor(x) else HOST_PIECE
+    for rows, blocks in pieces(n, _count_blocks(d), size // BLOCK):
+        yield rows, slice(blocks.start * BLOCK, blocks.stop * BLOCK), blocks
+
+
+def _make_bit_values(like: "torch.Tensor") -> "torch.Tensor":
+    """Return the value of each bit of a byte, lowest first, on the device of ``like``."""
+    return to_device(1 << np.arange(8, dtype=np.uint8), like.device)
+
+
+def _pack_signs(values: Any) -> Any:
+    """Return the bits ``[m, 16]`` that are 1 where ``values [m, 128]`` are not negative."""
+    if not is_tensor(values):
+        return np.packbits(np.ascontiguousarray(values >= 0), axis=-1, bitorder="little")
+    bit_values = _make_bit_values(values)
+    return ((values >= 0).reshape(-1, BLOCK_BYTES, 8) * bit_values).sum(2, dtype=bit_values.dtype)
+
+
+def _unpack_signs(bits: Any, dtype: np.dtype) -> Any:
+    """Return the +1 and -1 that ``bits`` stand for, as blocks ``[m, 128]``."""
+    if is_tensor(bits):
+        signs: Any = cast((bits[..., None] & _make_bit_values(bits)) != 0, dtype)
+    else:
+        signs = np.unpackbits(bits, bitorder="little").astype(dtype)
+    signs *= 2
+    signs -= 1
+    return signs.reshape(-1, BLOCK)
+
+
+def _make_flips(seeds: Sequence[bytes], dtype: np.dtype) -> NDArray:
+    """Return the diagonal of D for each seed, ``[n, 128]``."""
+    digests = b"".join(blake2b(seed, digest_size=BLOCK_BYTES).digest() for seed in seeds)
+    return _unpack_signs(np.frombuffer(digests, np.uint8), dtype)
+
+
+def _apply_hadamard(blocks: Any) -> Any:
+    """Return H times each of m contiguous ``blocks`` as columns ``[128, m]``, and overwrite them.
+
+    Unlike a matrix product, it adds in the same order on every device. Each pass combines
+    neighbouring entries, and moves the lowest bit of their index to the top.
+    """
+    lib, values = get_namespace(blocks), blocks.reshape(-1)
+    spare, half = lib.empty_like(values), len(values) // 2
+    for _ in range(BLOCK.bit_length() - 1):
+        lib.add(values[::2], values[1::2], out=spare[:half])
+        lib.subtract(values[::2], values[1::2], out=spare[half:])
+        values, spare = spare, values
+    return values.reshape(BLOCK, -1)
+
+
+@cache
+def _make_host_hadamard(dtype: np.dtype) -> NDArray:
+    return _apply_hadamard(np.eye(BLOCK, dtype=dtype))
+
+
+def _make_hadamard(like: Array, dtype: np.dtype) -> Array:
+    """Return H where ``like`` is. A device computes it itself."""
+    if not is_tensor(like):
+        return _make_host_hadamard(dtype)
+    return _apply_hadamard(allocate_like(like, [BLOCK], dtype).fill_(1).diag())
+
+
+@codec(21)
+class RotatedSigns(Coded):
+    """A message of ``bits [n, blocks, 16]``, ``scales [n, blocks]`` and each row's seed of D."""
+
+    def __init__(self, d: int, seeds: Sequence[bytes], bits: NDArray, scales: NDArray) -> None:
+        super().__init__(len(seeds), d, scales.dtype)
+        self.seeds = seeds
+        self.bits = bits
+        self.scales = scales
+
+    def _decode_compiled(self, out: Any, scale: float | None) -> bool:
+        """Write the values to ``out [n, d]`` or add ``scale`` times them, if a loop suits that."""
+        if (decode := find_decoder("rotated", out, self.scales, scale)) is None:
+            return False
+        for row, flips in enumerate(_make_flips(self.seeds, self.dtype)):
+            bits = self.bits[row].reshape(-1)
+            decode(bits, self.scales[row], flips, out[row], scale or 0.0, scale is not None)
+        return True
+
+    def _iter_values(self, like: Any) -> Iterator[tuple[tuple[slice, slice], Any]]:
+        """Yield the place and the values of one piece after another, where ``like [n, d]`` is."""
+        lib, hadamard = get_namespace(like), _make_hadamard(like, self.dtype)
+        bits, scales = move_like(like, self.bits), move_like(like, self.scales)
+        flips = move_like(like, _make_flips(self.seeds, self.dtype))
+        for rows, entries, blocks in _iter_pieces(like):
+            values = _unpack_signs(bits[rows, blocks], self.dtype)
+            # With ``out``, autocast leaves the type of the result alone.
+            values = lib.matmul(values, hadamard, out=lib.empty_like(values))
+            values = values.reshape(*scales[rows, blocks].shape, BLOCK)
+            values *= flips[rows, None]
+            values *= scales[rows, blocks, None]
+            yield (rows, entries), values.reshape(len(values), -1)[:, : self.d - entries.start]
+
+    def _write_rows(self, out: Any) -> Any:
+        if not self._decode_compiled(out, None):
+            for place, values in self._iter_values(out):
+                out[place] = values
+        return out
+
+    def _rows(self) -> NDArray:
+        return self._write_rows(np.empty((self.n, self.d), self.dtype))
+
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return self._write_rows(to_device(self.scales[:, :0], device).new_empty(self.n, self.d))
+
+    def _add_rows(self, rows: Array, scale: float) -> None:
+        if not self._decode_compiled(rows, scale):
+            for place, values in self._iter_values(rows):
+                add_values(rows[place], values, scale)
+
+    def is_finite(self) -> bool:
+        cannot_overflow = np.abs(self.scales).max() <= np.finfo(self.dtype).max / BLOCK
+        return bool(cannot_overflow) or super().is_finite()
+
+    def _sizes(self) -> int:
+        return SEED_BYTES + _count_blocks(self.d) * (self.dtype.itemsize + BLOCK_BYTES)
+
+    def _payloads(self) -> list[bytes]:
+        scales = self.scales.astype(self.dtype.newbyteorder("<"), copy=False)
+        return [b"".join(parts) for parts in zip(self.seeds, scales, self.bits, strict=True)]
+
+    @classmethod
+    def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
+        seed, blocks = bytes(source.take(SEED_BYTES)), _count_blocks(d)
+        scales = source.array(dtype.newbyteorder("<").str, blocks).astype(dtype)  # aligns them
+        bits = source.array("u1", blocks * BLOCK_BYTES).reshape(1, blocks, BLOCK_BYTES)
+        return cls(d, [seed], bits, scales[None])
+
+
+def _encode_arrays(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:
+    """Return the bits and the scales of ``x [n, d]`` or ``x - h``, given ``factors`` of D / 128."""
+    n, d = x.shape
+    bits = allocate_like(x, (n, _count_blocks(d), BLOCK_BYTES), np.uint8)
+    scales = allocate_like(x, (n, _count_blocks(d)), dtype_of(x))
+    factors = move_like(x, factors)
+    for rows, entries, blocks in _iter_pieces(x):
+        shape, length = scales[rows, blocks].shape, min(entries.stop, d) - entries.start
+        values = allocate_like(x, (shape[0], shape[1] * BLOCK), dtype_of(x))
+        values[:, :length] = x[rows, entries]
+        values[:, length:] = 0
+        if h is not None:
+            values[:, :length] -= h[rows, entries]
+        values = values.reshape(*shape, BLOCK)
+        values *= factors[rows, None]
+        values = _apply_hadamard(values)
+        bits[rows, blocks] = _pack_signs(values.T).reshape(*shape, BLOCK_BYTES)
+        values = abs(values)
+        values *= 1 / BLOCK  # before the sum, which could overflow
+        while (half := len(values) // 2) > 0:
+            values = values[:half] + values[half:]
+        scales[rows, blocks] = values.reshape(shape)
+    return to_numpy(bits), to_numpy(scales)
+
+
+def _encode_rows(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:
+    """Return the result of ``_encode_arrays``, from the compiled loop if that suits the rows."""
+    n, d = x.shape
+    kernels = find_kernels("rotated", x, NO_FLOATS if h is None else h)
+    if kernels is None:
+        return _encode_arrays(x, h, factors)
+    bits = np.empty((n, _count_blocks(d), BLOCK_BYTES), np.uint8)
+    scales = np.empty((n, _count_blocks(d)), x.dtype)
+    for row in range(n):
+        minus = NO_FLOATS if h is None else h[row]
+        kernels.encode(x[row], minus, factors[row], bits[row].reshape(-1), scales[row])
+    return bits, scales
+
+
+class RotatedSign(Compressor):
+    """Sends the scaled signs of each block of 128 entries, after a random rotation."""
+
+    capabilities = PURE
+    compresses_on_device = True
+    _starts_from_model = True  # one bit of pretrained weights would add a large error to them
+
+    def alpha(self, d: int) -> float:
+        """Return 1/2, which a block with two equal entries reaches."""
+        return 0.5
+
+    def _prepare(self, d: int, dtype: np.dtype) -> None:
+        load_kernels("rotated", d, dtype)
+
+    def _checks_finiteness(self) -> bool:
+        return type(self) is RotatedSign
+
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        return self._make_message(x, None, [rng] * len(x))
+
+    def _compress_with_generators(self, rows: NDArray, rng: Random | None) -> Message:
+        if type(self) is RotatedSign and isinstance(rng, list) and len(rng) == len(rows):
+            return self._make_message(rows, None, rng)  # all simulated nodes in one pass
+        return super()._compress_with_generators(rows, rng)
+
+    def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
+        are_alike = x.ndim == 1 and (x.shape, x.dtype) == (h.shape, h.dtype)
+        if type(self) is RotatedSign and are_alike and isinstance(rng, np.random.Generator):
+            with suppress(NotFinite), np.errstate(all="ignore"):  # ``compress`` explains it below
+                message = self._make_message(x[None], h[None], [rng])
+                message.lead = ()
+                return message
+        return super()._compress_difference(x, h, rng)
+
+    def _make_message(
+        self, x: Array, h: Array | None, generators: Sequence[np.random.Generator]
+    ) -> RotatedSigns:
+        """Compress ``x [n, d]`` or ``x - h``, with a generator for each row."""
+        numbers = [int(generator.random() * 256**SEED_BYTES) for generator in generators]
+        seeds = [number.to_bytes(SEED_BYTES, "little") for number in numbers]
+        bits, scales = _encode_rows(x, h, _make_flips(seeds, dtype_of(x)) / BLOCK)
+        if not is_finite(scales):
+            raise NotFinite
+        message = RotatedSigns(x.shape[1], seeds, bits, scales)
+        if not message.is_finite():
+            raise ConfigError(f"{self} received numbers too large for {message.dtype}.")
+        return message
+
+
+@COMPRESSORS.register("rotated1")
+def rotated1() -> RotatedSign:
+    """Send each block's signs after a random rotation: 26 times fewer bytes, for gossip."""
+    return RotatedSign()
