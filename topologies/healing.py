@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from inspect import signature
+from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,16 +12,18 @@ from scipy.sparse.csgraph import connected_components
 
 from offbeat.core.errors import ConfigError
 from offbeat.topologies.contract import TOPOLOGIES, Topology
+from offbeat.topologies.matchings import find_pairing_obstacle
 
 __all__: list[str] = []
 
 WINDOW = 64  # the rounds that stand for a sequence which never repeats
 
 
-def heal_topology(topology: Topology, members: Sequence[int]) -> Topology:
+def heal_topology(topology: Topology, members: Sequence[int], in_pairs: bool = False) -> Topology:
     """Return a topology whose node i is ``members[i]``, which are in ascending order.
 
     A named graph is made again if it exists in that size. Any other loses the missing nodes.
+    With ``in_pairs``, a sequence of matchings stays one.
     """
     if len(members) == topology.n:
         return topology
@@ -28,10 +31,11 @@ def heal_topology(topology: Topology, members: Sequence[int]) -> Topology:
     if spec is not None and "n" in signature(factory := TOPOLOGIES[spec.name]).parameters:
         with suppress(ConfigError):  # such as a hypercube of seven nodes
             rebuilt: Topology = factory(**{**spec.options, "n": len(members)})
-            if rebuilt.n == len(members) and _count_parts(join_rounds(rebuilt)) == 1:
+            is_whole = rebuilt.n == len(members) and _count_parts(join_rounds(rebuilt)) == 1
+            if is_whole and not (in_pairs and find_pairing_obstacle(rebuilt)):
                 return rebuilt
     for node in sorted(set(range(topology.n)) - set(members), reverse=True):
-        topology = _remove_node(topology, node)
+        topology = _remove_node(topology, node, in_pairs)
     return topology
 
 
@@ -46,7 +50,7 @@ def _count_parts(edges: NDArray[np.bool_]) -> int:
     return int(connected_components(edges, connection="strong")[0])
 
 
-def _remove_node(topology: Topology, node: int) -> Topology:
+def _remove_node(topology: Topology, node: int, in_pairs: bool) -> Topology:
     """Return it without a ``node``, and join that node's neighbours if it would fall apart."""
     edges, rest = join_rounds(topology), np.delete(np.arange(topology.n), node)
     parts = _count_parts(edges)
@@ -64,13 +68,20 @@ def _remove_node(topology: Topology, node: int) -> Topology:
     if _count_parts(join_rounds(smaller)) <= parts:
         return smaller
     # It has met its neighbours in different rounds.
-    return _add_round(smaller, np.flatnonzero((edges | edges.T)[node, rest]))
+    neighbours = np.flatnonzero((edges | edges.T)[node, rest]).tolist()
+    if not in_pairs:
+        return _add_round(smaller, [neighbours])
+    path = list(pairwise(neighbours))
+    for pairs in filter(None, (path[::2], path[1::2])):
+        smaller = _add_round(smaller, pairs)
+    return smaller
 
 
-def _add_round(topology: Topology, nodes: NDArray) -> Topology:
-    """Return it with a further round after each period, in which these ``nodes`` average."""
+def _add_round(topology: Topology, groups: Sequence[Sequence[int]]) -> Topology:
+    """Return it with a further round after each period, in which each of ``groups`` averages."""
     extra, length = np.eye(topology.n), topology.period or topology.n
-    extra[np.ix_(nodes, nodes)] = 1 / len(nodes)
+    for nodes in groups:
+        extra[np.ix_(nodes, nodes)] = 1 / len(nodes)
 
     def make_matrix(k: int) -> sparse.csr_array:
         passes, place = divmod(k, length + 1)

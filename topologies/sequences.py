@@ -40,6 +40,7 @@ __all__ = [
     "matching",
     "mobile",
     "one_peer_exponential",
+    "one_peer_hypercube",
     "permuted",
     "random_edge",
     "simple_base",
@@ -64,6 +65,20 @@ def one_peer_exponential(n: PositiveInt) -> Topology:
     return Topology(
         n, lambda t: half + cyclic(n, 2**t) / 2, period=max(1, levels(n)), directed=n > 2
     )
+
+
+@TOPOLOGIES.register("one-peer-hypercube")
+def one_peer_hypercube(n: PositiveInt) -> Topology:
+    """Round k: i averages with i xor 2^k, and rests if there is no such node.
+
+    It repeats after ceil(log2 n) rounds, which give the exact mean if n is a power of two.
+    """
+
+    def matrix(k: int) -> sparse.csr_array:
+        upper = np.flatnonzero(np.arange(n) & 2**k)
+        return pairwise(n, upper - 2**k, upper, 0.5)
+
+    return Topology(n, matrix, period=max(1, levels(n)))
 
 
 @TOPOLOGIES.register("hyper-hypercube")

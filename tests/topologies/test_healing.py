@@ -43,6 +43,23 @@ def test_any_members_can_reach_their_mean(given):
             assert healed.directed or np.allclose(w, w.T)
 
 
+SPOKES = [nx.compose(nx.empty_graph(8), nx.Graph([(0, leaf)])) for leaf in range(1, 8)]
+
+
+@pytest.mark.parametrize(
+    "given", ["one-peer-hypercube", "hyper-hypercube", "base(peers=2)", MATCHINGS, SPOKES]
+)
+def test_matchings_can_stay_matchings(given):
+    topology, draw = make_topology(given, 8, 0), random.Random(0)
+    for size in range(1, 9):
+        healed = heal_topology(topology, sorted(draw.sample(range(8), size)), in_pairs=True)
+        assert nx.is_strongly_connected(nx.DiGraph(join_rounds(healed)))
+        for k in range(healed.period):
+            w = healed.matrix(k).toarray()
+            np.testing.assert_allclose([w.sum(0), w.sum(1)], np.ones((2, size)))
+            assert max(degree for _, degree in healed.graph(k).degree) <= 1
+
+
 def test_a_named_ring_stays_a_ring_and_a_users_is_joined_only_where_it_would_split():
     assert list_edges("ring", [0, 1, 3, 4]) == {(0, 1), (1, 3), (3, 4), (0, 4)}
     assert list_edges(nx.cycle_graph(8), range(7)) == set(nx.path_graph(7).edges)

@@ -60,6 +60,7 @@ TABLE = {
     "saved": ("saved('ring-{n}.json')", lambda n: n > 1, False),
     "file": ("file('ring-{n}.txt')", lambda n: n > 1, False),
     "one-peer-exponential": ("one-peer-exponential:{n}", always, False),
+    "one-peer-hypercube": ("one-peer-hypercube:{n}", always, False),
     "hyper-hypercube": (
         "hyper-hypercube({n}, peers=4)",
         lambda n: all(p <= 5 for p in range(2, n + 1) if prime(p) and n % p == 0),
