@@ -1,5 +1,6 @@
 """Base classes of gossip loops: the metrics of all runs, and the loop of the virtual clock."""
 
+import logging
 import math
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping
@@ -8,6 +9,7 @@ from typing import Any, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.remote_gradients import RemoteWork
 from offbeat.runtime.compute.worker_state import merge_worker_state
@@ -15,6 +17,7 @@ from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.method_costs import find_compute_factor
+from offbeat.runtime.gossip.node.drift import DriftDetector, measure_norm
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.method_node import OPTIMIZER_STATE, MethodNode
 from offbeat.runtime.gossip.node.node import SAMPLES
@@ -29,6 +32,8 @@ from offbeat.workers.work.batching import update_jobs
 from offbeat.workers.work.contract import Work, WorkerState, copy_rows, make_worker_state
 from offbeat.workers.work.device_state import move_worker_state
 from offbeat.workers.work.optimizers.step_length import read_metrics
+
+log = logging.getLogger("offbeat")
 
 COUNTS = ("bytes", "messages", "messages_lost")  # summed over all nodes
 CHUNK_SIZE = 2**20  # numbers processed at a time when distances between models are measured
@@ -50,6 +55,8 @@ class GossipLoop(Loop):
         self.n = experiment.fleet.workers
         self.work = experiment.work
         self.lost_s = 0.0  # spent on gradients that were lost to outages
+        assert isinstance(experiment.algorithm, Gossip)
+        self._drift = DriftDetector(experiment.algorithm)
 
     @abstractmethod
     def models(self) -> NDArray:
@@ -92,6 +99,7 @@ class GossipLoop(Loop):
         mean = models.mean(axis=0)
         scope = self._scope(mean, self.buffers)
         row = self._make_row() | self._measure_models(models, mean, scope)
+        self._check_drift(mean, row["consensus"])
         with use_scope(scope):
             row |= self._run_probes(mean, models)
         counts = self.counts()
@@ -103,6 +111,13 @@ class GossipLoop(Loop):
         row |= self.records.goodput(self.time_s, self.lost_s)
         row |= self._measure_optimizers()
         return self.evaluations.defer_grad_norm(row, mean, scope)
+
+    def _check_drift(self, mean: NDArray, distance: float) -> None:
+        """Log and note a warning if the nodes' ``distance`` to their mean grows without bound."""
+        size = math.hypot(measure_norm(mean), distance)  # the root mean square over the nodes
+        if warning := self._drift.check(self.step, size, distance):
+            log.warning("%s", warning)
+            self.experiment.notes.append(warning)
 
     def _measure_models(
         self, models: NDArray, mean: NDArray, scope: EvaluationScope

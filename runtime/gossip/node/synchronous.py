@@ -15,6 +15,7 @@ is for the round after that. A neighbour that only sends can be ahead by the len
 back to it.
 """
 
+import logging
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
@@ -23,6 +24,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.runtime.gossip.node.all_reduce import PIECES, AllReduceProtocol
 from offbeat.runtime.gossip.node.channels import NodeChannels
+from offbeat.runtime.gossip.node.drift import DriftDetector, measure_norm
 from offbeat.runtime.gossip.node.effects import Effect, RoundDone, Send
 from offbeat.runtime.gossip.node.items import (
     EMPTY_ITEM,
@@ -39,6 +41,9 @@ from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
 from offbeat.runtime.gossip.node.vectors import Vectors, copy_vector
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 
+log = logging.getLogger("offbeat")
+
+DRIFT_CHECK_ROUNDS = 50  # a check reads the model once, and the host waits for a GPU to do so
 MAX_EARLY = 2  # stored messages per neighbour: those of this round and the next; and an early part
 MAX_EARLY_ONE_WAY = 1024  # the same for a neighbour that does not receive from this node
 GOT = "got"
@@ -89,6 +94,7 @@ class SynchronousNode(GossipNode):
         self._is_two_way = not network.topology.directed and not (
             self.method.pushes and network.loss
         )
+        self._drift = DriftDetector(network.settings.method)
         self._all_reduce: AllReduceProtocol | PartitionedProtocol | None = None
         if network.partition is not None:
             self._all_reduce = PartitionedProtocol(network, i)
@@ -238,6 +244,7 @@ class SynchronousNode(GossipNode):
     def _ask_and_send_early(self) -> list[Effect]:
         """Request the gradient, and send what the method has published for the next round."""
         self._mix_received()
+        self._check_drift(self._before_ask)
         job = self._ask()
         self._has_asked = True
         for part in self._before_ask:
@@ -250,6 +257,24 @@ class SynchronousNode(GossipNode):
         effects, self.early_bytes = self._send_parts(k, self._usable_view(k), [self._parts[EARLY]])
         return [*effects, job]
 
+    def _check_drift(self, parts: Sequence[MessagePart]) -> None:
+        """Once in many rounds, warn if this node drifts away from its neighbours without bound.
+
+        The mix of the method's first channel stands for that distance, if it is among ``parts``.
+        """
+        method = self.network.settings.method
+        if (self.round + 1) % DRIFT_CHECK_ROUNDS or method.pushes or method.has_neighbour_channels:
+            return
+        channel = next(iter(method.channels), None)
+        if channel is None or not any(channel in part.channels for part in parts):
+            return
+        step, size, distance = self.round + 1, measure_norm(self.node.x), 0.0
+        if size > self._drift.find_limit(step):  # otherwise the mix need not become a vector
+            mix = self.node.mix(channel)
+            distance = 0.0 if isinstance(mix, float) else measure_norm(mix)
+        if warning := self._drift.check(step, size, distance):
+            log.warning("%s", warning)
+
     def _mix_received(self) -> None:
         """Average the buffers with the neighbours': before the job, or after one that overlaps."""
         if self.unmixed is not None:
@@ -261,6 +286,7 @@ class SynchronousNode(GossipNode):
         assert self.gradient is not None
         (gradient,) = self.gradient
         self.gradient = None
+        self._check_drift(self._before_tell)
         self._call_method(self.method.tell, self._load_gradient(gradient))
         for part in self._before_tell:  # those of the other parts were dropped after ``ask``
             self.node.drop_mixes(part.channels)

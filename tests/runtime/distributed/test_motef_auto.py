@@ -1,6 +1,8 @@
 """The settings that "motef-auto" derives, in a script and in ``offbeat.run``."""
 
+import logging
 import math
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -8,6 +10,7 @@ import torch
 from gossip_ranks import N, flatten, make_problem
 from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
+from uneven_quadratics import UnevenQuadratics
 
 import offbeat
 from offbeat.runtime.experiment.loading import from_table
@@ -106,3 +109,24 @@ def test_a_run_of_joined_loops_warns_if_a_default_rate_scales_their_steps(method
     assert not has_warning(f"{method}(lr=1)")
     assert not has_warning(f"{method}(lr=0.37)")
     assert not has_warning("diloco")
+
+
+def count_drift_warnings(rank, method):
+    task, model = UnevenQuadratics(4), torch.nn.ParameterList([torch.zeros(512).double()])
+    curvature, centre = torch.tensor(task.curvature[rank]), torch.tensor(task.centre[rank])
+    sgd = torch.optim.SGD(model.parameters(), 0.01)
+    with (
+        patch.object(logging.getLogger("offbeat"), "warning") as warn,
+        offbeat.DistributedOptimizer(model, sgd, method, "complete") as optimizer,
+    ):
+        for _ in range(400):
+            model[0].grad = curvature * (model[0].detach() - centre)
+            optimizer.step()
+    return str(warn.call_args_list).count("the nodes are drifting apart")
+
+
+@pytest.mark.parametrize(
+    ("method", "count"), [("motef(gamma=1)", 1), ("choco(gamma=1)", 1), ("motef(gamma=0.2)", 0)]
+)
+def test_a_script_without_evaluations_says_that_it_drifts_apart(method, count, pool):
+    assert pool.run(count_drift_warnings, method) == [count] * 4
