@@ -21,6 +21,7 @@ PARTS = {
         "algorithms.gossip.gossip_pga": ["gossip-pga"],
         "algorithms.gossip.innovation": ["consensus-innovation"],
         "algorithms.gossip.motef": ["beer", "motef", "motef-auto", "motef-vr"],
+        "algorithms.gossip.motef_pairs": ["motef-pairs"],
         "algorithms.gossip.noloco": ["noloco"],
         "algorithms.gossip.push": ["gradient-push"],
         "algorithms.gossip.quasi_global": ["qg-dsgd"],

@@ -14,7 +14,7 @@ from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.catalog import find_modules
 from offbeat.runtime.distributed.peers import backend
 from offbeat.runtime.distributed.settings import Options, make_setup
-from offbeat.runtime.experiment.fitting import needs_topology
+from offbeat.runtime.experiment.fitting import get_own_topology, needs_topology
 from offbeat.runtime.experiment.loading import from_table
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "engines.md"
@@ -49,7 +49,8 @@ def test_a_method_is_accepted_where_the_table_says_so(name, monkeypatch):
     launch = SimpleNamespace(processes=[1] * NODES, index=0, min_replicas=NODES - 1)
     monkeypatch.setattr(backend, "read_launch_settings", lambda: launch)
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-    graph = {"topology": "ring"} if needs_topology(ALGORITHMS.parse(name)) else {}
+    built = ALGORITHMS.parse(name)
+    graph = {"topology": "ring"} if needs_topology(built) and not get_own_topology(built) else {}
     model = torch.nn.Linear(40, 5)
     optimizers = torch.optim.SGD(model.parameters(), lr=0.1), None
 

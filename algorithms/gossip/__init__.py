@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.gossip.gossip_pga import gossip_pga
     from offbeat.algorithms.gossip.innovation import innovation
     from offbeat.algorithms.gossip.motef import beer, motef, motef_auto, motef_vr
+    from offbeat.algorithms.gossip.motef_pairs import motef_pairs
     from offbeat.algorithms.gossip.noloco import noloco
     from offbeat.algorithms.gossip.push import gradient_push
     from offbeat.algorithms.gossip.quasi_global import qg_dsgd
@@ -57,6 +58,7 @@ __all__ = [
     "momentum_tracking",
     "motef",
     "motef_auto",
+    "motef_pairs",
     "motef_vr",
     "noloco",
     "qg_dsgd",

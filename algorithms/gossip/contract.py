@@ -95,6 +95,14 @@ class NeighbourChannel(Channel):
     """
 
 
+class PairChannel(Channel):
+    """A channel on a sequence of matchings, on which two partners share one reference r.
+
+    Both send q = C(value - r), and add the mean of their two messages to r. ``mix`` returns
+    w (q_other - q_own). Without ``memory`` there is no reference, and q = C(value).
+    """
+
+
 class Node(Protocol):
     """A gossip method's view of one node. The method stores its state as attributes of it.
 
@@ -238,6 +246,7 @@ class Gossip(ABC):
     # The runtime has loops of its own for these, which ``runtime.experiment.training`` tells apart.
     _carried_fields: Sequence[str] = ()  # that ``begin`` finds if it starts again on a new graph
     _family: Literal["all-reduce", "outer rounds", "gradient rounds"] | None = None
+    _default_topology: str | None = None  # the name of its graph if the user gives none
 
     def __init__(
         self, channels: Mapping[str, Channel], compressor: str | Compressor = "identity"
@@ -261,6 +270,11 @@ class Gossip(ABC):
     def has_neighbour_channels(self) -> bool:
         """Whether it sends different messages to different neighbours."""
         return any(isinstance(channel, NeighbourChannel) for channel in self.channels.values())
+
+    @property
+    def _exchanges_in_pairs(self) -> bool:
+        """Whether it has a ``PairChannel``, so that each round's graph must be a matching."""
+        return any(isinstance(channel, PairChannel) for channel in self.channels.values())
 
     @property
     def needs_rounds(self) -> bool:

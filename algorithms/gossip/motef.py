@@ -36,11 +36,13 @@ Compression, ICLR 2025 (arXiv:2405.20114); Zhao et al., BEER, NeurIPS 2022 (arXi
 The form of MoTEF-VR is UNVERIFIED against the paper's text, which describes it as STORM-type.
 """
 
+import math
+import re
 from typing import Literal
 
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node, Tracking
@@ -49,6 +51,8 @@ from offbeat.core.registry import Positive, Share
 __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_auto", "motef_vr"]
 
 TYPICAL_SIZE = 10**6  # of a model
+# Of gamma over the share of entries that are sent. On a quadratic, 2 converges and 5 diverges.
+SAFE_GAMMA_RATIO, RISKY_GAMMA_RATIO = 2, 3.5
 
 
 class MoTEF(Tracking):
@@ -67,6 +71,24 @@ class MoTEF(Tracking):
         self.lr = lr
         self.gamma = gamma
         self.lam = lam
+
+    def list_mode_warnings(self, asynchronous: bool) -> list[str]:
+        """Warn of the compressors with which the nodes can drift apart after thousands of steps."""
+        name, compressor = get_method_name(self), str(self.compressor)
+        if re.search(r"\b(int1|scaled-sign)\b", compressor):
+            return [
+                f"{name}: {compressor} can make the nodes drift apart in a long run, because plain "
+                "signs lose the large entries of a block. Use compressor=rotated1, which also "
+                "sends one bit per entry."
+            ]
+        share = None if self._exchanges_in_pairs else _find_sent_share(self.compressor)
+        if share is not None and self.gamma > RISKY_GAMMA_RATIO * share:
+            safe_gamma = SAFE_GAMMA_RATIO * share
+            return [
+                f"{name}: with {compressor}, gamma={self.gamma:g} can make the nodes drift apart "
+                f"in a long run. Set gamma={safe_gamma:.2g}, or use compressor=rotated1."
+            ]
+        return []
 
     def init(self, node: Node) -> NDArray:
         self._init_optimizer(node)
@@ -154,20 +176,31 @@ def motef_auto(
     Args:
         lr: Learning rate, in a run without an optimiser.
         gamma: Consensus step size. By default it is 1 with four bits or more, 0.5 with one bit or
-            a tenth of the entries, and 0.1 with less.
-        compressor: Spec string of a contractive compressor. "int1" sends one bit per entry.
+            a tenth of the entries, and 0.1 with less. In a long run with top-k or rand-k, set it
+            to at most twice their share of the entries.
+        compressor: Spec string of a contractive compressor. "rotated1" sends one bit per entry.
         rate: With "measured", the factor of the optimiser's rate follows from the gradients. With
             "fixed", it is sqrt(lam / (2 - lam)) for Adam and its relatives, as in release 0.7. By
             default a new run measures it, and a stored run keeps its rule.
     """
-    return AutoMoTEF(lr, gamma or _choose_gamma(made(compressor)), 0.1, compressor)
+    return AutoMoTEF(lr, gamma or choose_gamma(made(compressor)), 0.1, compressor)
 
 
-def _choose_gamma(compressor: Compressor) -> float:
+def _find_sent_share(compressor: Compressor) -> float | None:
+    """Return the share of the entries that top-k or rand-k sends, unless it is given a number."""
+    if not re.search(r"\b(topk|randk)\b", str(compressor)):
+        return None
+    share, share_of_larger = compressor.alpha(TYPICAL_SIZE), compressor.alpha(2 * TYPICAL_SIZE)
+    is_share = share and share_of_larger and math.isclose(share, share_of_larger, rel_tol=0.1)
+    return share if is_share else None
+
+
+def choose_gamma(compressor: Compressor) -> float:
+    """Return the consensus step size that suits the share of a vector that a message keeps."""
     alpha = compressor.alpha(TYPICAL_SIZE) or 0.0
     if alpha > 0.5:
         return 1.0
-    # The alpha of signs is that of their worst case. They usually keep 2 / pi.
+    # int1 keeps the gamma of earlier releases, which suits its usual case and not its alpha.
     is_signs = compressor.spec is not None and compressor.spec.name == "int1"
     return 0.5 if alpha >= 0.1 or is_signs else 0.1
 

@@ -20,8 +20,8 @@ MIN_GAIN = 1.1  # in speed, below which a change is not worth its risk
 QUANTISERS = "int8", "int4"
 
 
-def _vary(name: str, *algorithms: str, local_steps: int = 1, rate: float = 1.0) -> list[Setting]:
-    return [Setting(name, one, local_steps, rate=rate) for one in algorithms or [name]]
+def _vary(name: str, *algorithms: str, local_steps: int = 1) -> list[Setting]:
+    return [Setting(name, one, local_steps) for one in algorithms or [name]]
 
 
 # These learn about as much from a sample as DDP, at its rate. An earlier one wins a tie.
@@ -50,10 +50,7 @@ RIVALS = [
     ),
     [Setting(BALANCED, "allreduce", balance=one) for one in ("batch(weights=samples)", "batch")],
     _vary("pure"),
-    [
-        *_vary("motef", "motef-auto", "motef-auto(compressor=int1)"),
-        *_vary("motef", "motef(gamma=0.5)", rate=0.5),
-    ],
+    _vary("motef", "motef-pairs", "motef-auto", "motef-auto(compressor=rotated1)"),
     _vary(
         "diloco",
         "diloco(compressor={}, momentum=0.6, allreduce=ring)",
@@ -161,6 +158,7 @@ def time_rival(trials: Trials, variants: Sequence[Setting]) -> Candidate:
     if not (has_unequal_workers(workload.fleet) and workload.count_micro_batches(variants[0]) > 1):
         variants = [one for one in variants if one.balance != DIVIDED]
     try:
+        variants = [one for one in variants if workload.allows_graph(one)]
         settings = _fit_to_links(trials, variants)
         return Candidate(settings, time_batch(trials, settings[0]))
     except ConfigError as error:

@@ -93,7 +93,7 @@ def describe_memory(candidate: Candidate, workload: Workload) -> str:
     shard_bytes = 4 * workload.parameters * (candidate.replicas or workers) / workers
     neighbours, is_fixed = 0, True
     if needs_topology(method):
-        graph = make_part(TOPOLOGIES, workload.topology, n=workers)
+        graph = make_part(TOPOLOGIES, workload.choose_topology(method), n=workers)
         neighbours, is_fixed = count_neighbours(graph), graph.period == 1
     memory = estimate_loop_memory(method, neighbours=neighbours, is_fixed=is_fixed)
     gpu, host = (format_gigabytes(shard_bytes * models) for models in (memory.gpu, memory.host))

@@ -21,7 +21,7 @@ from offbeat.runtime.experiment.components import (
 )
 from offbeat.runtime.experiment.exchange_paths import Deployment
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.fitting import needs_topology
+from offbeat.runtime.experiment.fitting import Method, get_own_topology, needs_topology
 from offbeat.runtime.experiment.loading import KEYS, from_table
 from offbeat.runtime.experiment.momentum import find_step_changes, suggest_momentum
 from offbeat.runtime.experiment.training import (
@@ -31,6 +31,8 @@ from offbeat.runtime.experiment.training import (
     has_unequal_jobs,
 )
 from offbeat.runtime.studies.lines import Table
+from offbeat.topologies import TOPOLOGIES
+from offbeat.topologies.matchings import find_pairing_obstacle
 from offbeat.workers.fleet.fixed_cost import MIN_SAMPLES
 from offbeat.workers.fleet.fleet import Fleet, expand_file_spec
 from offbeat.workers.fleet.fleet_file import expand_file
@@ -127,6 +129,7 @@ class Workload:
         with defer_model_checks():  # choosing an interval of evaluation would run the model too
             self.reference, *others = from_table(self._reference_table | {"evaluate": {"steps": 1}})
         self.topology = given.get("topology", DEFAULT_TOPOLOGY)
+        self._is_graph_given = "topology" in given
         if others or not isinstance(self.topology, str | Mapping):
             raise ConfigError("topology: advise takes one graph, by its name or its file.")
         self.task = given["task"]
@@ -208,6 +211,17 @@ class Workload:
         losses, _ = task.gradient(np.array(task.initial(self.seed))[None], first, first)
         return self.reference.identity() | {"first loss": f"{float(losses[0]):.4g}"}
 
+    def choose_topology(self, method: Method) -> str | Mapping[str, Any]:
+        """Return the user's graph, or else the one that suits a gossip ``method``."""
+        return self.topology if self._is_graph_given else get_own_topology(method) or self.topology
+
+    def allows_graph(self, setting: Setting) -> bool:
+        """Return False if a setting's nodes exchange in pairs, and the user's graph has none."""
+        if not (self._is_graph_given and setting.algorithm.startswith("motef-pairs")):
+            return True
+        graph = make_part(TOPOLOGIES, self.topology, n=self.fleet.workers)
+        return find_pairing_obstacle(graph) is None
+
     def describe_method(self, setting: Setting) -> Table:
         """Return a setting's ``algorithm``, with its ``topology`` and ``balance`` if it has any."""
         table: Table = {"algorithm": setting.algorithm}
@@ -217,7 +231,7 @@ class Workload:
             clip = f"max_grad_norm={self.clip}"
             table["algorithm"] = f"{name}({options}, {clip})" if options else f"{name}({clip})"
         if needs_topology(method):
-            table["topology"] = self.topology
+            table["topology"] = self.choose_topology(method)
         if setting.balance == DIVIDED:
             table["balance"] = f"{DIVIDED}(count={self.count_micro_batches(setting)})"
         elif setting.balance is not None:

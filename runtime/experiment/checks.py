@@ -379,6 +379,8 @@ def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages
         yield f'mode must be one of {", ".join(MODES)}, not "{experiment.mode}"'
     if experiment.replicas not in REPLICAS:
         yield f"replicas must be one of {', '.join(REPLICAS)}"
+    if experiment.replicas == "global" and method._exchanges_in_pairs:
+        yield f'replicas: {name} keeps one reference for each pair. Remove replicas = "global".'
     trouble = experiment.fleet.lossy or misses_rounds(experiment.fleet)
     if (
         experiment.replicas == "global"

@@ -110,6 +110,7 @@ def complete_topology(
     """Return the graph of a run on ``nodes`` nodes, and notes on what is odd about it.
 
     A method that only all-reduces gets the complete graph by default, whose mixing it computes.
+    Another may have a default graph of its own.
 
     Raises:
         ConfigError: ``given`` is no topology, or a stored one that lacks later rounds.
@@ -123,6 +124,8 @@ def complete_topology(
         elif spec is None or spec.name != "complete":
             name = get_method_name(method)
             notes.append(f"{name} averages by all-reduce, so the topology has no effect.")
+    elif isinstance(method, Gossip) and given is None:
+        chosen = method._default_topology
     topology = None if chosen is None else make_part(TOPOLOGIES, chosen, n=nodes)
     if isinstance(topology, SavedTopology) and not topology.is_complete:
         topology.matrix(topology.stored_rounds)  # fails now, not in mid-run

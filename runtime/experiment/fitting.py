@@ -97,8 +97,11 @@ def fit_settings(
     record = table.get("record")
     if isinstance(record, Mapping) and record.get("nodes") and is_for_others("nodes", True):
         fitted["record"] = {**record, "nodes": False}
-    may_lack_graph = compared is None or not all(map(needs_topology, compared))
-    if needs_topology(built) and "topology" not in fitted and may_lack_graph:
+    may_lack_graph = compared is None or any(
+        get_own_topology(one) or not needs_topology(one) for one in compared
+    )
+    lacks_graph = needs_topology(built) and "topology" not in fitted and not get_own_topology(built)
+    if lacks_graph and may_lack_graph:
         fitted["topology"] = DEFAULT_TOPOLOGY
         notes.append(f"{name} runs on a {DEFAULT_TOPOLOGY}. Set topology for another graph.")
     return Fitted(fitted, notes)
@@ -109,6 +112,11 @@ def needs_topology(method: Method) -> bool:
     return isinstance(method, Gossip) and bool(method.channels)
 
 
+def get_own_topology(method: Method) -> str | None:
+    """Return the name of the graph that ``method`` uses by default, if it has one."""
+    return method._default_topology if isinstance(method, Gossip) else None
+
+
 def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, Any]) -> bool:
     if key == "optimizer":
         return find_optimizer_use(method) is not None
@@ -117,7 +125,8 @@ def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, 
     if key == "balance":
         if value != "" and Balance.parse(value).micro_batches is not None:
             # Other methods have run without it in the comparisons of earlier releases.
-            is_meant = method.optimizer_use == "mean" or get_method_name(method).endswith("-auto")
+            is_preset = get_method_name(method).endswith(("-auto", "motef-pairs"))
+            is_meant = method.optimizer_use == "mean" or is_preset
             return is_meant and can_divide_steps(method)
         return value == "" or not has_unequal_jobs(method)
     if key == "min_replicas":

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from offbeat.algorithms.server.nesterov_auto import AutoDelayed
 
-MEASURING = ("motef-auto", "shuffled-auto")
+MEASURING = ("motef-auto", "motef-pairs", "shuffled-auto")
 DEFAULT_LAM = 0.1
 MAX_EXCESS = 0.45  # of a momentum over the suitable one, without a warning
 

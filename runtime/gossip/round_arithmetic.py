@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import NeighbourChannel, Points
+from offbeat.algorithms.gossip.contract import PairChannel
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import get_namespace, is_finite, to_numpy
 from offbeat.runtime.compute.isolation import IsolatedGossip
@@ -20,6 +21,7 @@ from offbeat.runtime.gossip.separate import SeparateNodes, needs_separate_nodes
 from offbeat.runtime.gossip.stacked import (
     Broadcast,
     PerEdge,
+    PerPair,
     Shares,
     Snapshot,
     StackedChannel,
@@ -117,6 +119,8 @@ class RoundArithmetic:
         channel = method.channels[name]
         if method.pushes:
             return Shares(n, lossy=self.network.loss > 0)
+        if isinstance(channel, PairChannel) and not method.exact:
+            return PerPair(method.compressor, channel, n, seed, name)
         one_copy_suffices = self.network.fixed or self.reach is not None or not channel.memory
         if method.exact or one_copy_suffices:
             return Broadcast(method.compressor, channel, method.exact, n, seed, name)

@@ -213,7 +213,11 @@ class SeparateNodes(Stateful):
         values = np.stack([line.value for line in lines])
         senders = [line.compressing for line in lines if line.compressing is not None]
         if not senders:
-            wire.publish(values)
+            is_start = all(line.is_common for line in lines)
+            if is_start and not isinstance(wire, Broadcast):  # it sets the links' first copies
+                wire.start(values)
+            else:
+                wire.publish(values)
             wire.sizes = np.where([line.is_common for line in lines], 0, wire.sizes)
             return
         wire.value = values

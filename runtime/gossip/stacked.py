@@ -1,6 +1,6 @@
 """All nodes of a synchronous run at once: fields are ``[n, d]`` and mixing is a sparse product.
 
-There are three kinds of channel:
+There are four kinds of channel:
 
 * ``Broadcast``: a node sends all neighbours the same message, so there is one public copy per
   node and mixing is H <- W H - H. It is correct while W is fixed, and for channels without
@@ -8,6 +8,7 @@ There are three kinds of channel:
 * ``PerEdge``: both ends of a link keep the sum of what crossed it in each direction, so weights
   may change and links may fail. x_i gains w_ij h_ji and loses w_ji h_ij, which preserves the
   sum.
+* ``PerPair``: the two partners of a matching share one reference; see ``PairChannel``.
 * ``Shares``: for push-sum, a node gives away shares of its value. Running totals make up for
   lost messages.
 
@@ -248,16 +249,24 @@ class LinkRows:
 class PerEdge(StackedChannel):
     """A compressed channel with one reference copy per directed link, for changing graphs."""
 
+    first: Array = NOTHING  # [d], the copy of a link that has not been used yet
+
     def __init__(self, compressor: Compressor, n: int, seed: int, name: str) -> None:
         per_row_streams = n <= MAX_NODE_STREAMS
         self._compress = partial(
             compress_rows, compressor, seed, f"compress {name}", per_row_streams
         )
+        self._starts_from_model = compressor._starts_from_model
         self.slots = LinkRows(n)
         self.count = 0  # of exchanges
         self.value = None  # [n, d], the last publication
         self.h: NDArray | None = None  # [links, d], the sum of what crossed each link
         self.mixed: NDArray = NOTHING  # [n, d]
+
+    def start(self, value: Array) -> None:
+        super().start(value)
+        if self._starts_from_model:
+            self.first = copy_vector(value[0])
 
     def exchange(self, graph: RoundGraph) -> NDArray:
         if self.value is None:
@@ -265,7 +274,10 @@ class PerEdge(StackedChannel):
         n = len(self.value)
         if self.h is None:
             self.h = _make_zero_rows(0, self.value)
+        known = len(self.h)
         rows, (self.h,) = self.slots.find(graph.src, graph.dst, self.h)
+        if len(self.h) > known:
+            self.h[known:] = self.first
         sizes = np.zeros_like(graph.out)
         if len(rows):
             differences = self.value[graph.src] - self.h[rows]
@@ -289,6 +301,64 @@ class PerEdge(StackedChannel):
         )
         self.mixed = gains.tocsr() @ self.h
         return sizes
+
+    def mix(self) -> NDArray:
+        return self.mixed
+
+
+class PerPair(StackedChannel):
+    """A compressed ``PairChannel``, with one reference for each pair of partners."""
+
+    def __init__(
+        self, compressor: Compressor, channel: Channel, n: int, seed: int, name: str
+    ) -> None:
+        self._compress = partial(compress_rows, compressor, seed, f"compress {name}", True)
+        self._channel = channel
+        self.slots = LinkRows(n)
+        self.count = 0  # of exchanges
+        self.value = None  # [n, d], the last publication
+        self.first: Array = NOTHING  # [d], the reference of a pair that has not met yet
+        self.references: Any = None  # [pairs, d]
+        self.mixed: NDArray = NOTHING  # [n, d]
+
+    def start(self, value: Array) -> None:
+        self.value, self.first = value, copy_vector(value[0])
+
+    def exchange(self, graph: RoundGraph) -> NDArray:
+        sizes = np.zeros_like(graph.out)
+        self.count += 1
+        if self.value is None:
+            return sizes
+        self.mixed = _make_zero_rows(len(self.value), self.value)
+        if not len(graph.src):
+            return sizes
+        is_upward = graph.src < graph.dst  # selects one link of each pair
+        lower, upper = graph.src[is_upward], graph.dst[is_upward]
+        senders = np.concatenate([lower, upper])
+        values = self.value[senders]
+        if self._channel.memory:
+            rows = self._find_references(lower, upper)
+            values -= self.references[np.tile(rows, 2)]
+        streams = np.zeros_like(senders) if self._channel.shared else senders
+        message = self._compress(values, streams, self.count)
+        sizes[senders] = message.sizes
+        # A link loses both of its messages or neither.
+        arrived = slice(None) if graph.through is None else np.flatnonzero(graph.through[is_upward])
+        from_lower, from_upper = message.dense(self._device).reshape(2, len(lower), -1)[:, arrived]
+        moved = scale_rows(graph.weight[is_upward][arrived], from_upper - from_lower)
+        self.mixed[lower[arrived]] = moved
+        self.mixed[upper[arrived]] = -moved
+        if self._channel.memory:
+            rows = rows[arrived]
+            self.references[rows] = self.references[rows] + 0.5 * from_lower + 0.5 * from_upper
+        return sizes
+
+    def _find_references(self, lower: NDArray, upper: NDArray) -> NDArray:
+        """Return the row of each pair's reference, which is added if the pair is new."""
+        known = _make_zero_rows(0, self.value) if self.references is None else self.references
+        rows, (self.references,) = self.slots.find(lower, upper, known)
+        self.references[len(known) :] = self.first
+        return rows
 
     def mix(self) -> NDArray:
         return self.mixed

@@ -23,8 +23,16 @@ WIDTH, LR = 6, 0.05
 GRAPHS = {
     "own path": nx.path_graph,
     "own directed ring": lambda n: nx.cycle_graph(n, nx.DiGraph),
+    "own pairs": lambda n: [make_matching(n, first) for first in (0, 1)],
     "own sequence": lambda n: [nx.path_graph(n), nx.star_graph(n - 1), nx.cycle_graph(n)],
 }
+
+
+def make_matching(n, first):
+    """Return every other edge of a path, which falls apart without one of its inner nodes."""
+    graph = nx.empty_graph(n)
+    graph.add_edges_from((i, i + 1) for i in range(first, n - 1, 2))
+    return graph
 
 
 def make_batch(node, step):
@@ -39,16 +47,17 @@ def compute_loss(model, batch):
     return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
 
 
+def compute_gradients(x, step):
+    """Return each node's gradient at its row of ``x``."""
+    x = x.clone().requires_grad_()
+    for node in range(len(x)):
+        model = partial(torch.nn.functional.linear, weight=x[node].view(2, WIDTH))
+        compute_loss(model, make_batch(node, step)).backward()
+    return x.grad
+
+
 def train_motef_plainly(matrix, n, steps, gamma, lam, compress):
     """Return X after the recursion of MoTEF with SGD. ``matrix(k)`` is W in round k."""
-
-    def compute_gradients(x, step):
-        x = x.clone().requires_grad_()
-        for node in range(n):
-            model = partial(torch.nn.functional.linear, weight=x[node].view(2, WIDTH))
-            compute_loss(model, make_batch(node, step)).backward()
-        return x.grad
-
     x = h = g = torch.zeros(n, 2 * WIDTH, dtype=torch.float64)
     m = v = lam * compute_gradients(x, 0)
     for k in range(steps):

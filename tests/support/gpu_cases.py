@@ -54,6 +54,7 @@ def make_cases():
     chosen = choose_cover(product, list(itertools.combinations(axes, 2)))
     # A compressed bucket is waited for during the backward pass only in this combination.
     rows = [("allreduce", "int4", "balance", "one GPU")]
+    rows.append(("motef-pairs", "rotated1", "balance", "one GPU"))
     rows += [tuple(product[index].values()) for index in sorted(chosen)]
     return {", ".join(filter(None, row)): describe_case(*row) for row in rows}
 
@@ -66,7 +67,7 @@ def describe_case(method, compressor, balance, machine):
         "epochs": (6 if "motef" in method else 4) * PROCESSES[machine],  # MoTEF starts slowly
         "machine": machine,
         "clips": PROCESSES[machine] == 1,  # under torchrun, a subgroup gets the mean in step()
-        **METHODS[method][1],
+        **(METHODS[method][1] if method in METHODS else {}),
         **({"balance": "micro-batches"} if balance else {}),
     }
 

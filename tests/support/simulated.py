@@ -15,7 +15,7 @@ from offbeat.runtime.experiment.components import make_work
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.gossip.node.asynchronous import IDLE
-from offbeat.runtime.gossip.node.channels import LinkCopyChannel, PublicCopyChannel
+from offbeat.runtime.gossip.node.channels import LinkCopyChannel, PairEnd, PublicCopyChannel
 from offbeat.runtime.gossip.node.effects import Compute, RoundDone, Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
@@ -231,6 +231,9 @@ def copies_agree(simulation, i):
                 if mine.h is not None:
                     assert np.all(theirs.copies.get(i, theirs.first) == mine.h)  # may be 0.0
                     simulation.counts["copies compared"] += 1
+            elif isinstance(mine, PairEnd) and j in mine.references:
+                assert np.array_equal(mine.references[j], theirs.references[i])
+                simulation.counts["copies compared"] += 1
             elif isinstance(mine, LinkCopyChannel) and j in mine.out:
                 assert np.array_equal(mine.out[j], theirs.back[i])
                 simulation.counts["copies compared"] += 1

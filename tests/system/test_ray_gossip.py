@@ -17,7 +17,7 @@ from survival import METHODS as SURVIVORS
 from survival import assert_others_go_on
 
 import offbeat
-from offbeat.algorithms.gossip import ad_psgd, dsgt
+from offbeat.algorithms.gossip import ad_psgd, dsgt, motef_pairs
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.engines.ray.actors import ActorSupervisor
 from offbeat.runtime.engines.ray.gossip import GossipActor, RayGossip
@@ -103,6 +103,16 @@ def test_runs_are_bit_identical_under_the_virtual_clock(mode):
         )
         np.testing.assert_array_equal(ours.x, whole.x)
         np.testing.assert_array_equal(ours.trace, whole.trace)
+
+
+@pytest.mark.wide
+def test_motef_pairs_matches_the_virtual_run(tmp_path):
+    method, graph = motef_pairs(lr=0.02), "one-peer-hypercube"
+    ours = run(method, topology=graph, pace=1e-3, folder=tmp_path / "run")
+    whole = run(method, "virtual", graph)
+    np.testing.assert_allclose(ours.x, whole.x, rtol=0, atol=1e-12)
+    assert ours.facts["bytes"] == whole.facts["bytes"]
+    replayed(ours, tmp_path / "run")
 
 
 @pytest.mark.wide

@@ -53,7 +53,8 @@ def check_smaller_graphs(setup: Setup, min_replicas: int) -> None:
     topology, options = setup.network_settings.topology, Options(setup.local_steps, setup.seed)
     sizes = range(min_replicas, topology.n)
     for size in sorted({*sizes[:2], *sizes[-2:]}, reverse=True):  # both ends, odd and even
-        healed, model = heal_topology(topology, range(size)), LoopModel(setup.parameters, size)
+        healed = heal_topology(topology, range(size), setup.method._exchanges_in_pairs)
+        model = LoopModel(setup.parameters, size)
         try:
             Network(make_network_settings(copy(setup.method), healed, model, options))
         except ConfigError as error:
@@ -123,7 +124,7 @@ class MachineGossip(GossipTransport, RoundMethod[CallResult]):
 
     def make_node(self, settings: NetworkSettings, may_overlap: bool) -> OverlappingNode:
         members = self._calls.members
-        topology = heal_topology(settings.topology, members)
+        topology = heal_topology(settings.topology, members, settings.method._exchanges_in_pairs)
         model = LoopModel(self._setup.parameters, topology.n)
         network = Network(replace(settings, topology=topology, model=model))
         pairs = np.array(members)[np.argwhere(join_rounds(topology).T)]

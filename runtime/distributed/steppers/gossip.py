@@ -69,6 +69,7 @@ EDITABLE_METHODS = frozenset(
         "momentum-tracking",
         "motef",
         "motef-auto",
+        "motef-pairs",
         "motef-vr",
         "sparta",
     ]

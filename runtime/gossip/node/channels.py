@@ -21,6 +21,7 @@ import numpy as np
 
 from offbeat.algorithms.compression.arrays import allocate_like
 from offbeat.algorithms.gossip import Channel, NeighbourChannel
+from offbeat.algorithms.gossip.contract import PairChannel
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.tensors import dtype_of, get_device, get_namespace, has_float64, is_tensor
@@ -354,15 +355,32 @@ class SummedCopyChannel(PublicCopyChannel):
 
 
 class LinkCopyChannel(ChannelEnd):
-    """Compressed differences on a changing graph, with two reference copies per neighbour."""
+    """Compressed differences on a changing graph, with two reference copies per neighbour.
 
-    def __init__(self, compress: Compress, conserved: bool) -> None:
+    The copies for the ``receivers`` and of the ``senders`` start as the nodes' common initial
+    value. All others start as zeros.
+    """
+
+    def __init__(
+        self,
+        compress: Compress,
+        conserved: bool,
+        receivers: Collection[int] = (),
+        senders: Collection[int] = (),
+    ) -> None:
         super().__init__(conserved)
         self._compress = compress
+        self._receivers = receivers
+        self._senders = senders
         self.count = 0  # of rounds with messages
         self.out: dict[int, Array] = {}  # each neighbour's copy of this node
         self.back: dict[int, Array] = {}  # this node's copy of each neighbour
         self.sent: dict[int, Array] = {}  # ``out`` once the messages in transit arrive
+
+    def start(self, value: Array) -> None:
+        super().start(value)
+        self.out = dict.fromkeys(self._receivers, value)
+        self.back = dict.fromkeys(self._senders, value)
 
     def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
         items: Outgoing = dict.fromkeys(view.shares)
@@ -415,6 +433,93 @@ class LinkCopyChannel(ChannelEnd):
         super().close(j)
         for table in (self.out, self.back, self.sent):
             table.pop(j, None)
+
+
+class PairEnd(ChannelEnd):
+    """One end of a compressed ``PairChannel``, with at most one partner in each round.
+
+    Args:
+        compress: Compresses the messages.
+        conserved: Whether the sum over nodes must survive a link that closes.
+        has_references: Whether it sends differences to a reference, and not the values themselves.
+        index: This node's index.
+        partners: Its partners in all rounds.
+    """
+
+    def __init__(
+        self,
+        compress: Compress,
+        conserved: bool,
+        has_references: bool,
+        index: int,
+        partners: Collection[int],
+    ) -> None:
+        super().__init__(conserved)
+        self._compress = compress
+        self._has_references = has_references
+        self._index = index
+        self._partners = partners
+        self.count = 0  # of rounds
+        self.value = None  # until it is sent
+        self.references: dict[int, Array] = {}  # by partner; a missing one is zero
+        self.sent: dict[int, Array | PackedVector] = {}  # the message in transit, by partner
+
+    def start(self, value: Array) -> None:
+        self.value = value
+        if self._has_references:
+            self.references = dict.fromkeys(self._partners, value)
+
+    def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
+        value, self.value = self.value, None  # so that the method's next step may overwrite it
+        self.count += 1
+        items: Outgoing = dict.fromkeys(view.shares)
+        if value is None:
+            return items
+        for j in view.shares:
+            if self._has_references and j in reopened:  # the new reference is the pair's mean
+                self.sent[j] = items[j] = value
+            else:
+                reference = self.references.get(j)
+                self.sent[j], items[j] = self._compress(value, self.count, minus=reference)
+        return items
+
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
+        self.mixed = NOTHING  # frees it before its successor is computed
+        sent, self.sent = self.sent, {}
+        gaps: list[Gap] = []
+        for j, weight in view.takes.items():
+            mine, theirs = sent.get(j), received[j].value
+            if mine is None or theirs is None:  # one of the two has only just started
+                continue
+            if self._has_references:
+                # Both ends add in the same order, so that their references stay bitwise equal.
+                self._move_reference(j, *((mine, theirs) if self._index < j else (theirs, mine)))
+            difference = self._load_copy(theirs)
+            add_vector(difference, mine, -1.0)
+            gaps.append((j, weight, difference, NOTHING))
+        self._set_mix(gaps)
+
+    def _move_reference(
+        self, j: int, first: Array | PackedVector, second: Array | PackedVector
+    ) -> None:
+        """Add the mean of the pair's two messages to the reference of partner ``j``."""
+        if (reference := self.references.get(j)) is None:
+            reference = 0.5 * load_vector(first, self._device)
+        else:
+            reference = self.references[j] = self._make_private(j, reference, reference)
+            add_vector(reference, first, 0.5)
+        add_vector(reference, second, 0.5)
+        self.references[j] = reference
+
+    def _load_copy(self, message: Array | PackedVector) -> Array:
+        """Return a message's values as a vector that may be changed."""
+        vector = load_vector(message, self._device)
+        return vector if isinstance(message, PackedVector) else copy_vector(vector)
+
+    def close(self, j: int) -> None:
+        super().close(j)
+        self.references.pop(j, None)
+        self.sent.pop(j, None)
 
 
 class PushChannel(ChannelEnd):
@@ -568,6 +673,9 @@ class NodeChannels(MethodNode):
                 return NeighbourEnd(name, partial(method.compose_message, self, name, i), x)
             if method.pushes:
                 return PushChannel()
+            if isinstance(channel, PairChannel) and not method.exact:
+                partners, _ = network.find_links(i)
+                return PairEnd(compress, conserved, channel.memory, i, partners)
             if method.exact or not channel.memory:
                 return ValueChannel(None if method.exact else compress, conserved)
             if sums_copies and (dtype := _choose_total_dtype(network, i, channel, x)) is not None:
@@ -576,6 +684,8 @@ class NodeChannels(MethodNode):
                 return PublicCopyChannel(
                     compress, conserved, channel.damping, returns_copy=not self._is_builtin
                 )
+            if method.compressor._starts_from_model:
+                return LinkCopyChannel(compress, conserved, *network.find_links(i))
             return LinkCopyChannel(compress, conserved)
 
         ends = {name: make_end(name, channel) for name, channel in method.channels.items()}

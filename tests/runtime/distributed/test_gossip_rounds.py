@@ -55,7 +55,7 @@ class Run:
                 self.batches.append((number, machine))
                 self.largest_lead = max(self.largest_lead, self.measure_lead(machine.cluster))
                 node = getattr(machine.stepper, "node", None)
-                if node is not None and machine.cluster.method == MOTEF:
+                if node is not None and machine.cluster.method.startswith("motef"):
                     row = np.array(node.node.m), np.array(node.node.v)
                     self.tracked[machine.calls.graph, node.n, step].append(row)
             if (step + 1) % self.meeting_every == 0 and not machine.session.script.is_behind:
@@ -93,11 +93,12 @@ class Run:
         return (self.steps if self.stop is None else self.stop[1]) - 15
 
 
-def check_seed(seed, folder):
+def check_seed(seed, folder, method_and_graph=None):
     draw = random.Random(seed)
     n = draw.choice([3, 5, 6])
     method = draw.choice([MOTEF, MOTEF, MOTEF, "dsgd", "gossip-pga(period=3)"])
     graph = draw.choice(["ring", "ring", "path", "one-peer-exponential", "directed-ring"])
+    method, graph = method_and_graph or (method, graph)
     local_steps = draw.choice([1, 3]) if method == "dsgd" else 1
     stop = draw.choice([None, (draw.randrange(n), 45)])
     run = Run(60, draw.choice([4, 13, 100]), stop)
@@ -120,7 +121,7 @@ def check_seed(seed, folder):
     for rows in whole:
         m, v = np.mean(rows, axis=0)
         np.testing.assert_allclose(v, m, atol=1e-9)
-    assert method != MOTEF or len(whole) > last_step // 3
+    assert not method.startswith("motef") or len(whole) > last_step // 3
     for rows in run.means.values():
         if len(rows) == n:
             expected = torch.stack([own for own, _ in rows]).mean(0)
@@ -142,6 +143,22 @@ def check_seed(seed, folder):
 def test_kills_returns_stops_and_meetings_keep_the_nodes_consistent(seeds, tmp_path):
     runs = [check_seed(seed, tmp_path) for seed in seeds]
     assert max(run.lead_at_faults for run in runs) >= 2
+
+
+@pytest.mark.each(12)
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    "method_and_graph",
+    [
+        ("motef-pairs", "one-peer-hypercube"),
+        ("motef-pairs", "base"),
+        ("motef-auto(compressor=rotated1)", "one-peer-exponential"),
+    ],
+    ids=", ".join,
+)
+def test_one_bit_motef_tracks_the_mean_through_kills_and_returns(method_and_graph, seed, tmp_path):
+    run = check_seed(seed, tmp_path, method_and_graph)
+    assert len({graph for graph, _, _ in run.tracked}) > 1
 
 
 def train_steadily(steps, after_step=lambda machine, step: None):

@@ -12,6 +12,7 @@ from pathlib import Path
 import gossip_script
 import namespaces
 import numpy as np
+import plain_one_bit
 import pytest
 import torch
 from fleets import launch_fleet
@@ -79,6 +80,45 @@ def test_motef_equals_a_plain_loop_of_its_recursion(start, tmp_path):
     check_recursion(tmp_path, 4, stages)
 
 
+PAIRS = {"method": "motef-pairs(rate=fixed)", "graph": None}
+ROTATED = {"method": "motef-auto(compressor=rotated1, rate=fixed)", "graph": "one-peer-exponential"}
+
+
+def check_one_bit_recursion(folder, n, stages, processes=1):
+    start = torch.zeros(n, 2 * gossip_script.WIDTH, dtype=torch.float64)
+    for number, stage in enumerate(stages):
+        mixer = plain_one_bit.Pairs if stage["graph"] is None else plain_one_bit.Links
+        x = plain_one_bit.train(
+            mixer, start, gossip_script.compute_gradients, gossip_script.LR, stage["steps"], 0.1
+        )
+        ends = read_rows(folder, "final", number)[::processes]
+        np.testing.assert_allclose([end["own"] for end in ends], x, atol=1e-12, rtol=0)
+
+
+@pytest.mark.parametrize("start", [launch, pytest.param(torchrun, marks=WIDE)])
+def test_one_bit_motef_equals_a_plain_loop_of_its_recursion(start, tmp_path):
+    stages = [one | {"steps": 16, "overlaps": on} for one in (PAIRS, ROTATED) for on in (0, 1)]
+    start(tmp_path, 5, stages)  # so that some nodes rest in some rounds
+    check_one_bit_recursion(tmp_path, 5, stages)
+
+
+@WIDE
+def test_motef_pairs_takes_the_same_steps_with_balance(tmp_path):
+    stages = [PAIRS | {"steps": 16, "balance": "micro-batches"}]
+    launch(tmp_path, "3 10ms stragglers=1x4", stages)
+    assert read_rows(tmp_path, "batches")[-1]["batches"] == 1
+    check_one_bit_recursion(tmp_path, 3, stages)
+
+
+@WIDE
+def test_motef_pairs_runs_on_machines_of_two_processes(tmp_path):
+    stages = [PAIRS | {"steps": 9, "wrap": "ddp"}, PAIRS | {"steps": 110, "wrap": "fsdp"}]
+    launch(tmp_path, 3, stages, "--nproc-per-node", 2)
+    check_one_bit_recursion(tmp_path, 3, stages[:1], processes=2)
+    # Each shard has blocks of its own, so only the optimum is the same.
+    np.testing.assert_allclose([end["final"] for end in read_rows(tmp_path, "final", 1)], 1, 0.2)
+
+
 @WIDE
 def test_a_machine_of_two_processes_is_one_node(tmp_path):
     stages = [
@@ -131,6 +171,7 @@ RANDOM = "6 lognormal(1.0) latency_s=200ms"
     [
         ("motef-auto", "ring", "4 100ms latency_s=100ms"),
         ("dsgd", "ring", "8 lognormal(1.0)"),
+        ("motef-pairs", None, RANDOM),
         *itertools.product(
             ["dsgd", "motef-auto"], ["ring", "star", "complete", "one-peer-exponential"], [RANDOM]
         ),
@@ -193,6 +234,9 @@ def check_one_model(folder, machines):
         {"method": "dsgd", "graph": "own path", "local_steps": 3},
         {"method": "gossip-pga", "graph": "own sequence"},
         {"method": "gradient-push", "graph": "one-peer-exponential"},
+        {"method": "motef-pairs", "graph": "own pairs", "overlaps": True},
+        {"method": "motef-pairs", "graph": None, "bad_step": 3},
+        ROTATED,
     ],
     ids=lambda stage: f"{stage['method'].partition('(')[0]}, {stage['graph']}",
 )
@@ -266,13 +310,16 @@ LARGE = {"method": "motef-auto", "topology": "ring", "width": 20_000}  # its thr
 
 
 @WIDE
+@pytest.mark.parametrize("method", ["motef-auto", "motef-pairs"])
 @pytest.mark.parametrize("options", [LARGE, LARGE | {"width": 7, "device": "cuda"}], ids=str)
-def test_gossip_comes_through_the_loss_of_one_machine_and_then_of_all(options, machines):
+def test_gossip_comes_through_the_loss_of_one_machine_and_then_of_all(options, method, machines):
     def start(names):
         for name in names:
             machines.start(name, "--out", machines.folder / name)
 
-    machines.configure("ab", "--save-every-s=0.2", "--min-replicas=1", **options)
+    machines.configure(
+        "ab", "--save-every-s=0.2", "--min-replicas=1", **options | {"method": method}
+    )
     start("ab")
     machines.wait_for_batches("ab")
     machines.kill("a")

@@ -54,6 +54,14 @@ def test_overlapping_changes_no_bit_also_across_checkpoints(method, graph, pool)
     pool.run(compare_nodes, method, graph)
 
 
+@pytest.mark.parametrize(
+    ("method", "graph"),
+    [("motef-pairs", None), ("motef-auto(compressor=rotated1)", "one-peer-exponential")],
+)
+def test_overlapping_changes_no_bit_of_rotated_signs(method, graph, pool):
+    pool.run(compare_nodes, method, graph)
+
+
 def train_tiny_model(rank, steps, states=None):
     model, inputs, targets = make_problem()
     adamw = torch.optim.AdamW(model.parameters(), 0.01)

@@ -24,6 +24,8 @@ STEPS = 7
 CASES = {name: (method, "ring") for name, method in METHODS.items() if name != "adom"}
 CASES |= {name: (ALGORITHMS.parse(spec), graph) for name, (spec, graph) in BASELINES.items()}
 CASES["ad-psgd"] = (ALGORITHMS.parse("ad-psgd(lr=0.03)"), "ring")
+CASES["motef-pairs"] = (ALGORITHMS.parse("motef-pairs(lr=0.02)"), "one-peer-hypercube")
+CASES["rotated1"] = (ALGORITHMS.parse("motef-auto(lr=0.02, compressor=rotated1)"), "base")
 OUTAGE = {"worker": 1, "from_s": 2.5, "to_s": 4.5}
 FAULTS = {
     "none": {},
@@ -52,7 +54,8 @@ def supports(method, fault):
     if fault == "none":
         return method.synchronous
     can_vary = method.synchronous and method.varying and not method.allreduce_scheme
-    return can_vary and not (fault == "a changing graph" and method.has_neighbour_channels)
+    needs_own_graph = method.has_neighbour_channels or method._exchanges_in_pairs
+    return can_vary and not (fault == "a changing graph" and needs_own_graph)
 
 
 def make_settings(case, fault="none"):

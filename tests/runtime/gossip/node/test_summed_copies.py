@@ -77,12 +77,19 @@ def test_a_node_sums_only_where_that_takes_less_memory(graph, expected):
     [
         *(
             (one, 300)
-            for one in ("int4", "int8", "int1", "topk(0.3)", "randk(0.3, unbiased=false)")
+            for one in (
+                "int4",
+                "int8",
+                "int1",
+                "rotated1",
+                "topk(0.3)",
+                "randk(0.3, unbiased=false)",
+            )
         ),
         ("bf16", 300),
         *(
             pytest.param(one, LOADING_ENTRIES + 1, marks=pytest.mark.wide)
-            for one in ("int4", "int1")
+            for one in ("int4", "int1", "rotated1")
         ),
     ],
 )
