@@ -1,6 +1,6 @@
 """The peak memory that each method of DistributedOptimizer adds, beside DDP and torchft.
 
-    python benchmarks/loop_memory.py [--parameters 10e6 ...] [--only diloco] [--bfloat16]
+    python benchmarks/loop_memory.py [--parameters 10e6 ...] [--ranks 8] [--only diloco]
 
 It counts float32 models beyond the parameters and gradients, on the rank that needs most. "GPU" is
 the simulated one of the tests, with gloo standing in for NCCL. It cannot see what C++ allocates, as
@@ -36,11 +36,12 @@ from torch import nn
 from offbeat import DistributedOptimizer
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
+from offbeat.runtime.experiment.memory import count_neighbours
+from offbeat.topologies import TOPOLOGIES
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 from strict_group import simulate_cuda
 
-RANKS = 3
 TENSORS = 32
 STEPS = 4
 ROUNDS = 3
@@ -68,7 +69,11 @@ ROWS = [
     ("local-sgd(allreduce=ring)", {}),
     *((name, {}) for name in ("dsgd", "noloco", "slowmo", "choco", "dsgt", "motef")),
     ("motef-auto", {}),
-    ("motef-auto(compressor=int1)", {}),
+    ("motef-auto(compressor=rotated1)", {}),
+    ("motef-auto(compressor=rotated1)", {"topology": "one-peer-exponential"}),
+    ("choco", {"topology": "one-peer-exponential"}),
+    ("dsgd", {"topology": "one-peer-exponential"}),
+    ("motef-pairs", {"topology": "one-peer-hypercube"}),
     ("shuffled-auto(compressor=int4)", {}),
     ("delayed-nesterov-auto(compressor=int4)", {}),
     ("delayed-nesterov-auto(compressor=int4, correct_drift=true)", {}),
@@ -99,7 +104,7 @@ def make_torchft_manager(stack):
 
     port = [None]
     if dist.get_rank() == 0:
-        lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=RANKS)
+        lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=dist.get_world_size())
         stack.callback(lighthouse.shutdown)
         port = [lighthouse.address().rpartition(":")[2]]
     dist.broadcast_object_list(port)
@@ -110,7 +115,7 @@ def make_torchft_manager(stack):
         group,
         None,
         None,
-        RANKS,
+        dist.get_world_size(),
         use_async_quorum=False,
         rank=0,
         world_size=1,
@@ -138,9 +143,15 @@ def wrap(model, inner, method, options):
     steps = STEPS if re.search("loco|local|nesterov", method) else 1
     graph = None if re.search("allreduce|diloco|shuffled|nesterov", method) else "ring"
     group = dist.group.WORLD if options.get("offload") is False else None
-    return DistributedOptimizer(
-        model, inner, method, graph, local_steps=steps, group=group, **options
-    )
+    options = {"topology": graph, **options}
+    return DistributedOptimizer(model, inner, method, local_steps=steps, group=group, **options)
+
+
+def estimate(method, ranks, topology="ring", **options):
+    graph = TOPOLOGIES.parse(topology, n=ranks)
+    options |= {"neighbours": count_neighbours(graph), "is_fixed": graph.period == 1}
+    expected = estimate_loop_memory(ALGORITHMS.parse(method), **options)
+    return f"{expected.gpu:g} + {expected.host:g}"
 
 
 def train(model, optimizer, steps):
@@ -155,10 +166,10 @@ def train(model, optimizer, steps):
             optimizer.step()
 
 
-def measure_rank(rank, folder, method, options, parameters, device, dtype):
+def measure_rank(rank, ranks, folder, method, options, parameters, device, dtype):
     """Return the peak in models, and the CPU seconds per round."""
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # or gloo spins on few cores
-    dist.init_process_group("gloo", f"file://{folder}/store", world_size=RANKS, rank=rank)
+    dist.init_process_group("gloo", f"file://{folder}/store", world_size=ranks, rank=rank)
     with ExitStack() as stack:
         manager = make_torchft_manager(stack) if method == "torchft" else None
         if device == "cuda":
@@ -188,16 +199,19 @@ def measure_rank(rank, folder, method, options, parameters, device, dtype):
     return (peak - before) / (4 * sum(p.numel() for p in model.parameters())), seconds
 
 
-def measure(*arguments):
+def measure(ranks, *arguments):
     context = multiprocessing.get_context("fork")
-    with TemporaryDirectory() as folder, ProcessPoolExecutor(RANKS, context) as pool:
-        futures = [pool.submit(measure_rank, rank, folder, *arguments) for rank in range(RANKS)]
+    with TemporaryDirectory() as folder, ProcessPoolExecutor(ranks, context) as pool:
+        futures = [
+            pool.submit(measure_rank, rank, ranks, folder, *arguments) for rank in range(ranks)
+        ]
         return max(future.result() for future in futures)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--parameters", type=float, nargs="+", default=[10e6])
+    parser.add_argument("--ranks", type=int, default=3)
     parser.add_argument("--only", default="", help="a regular expression for the rows")
     parser.add_argument("--cpu-only", action="store_true")
     parser.add_argument("--bfloat16", action="store_true")
@@ -214,16 +228,14 @@ def main():
         name = ", ".join([method, *(f"{key}={value}" for key, value in options.items())])
         if not re.search(arguments.only, name) or (method == "torchft" and not arguments.torchft):
             continue
-        estimate = ""
-        if not method.startswith(("DDP", "torchft")):
-            expected = estimate_loop_memory(ALGORITHMS.parse(method), **options)
-            estimate = f"{expected.gpu:g} + {expected.host:g}"
+        is_ours = not method.startswith(("DDP", "torchft"))
+        expected = estimate(method, arguments.ranks, **options) if is_ours else ""
         for parameters in map(int, arguments.parameters):
-            row = method, options, parameters
+            row = arguments.ranks, method, options, parameters
             skips_gpu = method == "DDP" or arguments.cpu_only
             gpu = "" if skips_gpu else f"{measure(*row, 'cuda', dtype)[0]:.2f}"
             host, seconds = measure(*row, "cpu", dtype)
-            cells = name, f"{parameters:,}", gpu, f"{host:.2f}", f"{seconds:.3f}", estimate
+            cells = name, f"{parameters:,}", gpu, f"{host:.2f}", f"{seconds:.3f}", expected
             print(f"| {' | '.join(cells)} |", flush=True)
 
 

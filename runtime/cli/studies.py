@@ -220,7 +220,7 @@ def plan(
     rows = [planning.format_row(prediction, prediction is best) for prediction in predictions]
     console.print(build_table(headings, rows, text_columns=4))
     for name in dict.fromkeys(prediction.algorithm for prediction in predictions):
-        print_plain(planning.describe_memory(name, int(parameters), cluster.workers))
+        print_plain(planning.describe_memory(name, int(parameters), cluster.workers, topology))
     planning.write_experiment(best, cluster, measure, out / "chosen.toml", topology, balance)
     print_plain(f"chosen (*): {out / 'chosen.toml'}")
     print_plain(f"picture: {planning.draw(predictions, best, out / 'plan.png')}")

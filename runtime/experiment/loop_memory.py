@@ -28,7 +28,8 @@ ENCODED = 0.5  # their bytes
 QUEUED_MEANS = 3  # and the messages, on their way between the link, the thread and the script
 LOOK_AHEAD = 4  # the exact model, the one before it, and two temporaries
 LOCAL_SGD = 5  # its model, the update, the mean, the step and the next model
-TRACKING_VECTORS = 5  # X, M, V, and the node's own public copies of X and V
+TRACKING_VECTORS = 3  # X, M and V
+LINK_COPIES = 4  # of X and V, in both directions
 SLICES = 0.75  # temporaries and messages, which are a smaller share of a model beyond 16M entries
 ASGRAD_VECTORS = 3  # a gradient, the model from which a job starts, and the server's meanwhile
 OUTER_VECTORS = 3  # the server's model, its momentum, and its sum of updates
@@ -58,8 +59,8 @@ def estimate_loop_memory(
     """
     if not isinstance(method, Gossip):
         return _estimate_replicated_server(method)
-    if method._may_sum_copies and is_fixed and not method.exact:
-        return LoopMemory(_count_tracking_models(method, neighbours), 0)
+    if (method._may_sum_copies or method._exchanges_in_pairs) and not method.exact:
+        return LoopMemory(_count_tracking_models(method, neighbours, is_fixed), 0)
     if has_gradient_rounds(method):
         # A round that may be repeated holds the errors from before it too.
         vectors = ROUND_VECTORS + (0 if method.exact else 2 * QUANTISATION_ERRORS + ENCODED)
@@ -75,7 +76,7 @@ def estimate_loop_memory(
         is_offloaded = bool(method.max_delay) if offload is None else offload
         return _place(state + buffers / fragments, is_offloaded)
     if not is_all_reduce_sgd(method):
-        return LoopMemory(count_peer_models(method, neighbours), 0)
+        return LoopMemory(count_peer_models(method, neighbours, is_fixed), 0)
     if method.optimizer_use == "mean":
         return LoopMemory(1 if method.exact else 1 + QUANTISATION_ERRORS + QUANTISATION_BUFFERS, 0)
     if method.is_plain_sgd and method.lr == 1 and not method.momentum:
@@ -83,12 +84,20 @@ def estimate_loop_memory(
     return _place(_count_outer_state(method) + 1 / fragments, bool(offload))
 
 
-def _count_tracking_models(method: Gossip, neighbours: int) -> float:
-    """Return what MoTEF holds. The neighbours' copies of X take one sum, and those of V two."""
-    vectors = TRACKING_VECTORS + min(neighbours, 1) + min(neighbours, 2) + 2 * (method.points - 1)
-    vectors += 1  # in the first exchange, a start value outlives the copies that are made of it
+def _count_tracking_models(method: Gossip, neighbours: int, is_fixed: bool) -> float:
+    """Return what a compressed MoTEF holds."""
+    vectors = TRACKING_VECTORS + 2 * (method.points - 1)
+    if method._exchanges_in_pairs:
+        vectors += neighbours + 1  # the references, and the difference of a pair's messages
+    elif is_fixed:
+        # It has its own public copies. The neighbours' copies of X take one sum, and of V two.
+        vectors += 2 + min(neighbours, 1) + min(neighbours, 2)
+        vectors += 1  # in the first exchange, a start value outlives the copies that are made of it
+    else:
+        # The published X and V stay during a step, as do the two copies that await an arrival.
+        vectors += LINK_COPIES * neighbours + 4
     name = method.compressor.spec and method.compressor.spec.name
-    return vectors + (SLICES if name in ("int4", "int1") else COMPRESSION_MODELS)
+    return vectors + (SLICES if name in ("int4", "int1", "rotated1") else COMPRESSION_MODELS)
 
 
 def _estimate_replicated_server(method: "Algorithm") -> LoopMemory:

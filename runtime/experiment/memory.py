@@ -7,7 +7,7 @@ compares it with measurements.
 from collections.abc import Mapping
 from typing import Literal
 
-from offbeat.algorithms.gossip.contract import Gossip, NeighbourChannel
+from offbeat.algorithms.gossip.contract import Channel, Gossip, NeighbourChannel, PairChannel
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import BarrierMean, Method, Schedule
 from offbeat.runtime.experiment.experiment import Experiment
@@ -76,6 +76,7 @@ def estimate_memory(
     optimizer_states: float = ADAM_STATES,
     workers: int = 1,
     neighbours: int = 2,
+    is_fixed: bool = True,
     parameter_bytes: int = 4,
     own_loops: bool = True,
     uses_torch: bool | None = None,
@@ -92,7 +93,8 @@ def estimate_memory(
         frozen_bytes: The size of the frozen weights and buffers that this process loads.
         optimizer_states: The models that a worker keeps between jobs: 0 for SGD, 2 for Adam.
         workers: The number of workers of a server.
-        neighbours: The number of neighbours of a peer.
+        neighbours: The number of neighbours of a peer, in all rounds together.
+        is_fixed: Whether its graph is the same in every round.
         parameter_bytes: The size of one trainable parameter.
         own_loops: Whether jobs are computed by users' loops, and not from a task.
         uses_torch: Whether the process imports torch; by default all but a server of loops do.
@@ -104,7 +106,7 @@ def estimate_memory(
     if role == "worker":
         models = training + WORKER_MODELS
     elif isinstance(algorithm, Gossip):
-        models = training + count_peer_models(algorithm, neighbours)
+        models = training + count_peer_models(algorithm, neighbours, is_fixed)
     else:
         models = _count_server_models(algorithm, workers) + 2 * workers * stored_states
         models += 0 if own_loops else EVALUATION_MODELS
@@ -135,9 +137,10 @@ def estimate_experiment_memory(experiment: Experiment, role: Role) -> int:
         stored_states = _count_bytes(state) / x.nbytes
         if experiment.mean_optimizer is not None:
             states += _count_bytes(experiment.mean_optimizer.init_state(x)) / x.nbytes
-    neighbours = 0
+    neighbours, is_fixed = 0, True
     if isinstance(experiment.algorithm, Gossip) and experiment.topology is not None:
-        neighbours = count_neighbours(experiment.algorithm.select_topology(experiment.topology))
+        graph = experiment.algorithm.select_topology(experiment.topology)
+        neighbours, is_fixed = count_neighbours(graph), graph.period == 1
     frozen_bytes = 0
     if isinstance(task, TorchTask):
         tensors = [*task.module.parameters(), *task.module.buffers()]
@@ -150,6 +153,7 @@ def estimate_experiment_memory(experiment: Experiment, role: Role) -> int:
         optimizer_states=states,
         workers=experiment.fleet.workers,
         neighbours=neighbours,
+        is_fixed=is_fixed,
         parameter_bytes=dtype.itemsize,
         own_loops=experiment.own_loops,
         uses_torch=isinstance(task, TorchTask) or (experiment.own_loops and role != "server"),
@@ -172,7 +176,7 @@ def _count_server_models(algorithm: Algorithm, workers: int) -> int:
     return SERVER_MODELS + rules + each * workers
 
 
-def count_peer_models(method: Gossip, neighbours: int) -> int:
+def count_peer_models(method: Gossip, neighbours: int, is_fixed: bool = True) -> int:
     """Return what a gossip peer holds beside its training loop."""
     models = PEER_MODELS + _look_up(NODE_MODELS, method, 1)
     models += ALL_REDUCE_MODELS if method.allreduce_scheme else 0
@@ -180,9 +184,18 @@ def count_peer_models(method: Gossip, neighbours: int) -> int:
     for channel in method.channels.values():
         if isinstance(channel, NeighbourChannel):
             continue
-        # Its own value and the mix; and each neighbour's message or public copy, and its flow.
-        models += 2 + neighbours * (2 if channel.conserved or method.pushes else 1)
+        # Two are its own value and the mix.
+        models += 2 + neighbours * _count_link_models(method, channel, is_fixed)
     return models if method.exact else models + COMPRESSION_MODELS
+
+
+def _count_link_models(method: Gossip, channel: Channel, is_fixed: bool) -> int:
+    """Return what a channel holds for each neighbour: its message or copies, and its flow."""
+    flows = int(channel.conserved or method.pushes)
+    if isinstance(channel, PairChannel):
+        return channel.memory + flows
+    has_copy_each_way = channel.memory and not (is_fixed or method.exact)
+    return (2 if has_copy_each_way else 1) + flows
 
 
 def _look_up(table: Mapping[str, int], instance: object, default: int) -> int:

@@ -22,9 +22,19 @@ from offbeat.core.registry import parse_call
 from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure, use_log_scale
 from offbeat.runtime.experiment.components import component_to_table, fleet_table, make_part
 from offbeat.runtime.experiment.exchange_paths import Deployment, charge_path
-from offbeat.runtime.experiment.fitting import Method, fit_settings, needs_topology
+from offbeat.runtime.experiment.fitting import (
+    Method,
+    fit_settings,
+    get_own_topology,
+    needs_topology,
+)
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
-from offbeat.runtime.experiment.memory import ADAM_STATES, LOOP_MODELS, estimate_memory
+from offbeat.runtime.experiment.memory import (
+    ADAM_STATES,
+    LOOP_MODELS,
+    count_neighbours,
+    estimate_memory,
+)
 from offbeat.runtime.experiment.method_costs import describe_calibration_gaps
 from offbeat.runtime.experiment.training import (
     corrects_drift,
@@ -38,6 +48,7 @@ from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate
 from offbeat.runtime.studies.stand_in import STAND_IN_PARAMETERS, build_stand_in
 from offbeat.runtime.studies.study import Study
+from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks import TASKS, Task
 
@@ -127,7 +138,7 @@ def plan(
         wanted: The length of the planned run, in local steps per worker.
         rounds: The jobs per worker in the first, shortest simulations.
         jobs: The number of simulations at a time.
-        topology: The graph of gossip methods; by default a ring.
+        topology: The graph of gossip methods; by default a ring, or the method's own.
         balance: The rule of the methods that can use it.
         has_gpus: Whether the workers compute on GPUs, which decides what an exchange costs.
 
@@ -325,11 +336,19 @@ def format_row(prediction: Planned, best: bool) -> list[str]:
     ]
 
 
-def describe_memory(algorithm: str, parameters: int, workers: int) -> str:
+def describe_memory(
+    algorithm: str, parameters: int, workers: int, topology: str | None = None
+) -> str:
     """Return a line with the peak memory of the server and of a training loop that uses Adam."""
     method = ALGORITHMS.parse(algorithm)
+    neighbours, is_fixed = 2, True  # of a ring
+    if needs_topology(method) and (name := topology or get_own_topology(method)):
+        graph = method.select_topology(make_part(TOPOLOGIES, name, n=workers))
+        neighbours, is_fixed = count_neighbours(graph), graph.period == 1
     if isinstance(method, Gossip):
-        node = format_gigabytes(estimate_memory("peer", method, parameters, workers=workers))
+        node = format_gigabytes(
+            estimate_memory("peer", method, parameters, neighbours=neighbours, is_fixed=is_fixed)
+        )
         line = f"memory of {algorithm}: node with Adam {node} GB"
         if not method.synchronous:
             return line
@@ -341,7 +360,7 @@ def describe_memory(algorithm: str, parameters: int, workers: int) -> str:
         line = f"memory of {algorithm}: server {server} GB, worker with Adam {worker} GB"
         if not has_replicated_server(method):
             return line
-    added = estimate_loop_memory(method)
+    added = estimate_loop_memory(method, neighbours=neighbours, is_fixed=is_fixed)
     gpu, host = (
         format_gigabytes(round(4 * parameters * models))
         for models in (LOOP_MODELS + ADAM_STATES + added.gpu, added.host)

@@ -17,6 +17,7 @@ from offbeat.runtime.emulation.batches import BatchPacer
 from offbeat.runtime.emulation.machine import EmulatedMachine, open_emulation
 from offbeat.runtime.experiment.loop_memory import ROUND_VECTORS, estimate_loop_memory
 from offbeat.runtime.experiment.memory import ADAM_STATES
+from offbeat.topologies.healing import join_rounds
 
 
 def open_journal(launch: LaunchSettings, setup: Setup) -> None:
@@ -33,15 +34,20 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
 
 def estimate_host_bytes(setup: Setup) -> int:
     """Return the host memory that training takes, without the data and the activations."""
-    parameters, neighbours = setup.parameters, 0
-    if setup.is_gossip:  # on average, since the driver multiplies by the number of machines
-        weights = setup.network_settings.topology.matrix(0)
+    parameters, topology, neighbours = setup.parameters, setup.network_settings.topology, 0
+    has_copies = not setup.method.exact and any(c.memory for c in setup.method.channels.values())
+    # The neighbours are an average, since the driver multiplies by the number of machines.
+    if has_copies:  # it keeps them for the links of all rounds
+        neighbours = int(join_rounds(topology).sum()) // topology.n
+    elif setup.is_gossip:
+        weights = topology.matrix(0)
         neighbours = (weights.count_nonzero() - weights.shape[0]) // weights.shape[0]
     memory = estimate_loop_memory(
         setup.method,
         offload=setup.offloads_gradients or None,
         fragments=setup.fragments,
         neighbours=max(neighbours, 0),
+        is_fixed=topology.period == 1,
     )
     model_bytes = parameters.dim * parameters.dtype.itemsize
     if parameters.device.type not in ("cpu", "mps"):  # Apple's GPU has the host's memory

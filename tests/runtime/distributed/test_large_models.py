@@ -19,7 +19,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import offbeat
-from offbeat.algorithms.compression import arrays
+from offbeat.algorithms.compression import arrays, rotated
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.runtime.distributed.comm import transport
 from offbeat.runtime.distributed.model import fragments
@@ -263,6 +263,7 @@ def measure_motef(rank, method, graph):
         open_strict_group() as group,
         patch.object(formulas, "DEVICE_SLICE_SIZE", 2**13),
         patch.object(arrays, "DEVICE_CHUNK", 2**13),
+        patch.object(rotated, "DEVICE_PIECE", 2**13),
     ):
         model = nn.ParameterList(torch.ones(size, device=GPU) for size in (2**18 - 99, 99))
         for p in model:
@@ -284,6 +285,17 @@ def test_motef_holds_eight_models_on_any_fixed_graph(method, graph, neighbours, 
     for held, peak in pool.run(measure_motef, method, graph):
         assert 8 <= held <= 8.75
         assert models - 0.75 <= peak <= models
+
+
+@pytest.mark.parametrize(
+    ("method", "graph", "vectors"),
+    [("motef-pairs", None, 6), ("motef-auto(compressor=rotated1)", "one-peer-exponential", 15)],
+)
+def test_the_estimate_of_motefs_memory_follows_a_changing_graph(method, graph, vectors, pool):
+    models = estimate_loop_memory(ALGORITHMS.parse(method), neighbours=2, is_fixed=False).gpu
+    assert models == vectors + 0.75
+    for _, peak in pool.run(measure_motef, method, graph):
+        assert vectors <= peak <= models
 
 
 def gather_state(rank, method, steps):
