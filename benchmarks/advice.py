@@ -54,9 +54,10 @@ def enter_winner(advice: offbeat.Advice, ddp: Run) -> Run:
         return ddp
     setting = advice.winner.settings[0]
     has_server = "offbeat serve" in advice.command
+    graphs = [one for one in (DEFAULT_TOPOLOGY, "one-peer-hypercube") if one in (advice.code or "")]
     contender = Contender(
         method=setting.algorithm,
-        topology=DEFAULT_TOPOLOGY if DEFAULT_TOPOLOGY in (advice.code or "") else None,
+        topology=graphs[0] if graphs else None,
         local_steps=setting.local_steps,
         is_balanced=setting.balance not in (None, DIVIDED),
         divides_steps=setting.balance == DIVIDED,

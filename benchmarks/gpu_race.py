@@ -45,7 +45,7 @@ FIELD = [
     "delayed-nesterov-auto, int4",
     "motef-auto",
     "motef-auto, balance",
-    "motef-auto, int1",
+    "motef-pairs",
 ]
 CHOICES = [name for name, one in CONTENDERS.items() if not one.is_launched and name != POWER_SGD]
 QUICK_FIELD = [FLOAT16, "allreduce, int4, balance", "async-allreduce"]

@@ -29,7 +29,7 @@ from offbeat.runtime.experiment.training import ASGRAD_METHODS
 
 DDP, BALANCE = "allreduce", ", balance"
 ASGRAD, NESTEROV = "shuffled-auto(compressor=int4)", "delayed-nesterov-auto(compressor=int4)"
-METHODS = ASGRAD, NESTEROV, "motef-auto", "motef-auto(compressor=int1)"
+METHODS = ASGRAD, NESTEROV, "motef-auto"
 STRAGGLER_METHODS = DDP + BALANCE, ASGRAD + BALANCE, NESTEROV, "motef-auto" + BALANCE
 RATES = 1.0, 0.05  # times DDP's best
 LENGTHS = 1.5, 2.25  # of the further runs, times DDP's
@@ -100,7 +100,9 @@ def build_task(problem: Problem, nodes: int, seed: int) -> offbeat.TorchTask:
     return offbeat.TorchTask(problem.build_model(seed), compute_loss, sets, batch=problem.batch)
 
 
-def train(case: Case, name: str, has_stragglers: bool, seed: int) -> Score:
+def train(
+    case: Case, name: str, has_stragglers: bool, seed: int, graph: str | None = None
+) -> Score:
     """Train on the samples of DDP's steps; with stragglers, for as long as those take."""
     problem, nodes, method = case.problem, case.nodes, name.removesuffix(BALANCE)
     slow = nodes // 4 if has_stragglers else 0
@@ -113,7 +115,7 @@ def train(case: Case, name: str, has_stragglers: bool, seed: int) -> Score:
             build_task(problem, nodes, seed),
             method,
             offbeat.Fleet(workers=nodes, speeds=speeds, fixed_cost=0),
-            topology="ring" if "motef" in method else None,
+            topology=graph or ("ring" if "motef" in method and "pairs" not in method else None),
             work="local-steps(steps=8)" if method.startswith(("async-diloco", "dylu")) else None,
             balance="micro-batches" if name.endswith(BALANCE) else None,
             optimizer={"name": problem.optimizer, "lr": problem.lr, **problem.options},

@@ -35,11 +35,11 @@ import offbeat
 
 BALANCED = "allreduce, balance"
 DILOCO = "async-diloco, int4"
-MOTEF, ONE_BIT = "motef-auto", "motef-auto, int1"
+MOTEF, ONE_BIT = "motef-auto", "motef-pairs"
 SHUFFLED, NESTEROV = "shuffled-auto, int4, balance", "delayed-nesterov-auto, int4"
 LAUNCHED_INT4 = ["launch, int4", "launch, allreduce, int4"]
 QUICK_FIELDS = {  # the contenders that run after DDP
-    "equal": ["allreduce", "async-allreduce", "launch", MOTEF, f"launch, {MOTEF}"],
+    "equal": ["allreduce", "async-allreduce", "launch", MOTEF, f"launch, {MOTEF}", ONE_BIT],
     "equal, micro-batches": [BALANCED],
     "straggler": [BALANCED, f"{MOTEF}, balance", SHUFFLED],
     "slow links": [
@@ -51,7 +51,7 @@ QUICK_FIELDS = {  # the contenders that run after DDP
         f"launch, {ONE_BIT}",
     ],
     "both": ["allreduce, int4, balance", NESTEROV],
-    "two sites": [ONE_BIT],
+    "two sites": ["motef-auto, rotated1"],
 }
 FURTHER_FIELDS = {  # those that a full race adds
     "equal": [
@@ -108,6 +108,7 @@ AIMS = {  # in times DDP's speed
     ("slow links", "launch, int4"): 3.0,
     ("slow links", "launch, allreduce, int4"): 3.0,
     ("equal", MOTEF): 1.0,
+    ("equal", ONE_BIT): 1.0,
     ("equal", f"launch, {MOTEF}"): 0.9,
     ("slow links", ONE_BIT): 4.0,
     ("slow links", f"launch, {ONE_BIT}"): 4.0,

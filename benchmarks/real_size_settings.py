@@ -42,7 +42,7 @@ INT4 = Contender(method="allreduce(compressor=int4)")
 ASYNC = Contender(method="async-allreduce")
 ASYNC_INT4 = Contender(method="async-allreduce(compressor=int4)")
 MOTEF = Contender(method="motef-auto", topology="ring")
-MOTEF_INT1 = MOTEF._replace(method="motef-auto(compressor=int1)")
+MOTEF_ONE_BIT = MOTEF._replace(method="motef-auto(compressor=rotated1)")
 SHUFFLED = Contender(method="shuffled-auto(compressor=int4)")
 CONTENDERS = {
     DDP: Contender(hook="allreduce"),
@@ -65,7 +65,9 @@ CONTENDERS = {
     "dsgd": Contender(method="dsgd(order=combine-then-adapt)", topology=GRAPH),
     "motef-auto": MOTEF,
     "motef-auto, balance": MOTEF._replace(divides_steps=True),
-    "motef-auto, int1": MOTEF_INT1,
+    "motef-auto, rotated1": MOTEF_ONE_BIT,
+    "motef-auto, rotated1, one peer": MOTEF_ONE_BIT._replace(topology="one-peer-exponential"),
+    "motef-pairs": Contender(method="motef-pairs"),
     "launch": ASYNC._replace(is_launched=True),
     "launch, int4": ASYNC_INT4._replace(is_launched=True),
 }
@@ -77,7 +79,9 @@ LAUNCHED = (
     "delayed-nesterov-auto, int4",
     "motef-auto",
     "motef-auto, balance",
-    "motef-auto, int1",
+    "motef-auto, rotated1",
+    "motef-auto, rotated1, one peer",
+    "motef-pairs",
 )
 CONTENDERS |= {f"launch, {name}": CONTENDERS[name]._replace(is_launched=True) for name in LAUNCHED}
 
