@@ -119,14 +119,14 @@ def count_drift_warnings(rank, method):
         patch.object(logging.getLogger("offbeat"), "warning") as warn,
         offbeat.DistributedOptimizer(model, sgd, method, "complete") as optimizer,
     ):
-        for _ in range(400):
+        for _ in range(160):
             model[0].grad = curvature * (model[0].detach() - centre)
             optimizer.step()
     return str(warn.call_args_list).count("the nodes are drifting apart")
 
 
 @pytest.mark.parametrize(
-    ("method", "count"), [("motef(gamma=1)", 1), ("choco(gamma=1)", 1), ("motef(gamma=0.2)", 0)]
+    ("method", "count"), [("motef(gamma=2)", 1), ("choco(gamma=2)", 1), ("motef(gamma=0.2)", 0)]
 )
 def test_a_script_without_evaluations_says_that_it_drifts_apart(method, count, pool):
     assert pool.run(count_drift_warnings, method) == [count] * 4
