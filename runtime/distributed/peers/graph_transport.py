@@ -19,6 +19,7 @@ from offbeat.runtime.distributed.peers.graph_calls import GraphCalls
 from offbeat.runtime.distributed.reporting.journal import MeanArrived, RoundEntered, journal
 from offbeat.runtime.distributed.rounds.graph_messages import NodeJob, OpenPost
 from offbeat.runtime.gossip.node.items import Item
+from offbeat.runtime.gossip.quorum.attempt import order_receivers
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 T = TypeVar("T")
@@ -91,7 +92,8 @@ class GraphTransport:
             return {}  # the first process has the same
         packed: dict[tuple[int, ...], bytes] = {}  # most neighbours get the same items
         messages = {}
-        for node, items in outgoing.items():
+        for node in order_receivers(outgoing, self.index):
+            items = outgoing[node]
             if (key := tuple(map(id, items))) not in packed:
                 packed[key] = msgspec.msgpack.encode(list(map(_pack_item, items)))
             messages[self._members[node]] = packed[key]

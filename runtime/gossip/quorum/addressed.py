@@ -63,7 +63,7 @@ class AddressedAttempt:
     def complete_update(self, label: Label) -> None:
         messages = self.values or {}
         assert isinstance(messages, dict)
-        for node in self.notes.members:
+        for node in self.notes.receivers:
             self.notes.send(node, PART, BucketHead(0, label), messages.get(node))
 
     def advance(self) -> bool:
@@ -73,7 +73,7 @@ class AddressedAttempt:
                 with blaming(node):
                     self._read_part(node, *message)
         if missing and not notes.list_missing():
-            for node in notes.members:
+            for node in notes.receivers:
                 notes.send(node, RECEIPT, BucketHead(0), None)
         self._unconfirmed = [node for node in self._unconfirmed if not notes.take(node, RECEIPT, 0)]
         return False

@@ -82,6 +82,15 @@ class NoteJudge(Protocol):
         """Return whose values to leave out, judging only by the notes and the shared state."""
 
 
+def order_receivers(receivers: Collection[int], sender: int) -> list[int]:
+    """Return the ``receivers`` from the sender's successor on, so that none is always the last.
+
+    >>> order_receivers([0, 1, 2, 3], 1)
+    [2, 3, 0, 1]
+    """
+    return sorted(receivers, key=lambda node: (node <= sender, node))
+
+
 class RoundNotes:
     """The members of one attempt, and their labels.
 
@@ -93,6 +102,7 @@ class RoundNotes:
         send: Takes the receiver, the kind, the head and the data of a message.
 
     Attributes:
+        receivers: The members, in the order in which this one sends to them.
         labels: Those that have arrived.
         begun: The members whose first message has been read.
     """
@@ -107,6 +117,7 @@ class RoundNotes:
     ) -> None:
         self.members = members
         self.me = me
+        self.receivers = order_receivers(members, me)
         self._judge = judge
         self.take = take
         self.send = send

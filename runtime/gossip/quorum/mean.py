@@ -128,14 +128,14 @@ class MeanAttempt:
     def _send_next(self) -> bool:
         label, bucket = self._label, self._sent
         if label is not None and bucket:  # the buckets have begun without it
-            for node in self._members:
+            for node in self.notes.receivers:
                 self.notes.send(node, PART, BucketHead(NO_BUCKET, label), None)
         elif bucket < self.ready:
             data = None if self.values is None else self.codec.encode(bucket, self.values)
-            for node, part in zip(self._members, self.codec.partitions[bucket].parts, strict=True):
-                self.notes.send(
-                    node, PART, BucketHead(bucket, label), None if data is None else data[part]
-                )
+            parts = dict(zip(self._members, self.codec.partitions[bucket].parts, strict=True))
+            for node in self.notes.receivers:
+                part = None if data is None else data[parts[node]]
+                self.notes.send(node, PART, BucketHead(bucket, label), part)
             self._sent += 1
         else:
             return False
@@ -165,7 +165,7 @@ class MeanAttempt:
         if self._used:
             rows = [parts[node] if node in self._used else None for node in self._members]
             mean = self.codec.average(bucket, rows)
-            for node in self._members:
+            for node in self.notes.receivers:
                 self.notes.send(node, MEAN, BucketHead(bucket), mean)
         self._averaged += 1
         return True
