@@ -14,9 +14,9 @@ from offbeat.runtime.cli.runs import print_plain
 from offbeat.runtime.run.loop_folder import is_loop_folder
 
 TITLE = "A PyTorch script, with a straggler and slow links"
-FLEET = "4 20ms stragglers=1x4 bandwidth=1Mbit/s"
+FLEET = "4 20ms stragglers=1x4 bandwidth=1Mbit/s evaluations=free"
 RUNS = {  # the script's arguments, by the name of the run's folder
-    "ddp": ["allreduce"],
+    "ddp": ["ddp"],
     "balanced-allreduce": ["allreduce(compressor=int4)", "--balance"],
     "delayed-nesterov": ["delayed-nesterov-auto(compressor=int4)"],
 }
@@ -33,7 +33,7 @@ def race_script(folder: Path, on_ray: bool) -> None:
         return
     print_plain(
         f"Four {'Ray actors' if on_ray else 'processes'} run the script of offbeat new script, on "
-        "links of 1 Mbit/s. One is four times slower. The first run trains as DDP does."
+        "links of 1 Mbit/s. One is four times slower. The first run is timed as PyTorch's DDP."
     )
     options = ["--fleet", FLEET, *(["--engine", "ray"] if on_ray else []), "--script", "train.py"]
     with tempfile.TemporaryDirectory() as scratch:

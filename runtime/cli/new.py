@@ -84,8 +84,8 @@ seeds = 3
 [experiment]
 script = {command}
 # Four workers take 20 ms for a batch, except that one is four times slower. Links of 1 Mbit/s are
-# to this model of 19 kB what 1 Gbit/s is to one of 19 MB.
-fleet = "4 20ms stragglers=1x4 bandwidth=1Mbit/s"
+# to this model of 19 kB what 1 Gbit/s is to one of 19 MB. Evaluations cost no transfers.
+fleet = "4 20ms stragglers=1x4 bandwidth=1Mbit/s evaluations=free"
 
 # These lists are paired. An empty value leaves its argument out.
 [[zip]]

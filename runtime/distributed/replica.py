@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
@@ -26,6 +27,7 @@ from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.max_norm import NormLimits
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
+from offbeat.runtime.distributed.reporting.journal import Evaluated, journal
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
@@ -298,6 +300,14 @@ class Replica:
         if self.own_parameters is not None or self.is_closed:
             yield
             return
+        pacer, began_s = self.connection.pacer, clock.read_s()
+        pacing = nullcontext() if pacer is None else pacer.evaluating(self.stepper.round_share)
+        with pacing, self._holding_mean():
+            yield
+        journal.note(Evaluated, began_s)
+
+    @contextmanager
+    def _holding_mean(self) -> Iterator[None]:
         parameters = self.parameters
         shapes = self.synchronize(make_note=parameters.describe_untrained)
         if any(theirs != shapes[0] for theirs in shapes):  # a buffer may have grown

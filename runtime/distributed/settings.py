@@ -3,6 +3,7 @@
 import hashlib
 import logging
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -84,6 +85,7 @@ class Setup(NamedTuple):
         offloads_gradients: Whether "async-allreduce" moves each gradient to the host at once.
         server_method: AsGrad or delayed Nesterov. ``method`` is then that of ``make_carrier``.
         method_notes: What the method has derived from the optimiser.
+        is_ddp: Whether the script has asked for "ddp", without options that PyTorch's lacks.
     """
 
     parameters: LoopParameters
@@ -95,6 +97,7 @@ class Setup(NamedTuple):
     offloads_gradients: bool = False
     server_method: Method | None = None
     method_notes: Sequence[str] = ()
+    is_ddp: bool = False
 
     @property
     def method(self) -> Gossip:
@@ -271,12 +274,20 @@ def make_setup(
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
         server_method=server_method,
         method_notes=[text for text in notes if text and text.startswith(name)],
+        is_ddp=_is_named_ddp(algorithm) and method.exact and options.balance is None,
     )
     _check_outer_options(setup, options)
     _check_balance(setup, options.balance)
     if options.fragments > 1:  # else the settings are those of earlier releases' states
         settings["fragments"] = options.fragments
     return setup
+
+
+def _is_named_ddp(algorithm: object) -> bool:
+    """Return whether a spec string or a table has that alias, which the built method forgets."""
+    if isinstance(algorithm, Mapping):
+        algorithm = algorithm.get("name")
+    return isinstance(algorithm, str) and bool(re.match(r"(?i)\s*ddp\s*($|[(:])", algorithm))
 
 
 def _choose_local_steps(method: Method | Gossip, given: int) -> int:

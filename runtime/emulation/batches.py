@@ -7,7 +7,8 @@ A model of several buckets also pauses during its backward pass, in which those 
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple, TypeVar
 
 from offbeat.runtime.emulation.protocol import Report, to_s
@@ -42,6 +43,8 @@ class BatchPacer(ABC):
 
     Attributes:
         share_s: The time of the last share, as far as it is known.
+        has_free_evaluations: Whether the fleet has ``evaluations=free``.
+        evaluation_share: During such an evaluation, the ``round_share`` of ``evaluating``.
     """
 
     def __init__(self, script: ScriptTurns, report: Report, sizes: Sequence[int]) -> None:
@@ -50,6 +53,25 @@ class BatchPacer(ABC):
         self.share_s = 0.0
         self._has_buckets = sum(sizes) > BUCKET_BYTES
         self._batches = 0  # of the current share
+        self.has_free_evaluations = False
+        self.evaluation_share: float | None = None
+
+    @property
+    def backward_s(self) -> float:
+        """The time of the current share's last backward pass, if its batches are alike."""
+        return BACKWARD_SHARE * self.share_s / max(self._batches, 1)
+
+    @contextmanager
+    def evaluating(self, round_share: float) -> Iterator[None]:
+        """Note that the script evaluates, which ends a round after that share of its steps."""
+        if not self.has_free_evaluations:
+            yield
+            return
+        self._report.is_evaluating, self.evaluation_share = True, round_share
+        try:
+            yield
+        finally:
+            self._report.is_evaluating, self.evaluation_share = False, None
 
     def begin_fetching(self) -> None:
         """Note that the script's loader begins to fetch a share."""
@@ -144,6 +166,7 @@ class GivenTimes(BatchPacer):
         if count:
             steps, self._has_free_step = count - self._has_free_step, False
             seconds = count * self._costs.update_s + steps * self._costs.step_s
+            seconds *= 1.0 if self.evaluation_share is None else self.evaluation_share
             self._script.sleep_until(self._script.now_s + seconds)
 
 

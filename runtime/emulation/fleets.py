@@ -45,7 +45,8 @@ def needs_emulation(fleet: Fleet) -> bool:
     """Return whether it has more than a number of workers."""
     has_links = fleet.latency_s or fleet.bandwidth or fleet.jitter_s or fleet.links
     has_speeds = fleet.stragglers or not fleet.law().measured
-    return bool(has_links or has_speeds or fleet.unsteady or fleet.rates or fleet.parameters)
+    has_costs = fleet.rates or fleet.parameters or fleet.evaluations == "free"
+    return bool(has_links or has_speeds or fleet.unsteady or has_costs)
 
 
 def check_can_finish(fleet: Fleet, min_replicas: int) -> None:

@@ -75,6 +75,7 @@ class Hub:
         self.victims: list[int] = []
         self.stalls = self.restarts = 0
         self._new_stalls = 0  # since the last batch; after the training they do not count
+        self._evaluation_ns = NEVER_NS  # the last time at which all machines were evaluating
         self._crashed: set[int] = set()
         self._all_have_models = False
         self._busy: set[int] = set()  # the machines that have a turn
@@ -181,6 +182,7 @@ class Hub:
             any_has_links=bool(self._links.ports),
             # Before it is killed, a script records for how long it has been waiting.
             wakes_script=slot.wakes_script or slot.outage.from_ns <= self.now_ns,
+            values_due_ns=self._links.values_due_ns,
         )
         slot.arrivals, slot.wakes_script, slot.is_requested = [], False, False
         return turn
@@ -193,6 +195,7 @@ class Hub:
         had_links = bool(self._links.ports)
         for index, report in reports:
             self._read_report(index, report)
+        self._hasten_evaluation()
         for index, _ in reports:
             self._begin_outage_if_due(index)
         if had_links and not self._links.ports:
@@ -213,6 +216,13 @@ class Hub:
             self.last_work_ns = max(self.last_work_ns, self.now_ns)
             self.stalls, self._new_stalls = self.stalls + self._new_stalls, 0
         slot.due_ns, slot.last = report.due_ns, report
+
+    def _hasten_evaluation(self) -> None:
+        """If all machines are in a free evaluation, or were at this time, hasten its messages."""
+        if all(self.slots[index].last.is_evaluating for index in self._links.ports):
+            self._evaluation_ns = self.now_ns
+        if self._evaluation_ns == self.now_ns:
+            self._links.hasten_messages(self.now_ns)
 
     def _wake_scripts(self) -> None:
         for slot in self.slots:

@@ -1,14 +1,18 @@
 """The links of an emulated fleet: when each message, and each change of a link, arrives.
 
 On a fleet with ``rates``, messages also cost what they do between real machines. A processor
-encrypts one after the other, and TCP streams to several peers do not keep a link full.
+encrypts one after the other, and TCP streams to several peers do not keep a link full. On a long
+link, one stream carries only its window in each round trip.
 """
 
 import heapq
 import itertools
+import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from offbeat.runtime.emulation.protocol import (
     NEVER_NS,
@@ -25,11 +29,20 @@ from offbeat.runtime.emulation.protocol import (
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.network.protocol.wire import WHOLE_BYTES
 from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.links import Route
 
 RECONNECT_NS = 10**9  # after a machine has dropped a link
 # Of a link's payload rate. Streams that share it end at different times, and the last ones cannot
 # use what the others leave. Measured with plain sockets and BBR, on rings and complete graphs.
 PARALLEL_SHARE = 0.85
+# Between continents, one TCP stream carried 2.4 to 2.7 MB per round trip (arXiv:2306.03163).
+WINDOW_BYTES = 2.55e6
+
+
+def find_stream_rate(fleet: Fleet, route: Route) -> float:
+    """Return the most bytes per second that one TCP stream carries, on a fleet with ``rates``."""
+    is_limited = fleet.rates is not None and route.latency_s > 0
+    return WINDOW_BYTES / (2 * route.latency_s) if is_limited else math.inf
 
 
 @dataclass(eq=False)
@@ -41,6 +54,7 @@ class Port:
         uplink: Computes the delays of its messages.
         peers: The ports to which it knows that it has a link, by index.
         encrypted_s: When its processor has encrypted all its messages so far.
+        streamed_s: By peer, when the stream to it has had room for all messages so far.
         is_dead: Whether its process has died, so that its messages are lost.
     """
 
@@ -48,6 +62,7 @@ class Port:
     uplink: Uplink
     peers: "dict[int, Port]" = field(default_factory=dict)
     encrypted_s: float = 0.0
+    streamed_s: dict[int, float] = field(default_factory=dict)
     is_dead: bool = False
 
 
@@ -57,6 +72,7 @@ class FleetLinks:
     Attributes:
         ports: The open ports, by the machine's index.
         has_delays: Whether messages take time. They do not before the run's first batch.
+        values_due_ns: When the last values arrive that have been sent so far.
     """
 
     def __init__(self, fleet: Fleet, seed: int) -> None:
@@ -64,6 +80,8 @@ class FleetLinks:
         self._seed = seed
         self.ports: dict[int, Port] = {}
         self.has_delays = False
+        self.values_due_ns = 0
+        self._has_leads = False  # whether a message in the queue could be hastened
         self._queue: list[tuple[int, int, Port, Port, Arrival]] = []  # a heap, with both ends
         self._order = itertools.count()
         self._last_due_ns: dict[tuple[int, int], int] = {}  # by sender and receiver
@@ -105,6 +123,25 @@ class FleetLinks:
                     self._change_link(self.ports[index], peer, False, now_ns)
                     self._change_link(self.ports[index], peer, True, now_ns + RECONNECT_NS)
 
+    def hasten_messages(self, now_ns: int) -> None:
+        """Let each message arrive earlier by its lead. It overtakes only those of gossip."""
+        if not self._has_leads:
+            return
+        entries, self._queue = sorted(self._queue), []
+        self._has_leads, self._last_due_ns = False, {}
+        earliest_ns: dict[tuple[int, int], int] = {}
+        for due_ns, order, sender, receiver, arrival in entries:
+            link = sender.index, receiver.index
+            if isinstance(arrival, Message) and arrival.lead_ns:
+                due_ns = max(due_ns - arrival.lead_ns, earliest_ns.get(link, now_ns))
+                arrival.lead_ns = 0
+            heapq.heappush(self._queue, (due_ns, order, sender, receiver, arrival))
+            if sender.is_dead or self.ports.get(receiver.index) is not receiver:
+                continue  # it is lost, and holds nothing up
+            if not (isinstance(arrival, Message) and arrival.is_gossip):
+                earliest_ns[link] = due_ns
+            self._last_due_ns[link] = max(due_ns, self._last_due_ns.get(link, 0))
+
     def cut_links(self, index: int, now_ns: int) -> None:
         """Note that a machine has died. Its peers learn that at once."""
         if (port := self.ports.get(index)) is not None:
@@ -133,9 +170,16 @@ class FleetLinks:
         receiver = sender.peers.get(message.peer)
         if receiver is None or self.ports.get(receiver.index) is not receiver:
             return
-        if self.has_delays:
-            now_ns += to_ns(self._find_delay_s(sender, message, to_s(now_ns), share))
-        self._enqueue(sender, receiver, Message(sender.index, message.nbytes, message.body), now_ns)
+        due_ns = now_ns
+        if self.has_delays and message.delay_ns is not None:
+            due_ns += message.delay_ns
+        elif self.has_delays:
+            waived_s = (1 - message.latency_share) * sender.uplink.route(message.peer).latency_s
+            due_ns += to_ns(self._find_delay_s(sender, message, to_s(now_ns), share) - waived_s)
+        if message.has_values:
+            self.values_due_ns = max(self.values_due_ns, due_ns)
+        self._has_leads |= message.lead_ns > 0
+        self._enqueue(sender, receiver, replace(message, peer=sender.index), due_ns)
 
     def _find_delay_s(self, sender: Port, message: Message, now_s: float, share: float) -> float:
         link_bytes = round(message.nbytes / share)
@@ -146,8 +190,11 @@ class FleetLinks:
         first_s = began_s + min(message.nbytes, WHOLE_BYTES) / rates.zeromq
         sender.encrypted_s = began_s + message.nbytes / rates.zeromq
         arrived_s = first_s + self._find_link_delay_s(sender, message.peer, link_bytes, first_s)
-        latency_s = sender.uplink.route(message.peer).latency_s
-        return max(arrived_s, sender.encrypted_s + latency_s) - now_s
+        route = sender.uplink.route(message.peer)
+        streamed_s = max(sender.streamed_s.get(message.peer, 0.0), first_s)
+        streamed_s += message.nbytes / find_stream_rate(self._fleet, route)
+        sender.streamed_s[message.peer] = streamed_s
+        return max(arrived_s, max(sender.encrypted_s, streamed_s) + route.latency_s) - now_s
 
     def _find_link_delay_s(self, sender: Port, peer: int, nbytes: int, now_s: float) -> float:
         uplink, link = sender.uplink, (sender.index, peer)

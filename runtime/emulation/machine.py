@@ -15,8 +15,17 @@ import numpy as np
 from offbeat.core import clock, system
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.emulation.batches import BatchPacer, GivenTimes, MeasuredTimes, WorkCosts
-from offbeat.runtime.emulation.protocol import SOCKET, Connection, FromHub, Hello, Welcome, to_s
+from offbeat.runtime.emulation.protocol import (
+    SOCKET,
+    Connection,
+    FromHub,
+    Hello,
+    Message,
+    Welcome,
+    to_s,
+)
 from offbeat.runtime.emulation.scheduler import EmulatedEvent, Scheduler
+from offbeat.runtime.gossip.node.effects import Send
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.speeds import Law
 
@@ -48,8 +57,11 @@ class EmulatedMachine:
     Attributes:
         scheduler: Gives its script and its round thread their turns.
         woken: The event on which that thread sleeps.
-        value_scale: How many values of the emulated model each of the script's stands for.
+        adjust_message: Gives a message the size and the timing that it has with the current
+            method. It also takes what was sent, and the bytes of its items after the first.
     """
+
+    adjust_message: Callable[[Message, Send, int], None]
 
     def __init__(self, settings: EmulationSettings, folder: Path, index: int) -> None:
         self.settings = settings
@@ -64,7 +76,6 @@ class EmulatedMachine:
         shown_s = np.asarray(np.memmap(folder / TIMES, float, "r+"))[index : index + 1]
         self.scheduler = Scheduler(hub, welcome, settings.hang_timeout_s, shown_s)
         self.woken = EmulatedEvent(self.scheduler)
-        self.value_scale = 1.0
         self._pacer: BatchPacer | None = None
 
     def read_s(self) -> float:
@@ -90,6 +101,7 @@ class EmulatedMachine:
         else:
             speeds = law.clock(fleet.workers, self.settings.seed, fleet.factors())
             self._pacer = GivenTimes(script, report, sizes, speeds, index, costs)
+        self._pacer.has_free_evaluations = fleet.evaluations == "free"
         return self._pacer
 
     def meet_with_model(self) -> bool:

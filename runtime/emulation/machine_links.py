@@ -1,6 +1,6 @@
 """A machine's links in an emulation, which all lead through the hub."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -14,6 +14,7 @@ from offbeat.runtime.emulation.protocol import (
     Message,
     OpenLinks,
     ResetLink,
+    to_s,
 )
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Send
@@ -25,15 +26,13 @@ BODY = msgspec.msgpack.Decoder(tuple[str, int, tuple[bytes | None, ...]])
 class EmulatedLinks:
     """Stands in for the ``PeerLinks`` of the ``machine`` with the index ``me``.
 
-    In messages of the ``value_kinds``, the items after the first have the model's values.
-
     Attributes:
         bytes_sent: The size of all messages so far.
     """
 
-    def __init__(self, machine: EmulatedMachine, me: int, value_kinds: Collection[str]) -> None:
+    def __init__(self, machine: EmulatedMachine, me: int) -> None:
         self._scheduler = scheduler = machine.scheduler
-        self._scales = dict.fromkeys(value_kinds, machine.value_scale)
+        self._adjust_message = machine.adjust_message
         self._me = me
         self.is_established = False
         self.bytes_sent = 0
@@ -47,10 +46,15 @@ class EmulatedLinks:
                 for item in send.items
             ]
             sizes = [0 if item is None else len(item) for item in items]
-            nbytes = sum(sizes[:1]) + round(self._scales.get(send.kind, 1) * sum(sizes[1:]))
             body = msgspec.Raw(msgspec.msgpack.encode((send.kind, send.number, items)))
-            self._scheduler.report.requests.append(Message(send.to, nbytes, body))
-            self.bytes_sent += nbytes
+            message = Message(send.to, sum(sizes), body)
+            self._adjust_message(message, send, sum(sizes[1:]))
+            self._scheduler.report.requests.append(message)
+            self.bytes_sent += message.nbytes
+
+    def find_last_transfer_s(self, now_s: float) -> float:
+        """Return when values were last on their way between any machines."""
+        return min(now_s, to_s(self._scheduler.turn.values_due_ns))
 
     def reject(self, node: int, error: PeerError) -> None:
         """Take the link to ``node`` down, because it has brought an invalid message."""

@@ -35,11 +35,25 @@ class Record(msgspec.Struct, tag=True, array_like=True, gc=False):
 
 
 class Message(Record):
-    """A message to or from the machine ``peer``, which occupies a link with ``nbytes``."""
+    """A message to or from the machine ``peer``, which occupies a link with ``nbytes``.
+
+    Attributes:
+        body: Only the receiving machine decodes it.
+        has_values: Whether it has values of the model's size, and not only notes.
+        delay_ns: If set, it takes exactly so long, and occupies no link.
+        latency_share: The part of its route's latency that applies to it.
+        lead_ns: How much earlier it arrives once all machines are in a free evaluation.
+        is_gossip: Whether such an evaluation's messages may overtake it.
+    """
 
     peer: int
     nbytes: int
-    body: msgspec.Raw  # only the receiving machine decodes it
+    body: msgspec.Raw
+    has_values: bool = False
+    delay_ns: int | None = None
+    latency_share: float = 1.0
+    lead_ns: int = 0
+    is_gossip: bool = False
 
 
 class LinkChange(Record):
@@ -89,6 +103,7 @@ class Turn(Record):
         all_have_models: Whether the first copies of the model are complete.
         any_has_links: Whether some machine's links are open.
         wakes_script: Whether a script that waits for a condition should check that again.
+        values_due_ns: When the last values arrive that any machine has sent so far.
     """
 
     now_ns: int
@@ -97,6 +112,7 @@ class Turn(Record):
     all_have_models: bool
     any_has_links: bool
     wakes_script: bool
+    values_due_ns: int = 0
 
 
 class Report(Record):
@@ -110,6 +126,7 @@ class Report(Record):
         has_model: Whether it has joined the others, and has their model.
         is_stalled: Whether it has stopped waiting for its script, which sleeps or hangs.
         runs_alone: Whether no other machine may compute during its turns.
+        is_evaluating: Whether its script is in an evaluation that the fleet makes free.
     """
 
     due_ns: int = NEVER_NS
@@ -119,6 +136,7 @@ class Report(Record):
     has_model: bool = False
     is_stalled: bool = False
     runs_alone: bool = False
+    is_evaluating: bool = False
 
 
 class TurnRequest(Record):

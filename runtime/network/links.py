@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import math
 import random
 import threading
 import time
@@ -31,6 +32,7 @@ from offbeat.runtime.network.transport import sockets
 from offbeat.runtime.network.transport.limiter import count_inflight_bytes
 from offbeat.runtime.run.lock import RunLock
 
+MAX_NOTE_BYTES = 2**13  # from one peer between two polls, if it sends no values
 TICK_S = 0.1  # however long the timeout is, so that a closed connection is noticed at once
 MAX_HEARTBEAT_S = 0.5
 FLUSH_S = 2.0  # for the last messages to be acknowledged
@@ -136,6 +138,7 @@ class PeerLinks:
         self._events_queued: Counter[int] = Counter()
         self._events_read: Counter[int] = Counter()
         self._end_s: float | None = None
+        self._seen_bytes, self._transfer_s = 0, -math.inf
         self._key_reminder = Reminder()
         self._thread = threading.Thread(target=self._run, name="offbeat links", daemon=True)
         self._thread.start()
@@ -144,6 +147,13 @@ class PeerLinks:
     def bytes_sent(self) -> int:
         """The size of all messages so far."""
         return self._protocol.bytes_out
+
+    def find_last_transfer_s(self, now_s: float) -> float:
+        """Return when more than notes last arrived. Call it several times a second."""
+        before, self._seen_bytes = self._seen_bytes, self._protocol.bytes_in
+        if self._seen_bytes - before > MAX_NOTE_BYTES * len(self._protocol.neighbours):
+            self._transfer_s = now_s
+        return self._transfer_s
 
     def send(self, sends: Iterable[Send]) -> None:
         """Queue messages, whose arrays are of uint8.

@@ -13,6 +13,7 @@ from offbeat.runtime.report import recorded
 from offbeat.runtime.report.prediction import describe_predictions
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.targets import choose_script_metric, choose_target
+from offbeat.runtime.run.loop_evaluations import EVALUATION_SHARE, describe_evaluation_share
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.judge import Judge
 from offbeat.runtime.studies.labels import is_stored_graph, locate_graph
@@ -276,6 +277,7 @@ def collect_runs(folders: Sequence[Path], target: tables.Target | None = None) -
         collection.set_target(target)
     collection.notes += describe_predictions(single_runs)
     collection.notes += _describe_stand_ins(collection.runs)
+    collection.notes += _describe_evaluation_shares(collection.runs)
     diverging = [run for run in collection.runs if run.row[DIVERGING]]
     if diverging:
         names = _list_names(diverging)
@@ -308,6 +310,19 @@ def _read_stand_in_size(fleet: object) -> str:
         return found[1] if found else ""
     size = fleet.get("parameters") if isinstance(fleet, dict) else None
     return f"{size:,}" if isinstance(size, int) else str(size or "")
+
+
+def _describe_evaluation_shares(runs: Sequence[RecordedRun]) -> list[str]:
+    """Return a note for each setting whose evaluations took time, from its seed with the most."""
+    finals: dict[str, list[dict[str, float]]] = {}
+    for run in runs:
+        finals.setdefault(tables.label_setting(run.axes), []).append(run.line.get("final") or {})
+    notes = []
+    for name, own in finals.items():
+        costliest = max(own, key=lambda final: final.get(EVALUATION_SHARE) or 0.0)
+        if text := describe_evaluation_share(costliest):
+            notes.append(f"{name}: {text}" if len(finals) > 1 else text)
+    return notes
 
 
 def _describe_stand_ins(runs: Sequence[RecordedRun]) -> list[str]:

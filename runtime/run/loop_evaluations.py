@@ -5,13 +5,17 @@ other, so a later row with the same step and time replaces an earlier one.
 """
 
 from collections.abc import Collection, Hashable, Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from offbeat.runtime.run.loop_folder import RESERVED
 
 EVALUATIONS = "evaluations.jsonl"
 PREFIX = "eval_"  # of an evaluated name that the script also records outside its evaluations
 MAX_OPEN_STEPS = 16  # the evaluations to which further ranks can still add their values
+# The keys of a fleet's summary: the workers' mean share of the time in ``averaged()``, and whether
+# the fleet has made its transfers free. A run that is not emulated lacks the second.
+EVALUATION_SHARE, FREE_EVALUATIONS = "evaluation_share", "free_evaluations"
+MAX_HARMLESS_SHARE = 0.1
 
 # The step of the run, a name, and the sum and the count of one rank's values.
 EvaluatedValue = tuple[int, str, float, int]
@@ -22,6 +26,28 @@ class Evaluation(NamedTuple):
 
     step: int
     time_s: float
+
+
+def describe_evaluation_share(summary: Mapping[str, Any]) -> str:
+    """Return what a run's evaluations have cost, with advice if that is much; "" for nothing.
+
+    >>> describe_evaluation_share({"evaluation_share": 0.04})
+    'Evaluations took 4% of the time, waits included.'
+    """
+    share = summary.get(EVALUATION_SHARE) or 0.0
+    if not round(share, 2):
+        return ""
+    text = f"Evaluations took {share:.0%} of the time, waits included."
+    if share <= MAX_HARMLESS_SHARE:
+        return text
+    if FREE_EVALUATIONS not in summary:
+        return f"{text} Call averaged() less often."
+    if summary[FREE_EVALUATIONS]:
+        return (
+            f"{text} With evaluations=free they still wait for slow workers and for updates, so "
+            "call averaged() less often."
+        )
+    return f"{text} To compare methods without their transfers, add evaluations=free to the fleet."
 
 
 def name_evaluation(name: str, training_names: Collection[str]) -> str:

@@ -39,6 +39,9 @@ class Links:
     is_established = False
     bytes_sent = 0
 
+    def find_last_transfer_s(self, now_s):
+        return float("-inf")
+
     def __init__(self, cluster, index, on_input):
         self._cluster, self.index, self._on_input = cluster, index, on_input
         self.peers = {}  # the other end of each link that is up, and a name for that connection

@@ -202,6 +202,9 @@ class Links:
     is_established = is_leaving = False
     bytes_sent = 0
 
+    def find_last_transfer_s(self, now_s):
+        return float("-inf")
+
     def __init__(self, simulation, inboxes, index, transfer_s):
         self._simulation = simulation
         self._inboxes = inboxes

@@ -103,6 +103,8 @@ class Fleet:
             advise, plan and whatif use them.
         parameters: The size of a large model, such as "1B", for which the run's own stands in.
             Messages take as long as that model's would.
+        evaluations: With "free", the transfers of a script's ``averaged()`` take no time and count
+            no bytes. By default they are "timed". The simulator's evaluations are always free.
 
     Raises:
         ConfigError: A setting is invalid, or conflicts with another.
@@ -125,6 +127,7 @@ class Fleet:
     attack: str = ""
     rates: GivenRates = None
     parameters: Annotated[PositiveInt | None, BeforeValidator(read_count)] = None
+    evaluations: Literal["timed", "free"] | None = None
 
     def __post_init__(self) -> None:
         """Parse every setting once, so that mistakes are reported now."""
@@ -295,6 +298,8 @@ class Fleet:
         for key in ("stragglers", "fixed_cost", *LINK_SETTINGS, "availability", "parameters"):
             if value := getattr(self, key):
                 words.append(f"{key}={value}")
+        if self.evaluations:
+            words.append(f"evaluations={self.evaluations}")
         if self.links is not None:
             words.append(f"links={self.links.spec}")
         if self.outages:

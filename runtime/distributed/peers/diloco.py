@@ -134,6 +134,10 @@ class PeerDiLoCoStepper(AsyncDiLoCoStepper):
         if self._remote is not None:
             self._remote.load_shared(state)
 
+    @property
+    def round_share(self) -> float:
+        return self.pacer.steps / max(self.estimate_pace()[0], 1) or 1.0
+
     def estimate_pace(self) -> tuple[int, float | None]:
         pacer, round_steps = self.pacer, self._setup.round_steps
         step_s = median(pacer.durations_s or [pacer.fastest_step_s])

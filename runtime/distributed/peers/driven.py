@@ -9,14 +9,17 @@ import torch
 
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.peers.emulated_costs import estimate_work_costs, find_value_scale
+from offbeat.runtime.distributed.peers.emulated_messages import MessageCosts
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Opened, journal
 from offbeat.runtime.distributed.reporting.run_log import describe_loop
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.emulation.batches import BatchPacer
+from offbeat.runtime.emulation.ddp import DDPRing
 from offbeat.runtime.emulation.machine import EmulatedMachine, open_emulation
 from offbeat.runtime.experiment.loop_memory import ROUND_VECTORS, estimate_loop_memory
 from offbeat.runtime.experiment.memory import ADAM_STATES
+from offbeat.runtime.gossip.node.buckets import scale_bucket_sizes
 from offbeat.topologies.healing import join_rounds
 
 
@@ -28,6 +31,8 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
     table["balance"] = "micro-batches" if setup.is_balanced else "none"
     if (machine := find_emulation(launch)) is not None and machine.settings.fleet.parameters:
         table["fleet"]["parameters"] = machine.settings.fleet.parameters
+    if machine is not None and setup.is_ddp:
+        table["algorithm"]["name"] = "ddp"
     journal.open(Path(launch.scratch), int(os.environ["LOCAL_RANK"]))
     journal.note(Opened, tomli_w.dumps(table), estimate_host_bytes(setup))
 
@@ -73,8 +78,15 @@ def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
     sizes = [p.numel() * p.element_size() for p in setup.parameters.trainable.values()]
     device, fleet = setup.parameters.device, machine.settings.fleet
     wait_for_gpu = None if device.type == "cpu" else partial(_wait_for, device)
-    machine.value_scale = find_value_scale(fleet, setup)
-    return machine.make_pacer(sizes, estimate_work_costs(fleet, setup), wait_for_gpu)
+    scale = find_value_scale(fleet, setup)
+    is_ring = setup.is_ddp and fleet.workers > 1
+    ring = DDPRing(fleet, [scale * size for size in sizes]) if is_ring else None
+    bucket_scale = 1.0 if is_ring else scale  # the ring times its own buckets
+    scale_bucket_sizes(bucket_scale)
+    sizes = [round(bucket_scale * size) for size in sizes]
+    pacer = machine.make_pacer(sizes, estimate_work_costs(fleet, setup), wait_for_gpu)
+    machine.adjust_message = MessageCosts(setup, pacer, scale, ring).adjust_message
+    return pacer
 
 
 def _wait_for(device: torch.device) -> None:

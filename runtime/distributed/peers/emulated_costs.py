@@ -2,17 +2,12 @@
 
 from offbeat.algorithms.compression.contract import is_identity
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound
-from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
 from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.emulation.batches import WorkCosts
 from offbeat.runtime.experiment.exchange_paths import PATHS, Steps, count_seconds, count_vectors
-from offbeat.runtime.gossip.quorum.attempt import MEAN, PART
-from offbeat.runtime.gossip.quorum.rounds import RESULT
-from offbeat.runtime.gossip.quorum.snapshots import CHUNK
 from offbeat.workers.fleet.fleet import Fleet
 
-VALUE_KINDS = PART, MEAN, RESULT, GOSSIP, CHUNK  # their second item grows with the model
 ADAPTIVE_PASSES, SGD_PASSES = 7, 1  # over the model, in a step of the optimiser
 
 
@@ -47,6 +42,8 @@ def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
 
 
 def _name_path(setup: Setup) -> str:
+    if setup.is_ddp:
+        return "allreduce"
     if setup.server_method is not None:
         return "asgrad in a script" if setup.has_job_queues else "delayed nesterov in a script"
     if setup.is_gossip:

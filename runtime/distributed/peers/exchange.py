@@ -411,7 +411,9 @@ class PeerExchange:
         if not self._rounds.members:  # then it has said why it pauses
             self._in_view_s = now_s
         since_s = max(member.requests.waiting_s, self._in_view_s)
-        is_due = now_s - since_s > launch.timeout_s
+        # On slow links a healthy step takes long, so only a wait without transfers is reported.
+        transfer_s = self.links.find_last_transfer_s(now_s) if member.has_model else -math.inf
+        is_due = now_s - max(since_s, transfer_s) > launch.timeout_s
         if not is_due or since_s < self._reported_s > now_s - REMINDER_INTERVAL_S:
             return
         self._reported_s = now_s

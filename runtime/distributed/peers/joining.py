@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.distributed.peers.attempts import Attempt
 from offbeat.runtime.distributed.peers.driven import find_emulation
-from offbeat.runtime.distributed.peers.emulated_costs import VALUE_KINDS
 from offbeat.runtime.distributed.peers.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
@@ -74,7 +73,7 @@ def connect_machine(
 
     def open_links(wake: Callable[[], None], describe: Callable[[], dict[str, Any]]) -> StageLinks:
         if emulation is not None:
-            links: Links = EmulatedLinks(emulation, launch.index, VALUE_KINDS)
+            links: Links = EmulatedLinks(emulation, launch.index)
         else:
             links = PeerLinks(
                 list(map(PeerAddress, launch.names, launch.endpoints)),

@@ -107,6 +107,10 @@ class StageLinks:
         """The size of all messages so far."""
         return self._links.bytes_sent
 
+    def find_last_transfer_s(self, now_s: float) -> float:
+        """Return when the links have last carried values, and not only notes."""
+        return self._links.find_last_transfer_s(now_s)
+
     def expects_all(self, now_s: float) -> bool:
         """Return whether the stage should still wait for every machine before it begins."""
         self._began_s = now_s if self._began_s is None else self._began_s

@@ -62,6 +62,12 @@ class Blocked(JournalEntry):
     since_s: float
 
 
+class Evaluated(JournalEntry):
+    """The script has left ``averaged()``, which it had called at ``since_s``."""
+
+    since_s: float
+
+
 class RoundEntered(JournalEntry):
     """The machine no longer holds up the round with this key."""
 
@@ -105,6 +111,7 @@ AnyEntry = (
     | Began
     | FirstStep
     | Blocked
+    | Evaluated
     | RoundEntered
     | MeanArrived
     | GraphBegan

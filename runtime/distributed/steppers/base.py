@@ -159,6 +159,11 @@ class Stepper(ABC):
     def end_step(self) -> None:
         """Communicate if that is due, after the model's last optimiser has stepped."""
 
+    @property
+    def round_share(self) -> float:
+        """The share of its local steps after which a meeting would end this round; else 1."""
+        return 1.0
+
     @abstractmethod
     def settle(self) -> None:
         """Finish this rank's pending work at the start of a meeting."""

@@ -345,6 +345,12 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         handover = Handover(payload, edits={}, frozen=sorted(self._optimizers.frozen))
         return self.rounds.hand_over(handover, source)
 
+    @property
+    def round_share(self) -> float:
+        if not self._steps or self._job is None:
+            return 1.0
+        return min(self._steps / self._job.steps, 1.0)
+
     def estimate_pace(self) -> tuple[int, float | None]:
         reports, steps = self._reports, self._setup.local_steps
         own = reports.get(self.rounds.index)

@@ -19,6 +19,17 @@ if TYPE_CHECKING:
 BUCKET_BYTES = 2**23  # at least, in a round
 MAX_BUCKETS = 16  # since each costs gloo a round trip, which is long between sites
 
+_size_scale = 1.0
+
+
+def scale_bucket_sizes(scale: float) -> None:
+    """From now on, divide a round into buckets as if each tensor were ``scale`` times as large.
+
+    An emulated process does so if its model stands in for a larger one.
+    """
+    global _size_scale
+    _size_scale = scale
+
 
 def divide_into_buckets(
     nbytes: Sequence[int], kinds: Sequence[Hashable], last_kind: Hashable, min_bytes: int
@@ -82,7 +93,7 @@ class Layout(NamedTuple):
         """Return the buckets in the order in which they are sent. There is at least one."""
         sizes = self.sizes
         starts = list(accumulate(sizes, initial=0))
-        nbytes = [size * itemsize for size in sizes]
+        nbytes = [round(size * itemsize * _size_scale) for size in sizes]
         min_bytes = max(BUCKET_BYTES, sum(nbytes) // MAX_BUCKETS)
         groups = divide_into_buckets(nbytes, [0] * len(sizes), 0, min_bytes)
         return [

@@ -9,6 +9,7 @@ from typing import Any
 
 from offbeat.runtime.launch.fleet.agent import News
 from offbeat.runtime.launch.fleet.folder import LOGS, FleetFolder
+from offbeat.runtime.run.loop_evaluations import describe_evaluation_share
 from offbeat.runtime.run.loop_folder import ACTIVITIES, describe_step
 
 TERMINAL_S = 0.2  # between two progress lines in a terminal,
@@ -90,4 +91,6 @@ def describe_summary(summary: Mapping[str, Any], means: Mapping[str, float]) -> 
     for worker in workers:
         times = "".join(f"{worker[f'{activity}_s']:>13,.2f} s" for activity in shown)
         lines.append(f"{worker['name']:<6}{worker['batches']:>10,}{times}")
+    if note := describe_evaluation_share(summary):
+        lines.append(note)
     return "\n".join(lines)

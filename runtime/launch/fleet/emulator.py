@@ -27,6 +27,7 @@ from offbeat.runtime.emulation.protocol import (
     to_s,
 )
 from offbeat.runtime.launch.fleet.plan import FleetPlan
+from offbeat.runtime.run.loop_evaluations import FREE_EVALUATIONS
 
 log = logging.getLogger("offbeat")
 
@@ -244,6 +245,7 @@ class Emulator:
             "stalls": self.hub.stalls,
             "seed": self._settings.seed,
             "repeatable": not self.explain_chance(),
+            FREE_EVALUATIONS: self._plan.fleet.evaluations == "free",
         }
 
     def describe_run(self) -> str:

@@ -15,7 +15,12 @@ from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.launch.fleet.folder import FINISHED, SUMMARY, FleetFolder
 from offbeat.runtime.launch.fleet.lanes import Lane
 from offbeat.runtime.run import loop_folder
-from offbeat.runtime.run.loop_evaluations import EVALUATIONS, EvaluationLog, name_evaluation
+from offbeat.runtime.run.loop_evaluations import (
+    EVALUATION_SHARE,
+    EVALUATIONS,
+    EvaluationLog,
+    name_evaluation,
+)
 from offbeat.runtime.run.loop_folder import TRAINING, Activity, Event, Machine
 from offbeat.runtime.run.loop_graphs import GRAPH
 from offbeat.runtime.run.records import read_lines
@@ -64,7 +69,7 @@ class FleetRecords:
     Attributes:
         began_s: When the first machine fetched its first batch, on the driver's clock; else inf.
         step: The latest of the run.
-        time_s: From ``began_s`` to the end of that step.
+        time_s: From ``began_s`` to the end of that step, or to an evaluation after it.
     """
 
     def __init__(self, folder: FleetFolder, names: Sequence[str]) -> None:
@@ -76,6 +81,8 @@ class FleetRecords:
         self._numbers = itertools.count()
         self._entered_s: dict[str, float] = {}  # when each round got its last member
         self._evaluations = EvaluationLog()
+        self._evaluating_s = 0.0  # of all machines together, in this launch
+        self._unsettled_evaluations: list[tuple[float, float]] = []  # which may outlast the run
         self._settings = self._graph = ""
         self._step_settings: Mapping[str, Any] = {}
         self._step_offsets: dict[int, int] = {}  # by stage
@@ -150,6 +157,10 @@ class FleetRecords:
                     self._change_state(machine, LEFT, entry.why, time_s)
             case journal.Blocked() if machine.totals.state != LEFT:
                 machine.lane.add_wait(time_s - (entry.time_s - entry.since_s), time_s)
+            case journal.Evaluated() if machine.has_begun:
+                self._unsettled_evaluations.append(
+                    (time_s - (entry.time_s - entry.since_s), time_s)
+                )
             case journal.RoundEntered():
                 self._entered_s[entry.key] = max(time_s, self._entered_s.get(entry.key, 0.0))
                 if len(self._entered_s) > MAX_OPEN_ROUNDS:
@@ -190,6 +201,7 @@ class FleetRecords:
             elif step != self.step:
                 self._write_row_if_due()  # only now have all machines reported that step
             self.step, self.time_s = step, max(self.time_s, time_s)
+            self._count_evaluation_time()
             self._write_intervals(index, machine.activity, time_s)
         before, machine.counters = machine.counters, status.counters
         for key, count in status.counters.items() if machine.has_begun else ():
@@ -211,8 +223,14 @@ class FleetRecords:
             }
             if step == status.step + offset:  # else it repeats an earlier evaluation
                 self._evaluations.begin(step, costs)
+                self.time_s = max(self.time_s, time_s)
         for row in self._evaluations.add(source, values):
             self._folder.append_row(EVALUATIONS, row)
+
+    def _count_evaluation_time(self) -> None:
+        """Add the machines' seconds in ``averaged()`` to the total, up to the run's time."""
+        spans, self._unsettled_evaluations = self._unsettled_evaluations, []
+        self._evaluating_s += sum(max(min(to_s, self.time_s) - from_s, 0) for from_s, to_s in spans)
 
     def _write_intervals(self, index: int, last: Activity, until_s: float) -> None:
         lane, totals = self._machines[index].lane, self._machines[index].totals
@@ -277,5 +295,8 @@ class FleetRecords:
         self._write_machines()
         self._folder.flush()
         summary = {"reason": reason, **row, **extra, "workers": workers}
+        self._count_evaluation_time()
+        if (total_s := len(workers) * (self.time_s - self._earlier_s)) > 0:
+            summary[EVALUATION_SHARE] = self._evaluating_s / total_s
         self._folder.replace(SUMMARY, (json.dumps(summary, indent=1) + "\n").encode())
         return summary

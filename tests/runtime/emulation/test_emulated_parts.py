@@ -25,6 +25,7 @@ from offbeat.runtime.emulation.protocol import (
     to_s,
 )
 from offbeat.workers.fleet.fleet import Fleet, Outage
+from offbeat.workers.fleet.traffic import Traffic
 
 
 class LoneScript:
@@ -167,6 +168,38 @@ def test_with_rates_streams_to_several_peers_leave_a_part_of_the_link_idle(rates
     links = open_links(Fleet(workers=3, bandwidth=100, rates=rates))
     links.apply_requests(0, [make_message(1, 100), make_message(2, nbytes)], 0)
     assert take_all(links)[-1][0] == pytest.approx(last_s, rel=0.01)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_shared_link_ends_an_exchange_when_the_simulators_does(seed):
+    """The simulator shares it fairly, so only the order within the exchange differs."""
+    fleet = parse_fleet("8 bandwidth=100 machines=2")
+    messages = np.random.default_rng(seed).integers([0, 1], [4, 500], size=(12, 2)).tolist()
+    traffic = Traffic(fleet.links.capacity)
+    for sender, nbytes in messages:
+        route = fleet.links.route(sender, 7)
+        traffic.send(0.0, sender, None, nbytes, route.bandwidth, route.shared)
+    while traffic.lines:
+        traffic.through()
+    assert transfer(fleet, messages)[-1][1] == pytest.approx(traffic.now_s)
+
+
+def test_with_rates_one_stream_carries_only_its_window_in_a_round_trip():
+    fleet = Fleet(workers=2, bandwidth=1e9, latency_s=0.05, rates={"zeromq": 1e12})
+    last_s = transfer(fleet, [(0, 255 * 10**5)] * 2)[-1][1]
+    assert last_s == pytest.approx(20 * 0.1 + 0.05, rel=1e-3)
+
+
+def test_the_notes_of_a_free_evaluation_overtake_gossip_but_no_update():
+    links = open_links("3 latency_s=1")
+    gossip, update, *notes = (make_message(2, 1, number) for number in range(4))
+    gossip.is_gossip, update.lead_ns = True, 10**8
+    for sender, (first, note) in enumerate(zip((gossip, update), notes, strict=True)):
+        note.lead_ns = NEVER_NS
+        links.apply_requests(sender, [first, note], 0)
+    links.hasten_messages(0)
+    arrivals = [(msgspec.msgpack.decode(one.body), time_s) for time_s, _, one in take_all(links)]
+    assert arrivals == [(2, 0), (1, 0.9), (3, 0.9), (0, 1)]
 
 
 def test_jitter_keeps_the_order_of_a_link():
