@@ -153,7 +153,12 @@ def _draw_timelines(
     for _, result in runs:
         experiment = result.experiment
         is_gossip = experiment.topology is not None
-        timeline = summarize_timeline(result.read_trace_chunks, experiment.fleet.workers, is_gossip)
+        timeline = summarize_timeline(
+            result.read_trace_chunks,
+            experiment.fleet.workers,
+            is_gossip,
+            absences=experiment.fleet.absences(experiment.seed),
+        )
         assert timeline is not None
         timelines.append(timeline)
     until_s = min(timeline["until_s"] for timeline in timelines)
@@ -175,7 +180,8 @@ def draw_timeline(axes: "Axes", timeline: Timeline, until_s: float) -> None:
     for kind, worker, start_s, end_s, is_odd in timeline["spans"]:
         bars[kind, worker, is_odd].append((start_s, end_s - start_s))
     for label, drawn_kind, colour, offset, height in TIMELINE_BARS:
-        if drawn_kind == (QUEUE if timeline.get("is_script") else AWAY):
+        is_unusual = drawn_kind == (QUEUE if timeline.get("is_script") else AWAY)
+        if is_unusual and not any(kind == drawn_kind for kind, _, _ in bars):
             continue
         axes.plot([], [], color=COLOURS[colour], lw=5, label=label)
         for (kind, worker, is_odd), spans in bars.items():

@@ -1,6 +1,6 @@
 """The timeline of a run, computed from its trace one chunk at a time."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NotRequired, TypedDict
 
@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.run.records import TRACE_COLUMNS, get_column
+from offbeat.workers.fleet.availability import Absence, Absences
 
 COMPUTE, COMMUNICATE, QUEUE, AWAY = range(4)
 MAX_JOBS = 1000  # drawn one by one; a longer run shows its first jobs, and a summary of all
@@ -39,6 +40,7 @@ def summarize_timeline(
     workers: int,
     gossip: bool,
     busy: float | None = None,
+    absences: Absences | None = None,
 ) -> Timeline | None:
     """Return the spans of the first jobs, and how the workers spent the whole run.
 
@@ -52,6 +54,7 @@ def summarize_timeline(
         gossip: Whether the run has no server.
         busy: The run's own ``busy`` metric. It replaces the compute share of the trace, which
             lacks the jobs that were cancelled or still running at the end.
+        absences: The outages of the fleet. A job that one pauses does not compute meanwhile.
 
     Returns:
         None if the trace is empty.
@@ -68,7 +71,7 @@ def summarize_timeline(
     history = _StepTimes(extent.staleness)
     for chunk in filter(len, read_chunks()):
         lanes.add(chunk, get_column(chunk, "start_s") if gossip else history.find_assigned(chunk))
-        load.add(chunk)
+        load.add(chunk, absences)
     compute = float(lanes.totals[COMPUTE]) / (workers * end_s) if busy is None else busy
     communicate = float(lanes.totals[COMMUNICATE]) / (workers * end_s)
     shares = {
@@ -77,14 +80,43 @@ def summarize_timeline(
         "wait": max(0.0, 1 - compute - communicate),
         "queue": float(lanes.totals[QUEUE]) / end_s,
     }
+    spans = lanes.spans
+    if absences:
+        spans = _show_outages(spans, absences, drawn_workers, lanes.until_s)
     return Timeline(
         workers=drawn_workers,
         end_s=end_s,
         until_s=lanes.until_s,
-        spans=sorted(lanes.spans, key=lambda span: span[1]),
+        spans=sorted(spans, key=lambda span: span[1]),
         load=load.compute_shares().round(2).tolist(),
         shares=shares,
     )
+
+
+def _split_by_outages(
+    absence: Absence, start_s: float, end_s: float
+) -> Iterator[tuple[bool, float, float]]:
+    """Yield the pieces of a worker's interval, each with whether the worker is away in it."""
+    while start_s < end_s:
+        change_s = min(absence.next_s(start_s), end_s)
+        yield absence.back_s(start_s) > start_s, start_s, change_s
+        start_s = change_s
+
+
+def _show_outages(
+    spans: Iterable[Span], absences: Absences, workers: int, until_s: float
+) -> list[Span]:
+    """Return the ``spans`` without their parts during outages, and a span for each outage."""
+    shown: list[Span] = [
+        (kind, worker, from_s, to_s, is_odd)
+        for kind, worker, start_s, end_s, is_odd in spans
+        for is_away, from_s, to_s in _split_by_outages(absences[worker], start_s, end_s)
+        if not is_away
+    ]
+    for worker in range(workers):
+        pieces = _split_by_outages(absences[worker], 0.0, until_s)
+        shown += [(AWAY, worker, from_s, to_s, 0) for is_away, from_s, to_s in pieces if is_away]
+    return shown
 
 
 def find_first_arrivals(chunks: Iterable[NDArray], count: int) -> NDArray:
@@ -141,11 +173,19 @@ class _Load:
         self._counts = np.zeros((workers, LOAD_BINS + 2))
         self._sums_s = np.zeros((workers, LOAD_BINS + 2))
 
-    def add(self, chunk: NDArray) -> None:
+    def add(self, chunk: NDArray, absences: Absences | None) -> None:
         chunk = chunk[get_column(chunk, "worker") < len(self._counts)]
-        worker = get_column(chunk, "worker").astype(int)
-        for name, sign in (("start_s", 1), ("end_s", -1)):
-            times_s = get_column(chunk, name)
+        jobs = np.column_stack([get_column(chunk, name) for name in ("worker", "start_s", "end_s")])
+        if absences:
+            pieces = [
+                (index, from_s, to_s)
+                for index, start_s, end_s in jobs.tolist()
+                for is_away, from_s, to_s in _split_by_outages(absences[int(index)], start_s, end_s)
+                if not is_away
+            ]
+            jobs = np.reshape(pieces, (-1, 3))
+        worker = jobs[:, 0].astype(int)
+        for times_s, sign in ((jobs[:, 1], 1), (jobs[:, 2], -1)):
             next_edge = np.searchsorted(self._edges_s, times_s)
             np.add.at(self._counts, (worker, next_edge), sign)
             np.add.at(self._sums_s, (worker, next_edge), sign * times_s)

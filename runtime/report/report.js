@@ -660,7 +660,7 @@ function makeSpanTraces(timeline) {
       },
       hovertemplate: "from %{base:.4~g} s",
     };
-  }).filter(({ name }) => name !== (timeline.is_script ? "job queued" : "away"));
+  }).filter(({ name, base }) => base.length || name !== (timeline.is_script ? "job queued" : "away"));
 }
 
 // Returns one bar per worker and interval. Neighbouring intervals with equal load are merged.

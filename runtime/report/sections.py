@@ -5,10 +5,11 @@ A *group* is the runs of one setting, one per seed. The key "s" is always a sett
 
 import inspect
 import math
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 
@@ -31,6 +32,8 @@ from offbeat.runtime.studies.layout import Axis, Layout, Setting
 from offbeat.runtime.studies.lines import Table, get_curve
 from offbeat.runtime.studies.table import Row
 from offbeat.topologies import TOPOLOGIES, Topology, saved
+from offbeat.workers.fleet.availability import AVAILABILITY, Absences
+from offbeat.workers.fleet.fleet import build_fleet
 
 MAX_CURVE_VALUES = 400_000  # in all curves together; with more runs, each has fewer points
 MIN_CURVE_POINTS = 20
@@ -365,9 +368,24 @@ def _read_timeline(run: RecordedRun) -> Timeline | None:
     if run.folder is None or run.trace_path is None:
         return None
     # A study's own settings may leave the number of workers open.
-    workers = recorded.read_settings(run.folder)["fleet"]["workers"]
+    fleet = recorded.read_settings(run.folder)["fleet"]
     chunks = partial(read_trace_chunks, run.trace_path)
-    return summarize_timeline(chunks, workers, run.is_gossip, run.row.get("busy"))
+    return summarize_timeline(
+        chunks,
+        fleet["workers"],
+        run.is_gossip,
+        run.row.get("busy"),
+        _read_absences(fleet, run.seed),
+    )
+
+
+def _read_absences(fleet: Mapping[str, Any], seed: int) -> Absences:
+    """Return a stored fleet's outages. Those of custom models are left out, to run no user code."""
+    availability = fleet.get("availability", "")
+    names = re.findall(r"(?:^|\+)\s*([A-Za-z][\w-]*)", availability)
+    is_builtin = ":" not in availability and all(name in AVAILABILITY for name in names)
+    table = {"workers": fleet["workers"], "outages": fleet.get("outages", [])}
+    return build_fleet(table | {"availability": availability if is_builtin else ""}).absences(seed)
 
 
 def describe_graphs(runs: Sequence[RecordedRun]) -> list[GraphScene]:
