@@ -101,6 +101,12 @@ def prepare_rank(rank: int) -> None:
 
 
 def run_ranks(function: Callable[[], T | None], ranks: int, bandwidth: float | None) -> T:
+    """Limit the links to ``bandwidth``, and return the result of ``fork_ranks``."""
+    shape_links(ranks, bandwidth)
+    return fork_ranks(function, ranks)
+
+
+def fork_ranks(function: Callable[[], T | None], ranks: int) -> T:
     """Call ``function`` on each rank of a new gloo group, until one of them returns a result."""
     context = multiprocessing.get_context("fork")  # the ranks need not load torch and the data
     receiver, sender = context.Pipe(duplex=False)
@@ -120,7 +126,6 @@ def run_ranks(function: Callable[[], T | None], ranks: int, bandwidth: float | N
             sender.send(result)
         time.sleep(TIMEOUT.seconds)  # the others may still need this rank's connections
 
-    shape_links(ranks, bandwidth)
     processes = [context.Process(target=run_rank, args=(rank,)) for rank in range(ranks)]
     for process in processes:
         process.start()
