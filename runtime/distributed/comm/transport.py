@@ -340,6 +340,11 @@ class Transport:
         """
         return PendingSum(self, tensor, island)
 
+    def start_short_sum(self, tensor: Tensor) -> "PendingSum":
+        """Like ``start_sum``, for a flat tensor that is so short that only the latency counts."""
+        is_direct = self.device.type == "cpu" and len(self.ranks) > 2
+        return (PendingDirectSum if is_direct else PendingSum)(self, tensor, None)
+
     def list_shares(self, length: int) -> list[slice]:
         """Return about equally many of so many entries for each node."""
         n = len(self.ranks)
@@ -561,8 +566,11 @@ class PendingSum:
         self._tensor = tensor
         self._share = tensor if island is None else tensor[find_share(len(tensor), island)]
         self._on_wire = self._share.to(transport.device)
-        self._exchange = transport.start_collective(dist.all_reduce, self._on_wire)
+        self._exchange = self._start()
         self._has_arrived = False
+
+    def _start(self) -> PostedTransfers:
+        return self._transport.start_collective(dist.all_reduce, self._on_wire)
 
     def is_complete(self) -> bool:
         """Return whether calling it would not wait."""
@@ -581,6 +589,20 @@ class PendingSum:
         if self._island is not None:
             self._island.share_slices(self._tensor, self._island.list_shares(len(self._tensor)))
         return self._tensor
+
+
+class PendingDirectSum(PendingSum):
+    """A sum for which each rank sends its tensor to all. gloo's ring would take 2 (n - 1) hops."""
+
+    def _start(self) -> PostedTransfers:
+        copies = self._on_wire.repeat(len(self._transport.ranks), 1)
+        self._rows = torch.empty_like(copies)
+        return self._transport.start_collective(dist.all_to_all_single, self._rows, copies)
+
+    def __call__(self) -> Tensor:
+        self.wait()
+        self._on_wire.copy_(self._rows.cumsum(0)[-1])  # in the same order on every processor
+        return super().__call__()
 
 
 class PendingGather:

@@ -269,7 +269,7 @@ class GradientAverager:
         if not is_compressed and self._island is None:
             sums = [transport.start_sum(bucket)]
         else:  # what follows the gradients is exact, and each rank of an island has its own
-            sums = [transport.start_sum(bucket[count:])] if len(bucket) > count else []
+            sums = [transport.start_short_sum(bucket[count:])] if len(bucket) > count else []
             if self.compressed is not None and is_compressed:
                 self.compressed.start(len(self._sums), bucket[:count])
             else:
