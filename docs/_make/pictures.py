@@ -198,7 +198,7 @@ def partitions(panels: Panels) -> None:
 def draw_script_timelines(runs: Path) -> Panels:
     """Draw the same two seconds of four runs of the tutorial on stragglers."""
     titles = {
-        "ddp": "allreduce, as DDP",
+        "ddp": "ddp",
         "shuffled-auto": "shuffled-auto --balance",
         "delayed-nesterov-auto": "delayed-nesterov-auto",
         "motef-auto": "motef-auto --balance",

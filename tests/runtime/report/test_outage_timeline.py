@@ -18,7 +18,9 @@ from offbeat.runtime.report.report import collect_data
 @pytest.mark.parametrize("method", ["allreduce", "minibatch"])
 def test_a_paused_job_does_not_compute(method, outages, tmp_path):
     fleet = {"workers": 2, "on_outage": "pause", **outages}
-    result = offbeat.run("quadratic", method, fleet, stop={"steps": 10}, folder=tmp_path / "run")
+    result = offbeat.run(
+        "quadratic", method, fleet, stop={"gradients": 20}, folder=tmp_path / "run"
+    )
     (timeline,) = collect_data([tmp_path / "run"])["timelines"]
     seconds = {
         kind: sum(span[3] - span[2] for span in timeline["spans"] if span[:2] == (kind, 1))
