@@ -70,6 +70,9 @@ CONTENDERS = {
     "motef-pairs": Contender(method="motef-pairs"),
     "launch": ASYNC._replace(is_launched=True),
     "launch, int4": ASYNC_INT4._replace(is_launched=True),
+    "launch, int4, overlap": Contender(
+        method="async-allreduce(compressor=int4, overlap=true)", is_launched=True
+    ),
 }
 LAUNCHED = (
     "allreduce, int4",
