@@ -118,9 +118,9 @@ def tabulate_winners() -> str:
     return format_table(["Cluster", "At DDP's best rate", "At a twentieth of it"], rows)
 
 
-def read_real_runs() -> list[dict]:
+def read_real_runs(name: str = "real_size.jsonl") -> list[dict]:
     """Return the runs of ``real_size.py``."""
-    return list(map(json.loads, (RESULTS / "real_size.jsonl").read_text().splitlines()))
+    return list(map(json.loads, (RESULTS / name).read_text().splitlines()))
 
 
 def tabulate_launch_speeds() -> str:
@@ -138,10 +138,10 @@ def tabulate_launch_speeds() -> str:
     return format_table(["Times DDP's steps per second", *REAL_CASES.values()], rows)
 
 
-def tabulate_real_runs() -> str:
+def tabulate_real_runs(name: str = "real_size.jsonl") -> str:
     """Return all runs of ``real_size.py``. Each follows the run of DDP that it is compared with."""
     rows, ddp_processor_s = [], math.nan
-    for run in read_real_runs():
+    for run in read_real_runs(name):
         if run["contender"] == DDP:
             ddp_processor_s = run["processor_s"]
             continue
@@ -150,6 +150,11 @@ def tabulate_real_runs() -> str:
         rows.append([run["case"], run["contender"], run["optimizer"], speed, processor_time])
     headings = "Case", "Contender", "Optimiser", "Seconds per step (speed)", "Processor time"
     return format_table(headings, rows)
+
+
+def tabulate_one_bit_speeds() -> str:
+    """Return the runs of ``real_size.py`` with one bit on a changing graph."""
+    return tabulate_real_runs("one_bit_speed.jsonl")
 
 
 def tabulate_preset_losses() -> str:
