@@ -169,3 +169,17 @@ def tabulate_preset_losses() -> str:
         cells[row["problem"], row["lr"], row["ddp_loss"]][row["method"]] = text
     rows = [[*key, *(texts[method] for method in methods)] for key, texts in cells.items()]
     return format_table(["Problem", "Rate", "DDP's loss", *(f"`{one}`" for one in methods)], rows)
+
+
+def tabulate_one_bit_losses() -> str:
+    """Return the results of ``one_bit.py``: each method's loss, also relative to DDP's."""
+    methods = "motef-pairs", "motef-auto(compressor=rotated1)"
+    rows = []
+    for row in read_csv("one_bit.csv"):
+        ddp_loss = float(row["allreduce"])
+        losses = [float(row[method]) for method in methods]
+        settings = [row[key] for key in ("problem", "optimizer", "lr", "nodes", "steps")]
+        cells = [f"{loss:.3f} ({loss / ddp_loss - 1:+.1%})" for loss in losses]
+        rows.append([*settings, f"{ddp_loss:.3f}", *cells])
+    headings = "Problem", "Optimiser", "Rate", "Nodes", "Steps", "DDP's loss"
+    return format_table([*headings, *(f"`{method}`" for method in methods)], rows)
