@@ -1,6 +1,7 @@
 """Code shared by all benchmarks: ``--quick``, the report header and the final JSON line."""
 
 import argparse
+import csv
 import datetime
 import json
 import os
@@ -25,6 +26,14 @@ def arguments(
     for name, how in options.items():
         parser.add_argument(name if how.pop("positional", False) else f"--{name}", **how)
     return parser.parse_args()
+
+
+def save_rows(name: str, rows: list[dict[str, Any]]) -> None:
+    """Replace the CSV file of that ``name`` among the docs' results."""
+    with (RESULTS / name).open("w", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
 
 
 def where() -> str:

@@ -9,7 +9,6 @@ reported, and not emulated.
 It needs an idle Linux machine with `unshare`, `ip`, `tc` and /dev/net/tun.
 """
 
-import csv
 import json
 import os
 import subprocess
@@ -23,7 +22,7 @@ os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_L
 import tomli_w
 import torch
 import torch.distributed as dist
-from common import RESULTS, arguments, where
+from common import arguments, save_rows, where
 from delayed_links import PAYLOAD_SHARE, connect_ranks
 from race_cluster import enter_cluster, fork_ranks, run_commands
 from race_training import accumulate_gradients
@@ -218,10 +217,7 @@ def main() -> None:
     print(f"{where()}\nRates: {rates}", flush=True)
     rows = [row for name in clusters for row in compare_cluster(name, methods, rates)]
     if args.save:
-        with (RESULTS / "emulation.csv").open("w", newline="") as file:
-            writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
-            writer.writeheader()
-            writer.writerows(rows)
+        save_rows("emulation.csv", rows)
 
 
 if __name__ == "__main__":

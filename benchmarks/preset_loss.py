@@ -18,7 +18,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 import torch
-from common import RESULTS, arguments, where
+from common import RESULTS, arguments, save_rows, where
 from race_problems import ADAMW, PROBLEMS, Problem, compute_loss, load_text
 from race_settings import RANKS, SLOWDOWN
 from torch import Tensor, nn
@@ -183,10 +183,7 @@ def save_results(rows: list[dict[str, str]]) -> None:
     path = RESULTS / "preset_loss.csv"
     stored = csv.DictReader(path.read_text().splitlines())
     merged = {(row["problem"], float(row["lr"]), row["method"]): row for row in [*stored, *rows]}
-    with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(merged.values())
+    save_rows(path.name, list(merged.values()))
 
 
 def main() -> None:
