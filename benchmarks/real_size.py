@@ -61,6 +61,7 @@ FURTHER_FIELDS = {  # those that a full race adds
         "async-allreduce, int4",
         DILOCO,
         "dsgd",
+        "motef-auto, rotated1, one peer",
     ],
     "equal, micro-batches": ["async-allreduce, balance", "launch"],
     "straggler": [
@@ -72,7 +73,16 @@ FURTHER_FIELDS = {  # those that a full race adds
         "dsgd",
         "launch",
     ],
-    "slow links": [FLOAT16, DILOCO, "dsgd", MOTEF, "shuffled-auto, int4"],
+    "slow links": [
+        FLOAT16,
+        DILOCO,
+        "dsgd",
+        MOTEF,
+        "shuffled-auto, int4",
+        "launch, int4, overlap",
+        "launch, motef-auto, rotated1",
+        "launch, motef-auto, rotated1, one peer",
+    ],
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
     "two sites": [POWER_SGD, "allreduce, int4", MOTEF],
 }

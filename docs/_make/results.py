@@ -22,7 +22,7 @@ REAL_METHODS = {  # by the start of the contender's name
     "launch, allreduce": "`allreduce`",
     "launch, shuffled-auto": "AsGrad",
     "launch, delayed-nesterov-auto": "delayed Nesterov",
-    "launch, motef-auto": "MoTEF",
+    "launch, motef": "MoTEF",
 }
 
 

@@ -8,6 +8,7 @@ from torch import nn
 import offbeat
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
+from offbeat.runtime.experiment.fitting import get_own_topology
 from offbeat.workers.tasks import TorchTask
 
 WORKERS = 4
@@ -58,7 +59,8 @@ def test_a_method_with_default_options_lowers_the_loss(kind, name, mode, speeds)
     convex = "least-squares" if name in EXACT_SOLVERS else "logistic(digits, l2=0.001)"
     task = make_network() if kind == "network" else convex
     gradients = BUDGETS.get(name, GRADIENTS)
-    arguments = task, name, f"{WORKERS} {speeds}", "ring" if mode else None
+    topology = (get_own_topology(ALGORITHMS[name]()) or "ring") if mode else None
+    arguments = task, name, f"{WORKERS} {speeds}", topology
     options = {"stop": {"gradients": gradients}, "evaluate": {"gradients": gradients // 8}}
     if kind == "network" and name in CONVEX_ONLY:
         with pytest.raises(offbeat.ConfigError, match=CONVEX_ONLY[name]):

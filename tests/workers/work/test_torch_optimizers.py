@@ -17,6 +17,7 @@ import offbeat
 from offbeat import ConfigError, LRSchedule
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
+from offbeat.runtime.experiment.fitting import get_own_topology
 from offbeat.runtime.experiment.loading import read
 from offbeat.workers.tasks import logistic
 
@@ -272,7 +273,7 @@ NEEDS_MORE = {"dipaco", "halos"}  # these need a task with paths, or regions
 def run_method(name, l2=0.01, **options):
     method = ALGORITHMS[name]()
     if isinstance(method, Gossip):
-        options["topology"] = "ring"
+        options["topology"] = get_own_topology(method) or "ring"
     if (
         method.compatible_work
         and "(" not in method.compatible_work[0]

@@ -15,6 +15,7 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression.contract import HEADER
 from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.compute import in_process
+from offbeat.runtime.experiment.fitting import get_own_topology
 from offbeat.workers.tasks.convnets import build_resnet
 
 
@@ -253,7 +254,7 @@ def test_every_method_updates_the_running_statistics(name):
     method = ALGORITHMS[name]()
     options = {}
     if isinstance(method, Gossip):
-        options["topology"] = "ring"
+        options["topology"] = get_own_topology(method) or "ring"
     if (
         method.compatible_work
         and "(" not in method.compatible_work[0]
