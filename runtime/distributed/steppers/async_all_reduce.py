@@ -6,6 +6,8 @@
 from contextlib import AbstractContextManager
 from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from offbeat.core import clock
@@ -32,6 +34,7 @@ from offbeat.runtime.distributed.torch_internals import (
     get_version,
 )
 from offbeat.runtime.experiment.training import has_gradient_rounds
+from offbeat.runtime.gossip.node.formulas import compute, defer
 from offbeat.runtime.gossip.node.gradient_round import Gradient
 
 
@@ -66,6 +69,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         self._early = EarlySender(self._copy, rounds, connection, divider, self._expect_payload)
         self._samples = 0  # the number of samples in the current batch
         self._previous: Tensor | None = None  # with overlap, the model before the last step
+        self._ahead: Tensor | None = None  # on the CPU, the weights of the current batch
 
     # -- Between batches -------------------------------------------------------------------------
 
@@ -105,7 +109,9 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
             return
         self._parameters.reshard()
         exact, self._exact = self._exact, None
-        ahead = self._method.extrapolate(exact, self._previous)
+        ahead, self._ahead = self._ahead, None
+        if ahead is None:
+            ahead = self._method.extrapolate(exact, self._previous)
         if self._parameters.differ_from(ahead) and ahead.isfinite().all():
             self._connection.board.fail_on_all_ranks(
                 "overlap: the weights were changed during a batch, when they are only an estimate. "
@@ -114,8 +120,15 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         self._parameters.write(exact)
 
     def _extrapolate(self) -> None:
-        if self._previous is not None:
-            self._exact = self._parameters.read_parameters()
+        if self._previous is None:
+            return
+        self._exact = self._parameters.read_parameters()
+        if self._exact.device.type == "cpu":  # here passes are scarce, and on a GPU memory is
+            x, previous = defer(self._exact.numpy()), defer(self._previous.numpy())
+            with np.errstate(all="ignore"):  # the rounds report a model that is not finite
+                self._ahead = torch.from_numpy(compute(self._method.extrapolate(x, previous)))
+            self._parameters.write(self._ahead)
+        else:
             self._parameters.write(self._method.extrapolate(self._exact, self._previous))
 
     # -- A batch ---------------------------------------------------------------------------------
