@@ -21,6 +21,7 @@ from offbeat.runtime.distributed.peers.launch_settings import (
 from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.join.placement import Placement
 from offbeat.runtime.launch.machine_settings import make_launch_settings
+from offbeat.runtime.launch.method_options import check_method_options
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor
 from offbeat.runtime.network.routes.direct import is_direct
@@ -131,6 +132,15 @@ def launch(
         int | None,
         _for_host_file("The seed of a fleet's speeds, jitter and outages (0).", 0),
     ] = None,
+    algorithm: Annotated[
+        str | None, _for_host_file("A method in place of the script's, such as ddp or motef-pairs.")
+    ] = None,
+    topology: Annotated[
+        str | None, _for_host_file("A graph in place of the script's, such as ring.")
+    ] = None,
+    balance: Annotated[
+        str | None, _for_host_file("micro-batches or none, in place of the script's balance.")
+    ] = None,
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
     script = script.expanduser()
@@ -145,8 +155,12 @@ def launch(
         "save_every_s": save_every_s,
         "bind": bind,
         "metrics": metrics,
+        "algorithm": algorithm,
+        "topology": topology,
+        "balance": balance,
     }
     given = {key: value for key, value in options.items() if value is not None}
+    check_method_options(given)
     if continues:
         _check_can_continue(address, fleet)
         given["continues"] = True

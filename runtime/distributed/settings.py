@@ -274,7 +274,7 @@ def make_setup(
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
         server_method=server_method,
         method_notes=[text for text in notes if text and text.startswith(name)],
-        is_ddp=_is_named_ddp(algorithm) and method.exact and options.balance is None,
+        is_ddp=is_named_ddp(algorithm) and method.exact and options.balance is None,
     )
     _check_outer_options(setup, options)
     _check_balance(setup, options.balance)
@@ -283,7 +283,7 @@ def make_setup(
     return setup
 
 
-def _is_named_ddp(algorithm: object) -> bool:
+def is_named_ddp(algorithm: object) -> bool:
     """Return whether a spec string or a table has that alias, which the built method forgets."""
     if isinstance(algorithm, Mapping):
         algorithm = algorithm.get("name")

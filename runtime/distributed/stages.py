@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.core.errors import ConfigError
+from offbeat.core.logs import log
 from offbeat.runtime.distributed.checks.ownership import find_ownerships
 from offbeat.runtime.distributed.comm.groups import (
     borrow_group,
@@ -26,6 +27,7 @@ from offbeat.runtime.distributed.comm.ranks import (
 from offbeat.runtime.distributed.comm.transport import choose_wire_device
 from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.model.optimizer_set import list_parameter_ids, list_state_tensors
+from offbeat.runtime.distributed.overrides import MethodArguments, apply_launch_options
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.settings import Options, Setup, make_setup, place_rounds
 from offbeat.runtime.distributed.state import state_dicts
@@ -81,8 +83,12 @@ def open_replica(
     def validate() -> Setup:
         nodes = len(ranks.members)
         run_nodes = backend.count_replicas(nodes)
-        setup = make_setup(model, optimizer, algorithm, topology, options, nodes, run_nodes)
-        setup = place_rounds(setup, options.offload, uses_gloo, has_group=group is not None)
+        given = MethodArguments(algorithm, topology, options)
+        used, notes = apply_launch_options(given, run_nodes or nodes, optimizer is not None)
+        for note in notes if dist.get_rank() == 0 else ():
+            log.warning("offbeat: %s", note)
+        setup = make_setup(model, optimizer, *used, nodes, run_nodes)
+        setup = place_rounds(setup, used.options.offload, uses_gloo, has_group=group is not None)
         return backend.adapt_setup(setup, optimizer, len(island))
 
     setup = everyone.run_on_all(validate)

@@ -12,6 +12,7 @@ ENDPOINTS = "endpoints.txt"  # in the scratch folder, where a driver keeps them 
 TIMEOUT_S = 10.0
 HANG_TIMEOUT_S = 300.0
 SAVE_EVERY_S = 300.0
+NO_BALANCE = "none"
 
 
 class LaunchSettings(msgspec.Struct, frozen=True):
@@ -34,6 +35,10 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     scratch: str = ""  # a folder that lasts as long as the supervisor
     has_driver: bool = False  # under --fleet
     emulation: str = ""  # the folder of its clock, if that fleet is emulated
+    # Each of these replaces an argument of DistributedOptimizer, unless it is empty.
+    algorithm: str = ""
+    topology: str = ""
+    balance: str = ""
 
     @property
     def name(self) -> str:

@@ -1,0 +1,110 @@
+"""Applies --algorithm, --topology and --balance of ``offbeat launch`` to a script's arguments."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from offbeat.algorithms.base import ALGORITHMS, get_method_name
+from offbeat.algorithms.gossip import Gossip
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import parse_call
+from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE, read_launch_settings
+from offbeat.runtime.distributed.settings import (
+    DEFAULT_LOCAL_STEPS,
+    Options,
+    is_named_ddp,
+    make_topology,
+)
+from offbeat.runtime.experiment import training
+from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.experiment.fitting import (
+    DEFAULT_TOPOLOGY,
+    Method,
+    get_own_topology,
+    needs_topology,
+)
+from offbeat.topologies.convert import TopologyLike
+from offbeat.topologies.matchings import find_pairing_obstacle
+
+
+class MethodArguments(NamedTuple):
+    """The arguments of ``DistributedOptimizer`` that describe the method."""
+
+    algorithm: Gossip | str | Mapping[str, object]
+    topology: TopologyLike | str | Mapping[str, object] | None
+    options: Options
+
+
+def apply_launch_options(
+    script: MethodArguments, nodes: int, has_optimizer: bool
+) -> tuple[MethodArguments, list[str]]:
+    """Return the arguments to train with on so many ``nodes``, and a note for each change."""
+    launch = read_launch_settings()
+    if launch is None:
+        return script, []
+    algorithm, topology, options = script
+    notes = []
+    for name, new, old in (
+        ("algorithm", launch.algorithm, algorithm),
+        ("topology", launch.topology, topology),
+        ("balance", launch.balance, options.balance),
+    ):
+        if new:
+            shown = f"{name}={old!r}" if isinstance(old, str | None) else name
+            notes.append(f"--{name} {new} replaces the script's {shown}.")
+    topology = launch.topology or topology
+    if launch.balance:
+        options = options._replace(balance=None if launch.balance == NO_BALANCE else launch.balance)
+    if not launch.algorithm:
+        return MethodArguments(algorithm, topology, options), notes
+
+    method: Method = ALGORITHMS.parse(launch.algorithm)
+    name, positional, named = parse_call(launch.algorithm, "algorithm")
+    if not has_optimizer and "lr" in method.spec.options and not (positional or "lr" in named):
+        raise ConfigError(
+            "--algorithm: the script passes no optimiser, so its learning rate would be replaced "
+            f'too. Give that rate, as in --algorithm "{name}(lr=0.1)".'
+        )
+    previous: Method = make_part(ALGORITHMS, algorithm)
+    if options.local_steps == 1 and not _takes_local_steps(previous):  # the only possible value
+        options = options._replace(local_steps=DEFAULT_LOCAL_STEPS)
+    is_ddp = is_named_ddp(launch.algorithm)
+    for key in _list_unusable_options(method, previous, options, is_ddp):
+        notes.append(f"{name} cannot use {key}={getattr(options, key)!r}, and runs without it.")
+        options = options._replace(**{key: Options._field_defaults[key]})
+
+    takes_graph = needs_topology(method)
+    if isinstance(method, Gossip) and method._exchanges_in_pairs and not launch.topology:
+        graph = make_topology(topology, nodes, options.seed)
+        takes_graph = graph is None or find_pairing_obstacle(graph) is None
+    if topology is not None and not takes_graph:
+        notes.append(f"{name} cannot use the given topology, and runs without it.")
+        topology = None
+    if topology is None and needs_topology(method) and not get_own_topology(method):
+        notes.append(f"{name} runs on a {DEFAULT_TOPOLOGY}. Pass --topology for another graph.")
+        topology = DEFAULT_TOPOLOGY
+    return MethodArguments(launch.algorithm, topology, options), notes
+
+
+def _takes_local_steps(method: Method) -> bool:
+    is_asgrad = get_method_name(method) in training.ASGRAD_METHODS
+    return not is_asgrad and training.find_optimizer_use(method) not in ("mean", "tracked", None)
+
+
+def _list_unusable_options(
+    method: Method, previous: Method, options: Options, is_ddp: bool
+) -> list[str]:
+    """Return the options that were set for the ``previous`` method, and that this one lacks."""
+    name = get_method_name(method)
+    is_diloco = isinstance(method, Gossip) and name.endswith("diloco")
+    can_offload = (
+        is_diloco or training.has_gradient_rounds(method) or training.has_replicated_server(method)
+    )
+    is_same = name == get_method_name(previous)
+    is_usable = {
+        "local_steps": _takes_local_steps(method),
+        "fragments": is_same or is_diloco,
+        "offload": is_same or (options.offload and can_offload),
+        "balance": training.can_divide_steps(method) and not is_ddp,
+    }
+    given = [key for key in is_usable if getattr(options, key) != Options._field_defaults[key]]
+    return [key for key in given if not is_usable[key]]
