@@ -22,7 +22,8 @@ def advise(
         str,
         typer.Argument(
             help="A file such as model.py, whose make() returns (model, loss, dataset); another "
-            "task; an experiment file; or a count of parameters, such as 7B."
+            "task; an experiment file; or a count of parameters, such as 7B. With --script, "
+            "leave it out."
         ),
     ],
     fleet: Annotated[
@@ -56,9 +57,43 @@ def advise(
             "for a count of parameters."
         ),
     ] = None,
+    script: Annotated[
+        Path | None,
+        typer.Option(help="A script with DistributedOptimizer, to emulate with each method."),
+    ] = None,
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="The script's arguments, after --. {out} becomes each run's own folder, and "
+            "{seed} its seed."
+        ),
+    ] = None,
 ) -> None:
     """Find the method and settings that train your model soonest on your cluster."""
     release_torch_threads()
+    if script is not None:
+        from offbeat.runtime.cli.advise_script import advise_script
+
+        unused = {"optimizer": optimizer, "scheduler": scheduler, "steps": steps, "device": device}
+        unused["minutes"] = None if minutes == advising.MINUTES else str(minutes)
+        if options := [key for key, value in unused.items() if value is not None]:
+            raise ConfigError(
+                f"--{options[0]} cannot be combined with --script, which decides that itself. If "
+                "it is an argument of the script, put it after --."
+            )
+        if task.startswith("-"):
+            raise ConfigError(
+                '--script needs a fleet before --, such as "16 1s bandwidth=1Gbit/s".'
+            )
+        # Without a task, the parser takes the fleet for it, and the first argument for the fleet.
+        words = [] if fleet is None else [fleet, *(arguments or ())]
+        folder = None if out == Path(advising.FOLDER) else out
+        advise_script(script.expanduser(), words, task, folder, overrides or [])
+        return
+    if arguments:
+        raise ConfigError(
+            f'"{arguments[0]}" has no use. Put the fleet in quotes, or pass --script for a script.'
+        )
     table = advising.read_settings(task)
     stop = None if steps is None else {"steps": steps}
     named = {"fleet": fleet, "optimizer": optimizer, "scheduler": scheduler, "stop": stop}

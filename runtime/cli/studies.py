@@ -2,12 +2,12 @@
 
 import math
 import signal
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -24,12 +24,14 @@ from offbeat.runtime.experiment.overrides import apply_override
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.report import recorded, studied
 from offbeat.runtime.report.collection import collect_runs
+from offbeat.runtime.report.verdict import describe_verdict
 from offbeat.runtime.studies.lines import read_cells
 from offbeat.runtime.studies.study import Study
 from offbeat.runtime.studies.table import TO_TARGET, Target
 from offbeat.workers.fleet.fleet import Fleet
 
 PIPED_WIDTH = 100  # characters per line of a study's summary, if the output is not a terminal
+DIRECTION_SIGNS: dict[str, Literal["lower", "higher"]] = {"<": "lower", ">": "higher"}
 
 Folders = Annotated[list[Path], typer.Argument(help="Folders of runs, comparisons or studies.")]
 Where = Annotated[
@@ -80,15 +82,21 @@ def study(
     ] = None,
 ) -> None:
     """Run or continue a sweep of a script or a task, and write its table and report."""
-    from offbeat.runtime.report.report import collect_data
-
     sweep = Study.read(file, overrides or [], quick)
     folder = studied.find_study_folder(sweep.name, out)
-    previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
-    try:
+    with exit_on_interrupt(folder):
         result = studied.study(
             sweep, folder, jobs=jobs, engine=engine, retry=retry, folders=folders
         )
+    print_study(result)
+
+
+@contextmanager
+def exit_on_interrupt(folder: Path) -> Iterator[None]:
+    """After Ctrl-C or SIGTERM, say how to continue the study in ``folder``, and exit."""
+    previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
+    try:
+        yield
     except KeyboardInterrupt:
         done = len(read_cells(folder))
         print_plain(
@@ -97,11 +105,22 @@ def study(
         raise typer.Exit(INTERRUPTED) from None
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
+
+
+def print_study(result: studied.StudyResult) -> None:
+    """Print a study's summary, a script's verdict, and the paths of the files."""
+    folder = result.folder
     _print_summary(result)
     for error in result._unwritten.values():  # for a command, the files are the result
         raise error
-    if sweep.script is not None and (answer := collect_data([folder])["answer"]):
-        print_plain(answer)
+    if result.reused:
+        print_plain(f"{result.reused:,} of {len(result.rows):,} runs were reused from {folder}.")
+    if result.study.script is not None:
+        collection = collect_runs([folder])
+        if len(result.study.settings()) > 1:
+            collection.set_default_target()
+        for text in filter(None, [describe_verdict(collection), *collection.caveats]):
+            print_plain(text)
     print_plain(f"table: {folder / 'results.csv'} and .parquet ({len(result.rows):,} rows)")
     print_plain(f"report: {folder / 'report.html'}")
 
@@ -307,9 +326,11 @@ def _parse_target(text: str | None) -> Target | None:
     if text is None:
         return None
     metric, _, level = text.rpartition("=")
+    better = DIRECTION_SIGNS.get(metric[-1:])
+    metric = metric.rstrip("<>")
     with suppress(ValueError):
         if metric.strip() and math.isfinite(float(level)):
-            return Target(metric=metric.strip(), level=float(level))
+            return Target(metric=metric.strip(), level=float(level), better=better)
     raise ConfigError(f'--target must be METRIC=VALUE, as val_loss=2.75, not "{text}".')
 
 

@@ -17,6 +17,7 @@ from offbeat.runtime.distributed.peers.launch_settings import read_launch_settin
 from offbeat.runtime.forking.preloading import get_preloaded, preload_modules
 from offbeat.runtime.launch.early_variables import EarlyVariables
 from offbeat.runtime.launch.script import run_script
+from offbeat.runtime.launch.script_log import log_failure, watch_files
 
 _stores: list[object] = []  # exit handlers still use it
 
@@ -67,9 +68,14 @@ def main() -> None:
     assert launch is not None
     if (preloaded := get_preloaded()) is not None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
+    watch_files([launch.scratch, launch.emulation])
     try:
         run_script()
+    except Exception as error:
+        log_failure(error)
+        raise
     except SystemExit as error:
+        log_failure(error)
         # A thread of torch can abort the interpreter while it shuts down, which hides this code.
         if isinstance(error.code, int) and error.code in FINAL_CODES:
             write_line(Path(launch.scratch, FINAL_CODE), error.code)

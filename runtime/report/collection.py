@@ -12,13 +12,16 @@ from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.prediction import describe_predictions
 from offbeat.runtime.report.recorded import RecordedRun
-from offbeat.runtime.report.targets import choose_script_metric, choose_target
+from offbeat.runtime.report.speedups import add_speedups
+from offbeat.runtime.report.targets import choose_target
 from offbeat.runtime.run.loop_evaluations import EVALUATION_SHARE, describe_evaluation_share
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.judge import Judge
 from offbeat.runtime.studies.labels import is_stored_graph, locate_graph
 from offbeat.runtime.studies.layout import Layout
 from offbeat.runtime.studies.lines import Done, get_curve, list_curve_names
+from offbeat.runtime.studies.script_checks import list_caveats
+from offbeat.runtime.studies.script_metrics import choose_script_metric, fail_without_metric
 from offbeat.runtime.studies.stored import FILE, FOLDERS, describe_corrected_cells
 from offbeat.runtime.studies.study import Study, open_study
 from offbeat.runtime.studies.study_table import LABEL
@@ -40,6 +43,7 @@ class RunCollection:
         graph_keys: The axes of labels that name the graph.
         target: The target that replaces those of the studies, if any.
         has_default_target: Whether nobody has given that target.
+        caveats: Why the runs of a script may be less comparable than they seem.
     """
 
     runs: list[RecordedRun] = field(default_factory=list)
@@ -50,6 +54,7 @@ class RunCollection:
     graph_keys: list[str] = field(default_factory=list)
     target: tables.Target | None = None
     has_default_target: bool = False
+    caveats: list[str] = field(default_factory=list)
 
     def add_study(self, study: Study, done: Done, folder: Path, named: bool = False) -> None:
         """Add the finished cells of a study's table. With ``named``, its name becomes an axis."""
@@ -63,7 +68,7 @@ class RunCollection:
         for cell in wanted:
             if cell.key not in done:
                 continue
-            line = done[cell.key]
+            line = study.get_result(cell, done)
             line = line | {"settings": line.get("recorded", line["settings"])}
             if is_stored_graph(graph := line["settings"].get("topology")):
                 settings = line["settings"] | {"topology": locate_graph(graph, folder)}
@@ -72,7 +77,7 @@ class RunCollection:
             for key, value in cell.axes.items():
                 if key not in hidden:
                     axes[key] = labels.get(key, value)
-            row = tables.build_row(line, study.target)
+            row = tables.build_row(line, study.target, study.judge.metric)
             for key in study.tuned_keys:
                 row[key] = axes.pop(key, None)  # a tuned value is a result, not a setting
             run_folder = folder / FOLDERS / Path(line["cell"]).name
@@ -89,6 +94,7 @@ class RunCollection:
                 tuned.append({**cell.axes, **axes})
         if study.script is not None:
             self.graph_keys += _find_graph_axes(runs)
+            self.caveats += list_caveats([run.line for run in runs], study.script.stop_s)
         self.runs += runs
         self.failed += failed
         self.studies.append(study)
@@ -105,11 +111,22 @@ class RunCollection:
             self.warnings.append(f"{len(failed)} cells failed. The first is {first}: {error}")
 
     def set_target(self, target: tables.Target) -> None:
-        """Compare the runs by this target, or raise ConfigError if some lack its metric."""
+        """Compare the runs by this target, or raise ConfigError if some lack its metric.
+
+        The run of a script that has ended before it could record the metric counts as failed.
+        """
         self.target = target
+        is_recorded = any(target.metric in list_curve_names(run.line) for run in self.runs)
         for run in self.runs:
+            if is_recorded:
+                run.line = fail_without_metric(run.line, target.metric)
+            if target.better is not None:
+                directions = run.line.get("better", {}) | {target.metric: target.better}
+                run.line = run.line | {"better": directions}
             kept = {key: one for key, one in run.row.items() if key not in tables.TO_TARGET}
             run.row = kept | tables.build_row(run.line, target)
+        self.failed += [run for run in self.runs if run.row["error"]]
+        self.runs = [run for run in self.runs if not run.row["error"]]
 
     def set_default_target(self) -> None:
         """If there is no target, use the best value that all runs which learn have reached."""
@@ -134,7 +151,8 @@ class RunCollection:
         given = (self.target, *(study.target for study in self.studies))
         targets = [target for target in given if target is not None]
         criteria = [study.judge.by for study in self.studies if study.judge.by is not None]
-        return Judge(targets[0] if targets else None, criteria[0] if criteria else None)
+        metric = next((study.tuned_metric for study in self.studies if study.tuned_metric), "loss")
+        return Judge(targets[0] if targets else None, criteria[0] if criteria else None, metric)
 
     @property
     def main_metric(self) -> str:
@@ -174,6 +192,7 @@ class RunCollection:
         Raises:
             ConfigError: ``where`` names a key that is not varied, or matches no run.
         """
+        add_speedups(self.runs)
         runs = self.runs + self.failed
         for key, wanted in (where or {}).items():
             runs = _select(runs, key, wanted)

@@ -20,7 +20,10 @@ from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
 from offbeat.runtime.report.machines import describe_distinct_graphs, list_marks, tabulate_machines
+from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.sections import Column, ReportData
+from offbeat.runtime.report.speedups import add_speedups
+from offbeat.runtime.report.verdict import describe_verdict
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
 from offbeat.runtime.studies.judge import Judge
@@ -90,15 +93,21 @@ def collect_data(
 
 def describe_collection(collection: RunCollection, title: str, live_s: float = 0.0) -> ReportData:
     """Return everything that the report of these runs shows."""
-    runs = collection.runs
-    layout = Layout([run.axes for run in runs])
-    if len(layout.settings) > 1:
+    if len(Layout([run.axes for run in collection.runs + collection.failed]).settings) > 1:
         collection.set_default_target()
+    runs = collection.runs
+    add_speedups(runs)
+    layout = Layout([run.axes for run in runs])
     judge = collection.judge
     groups = [[runs[index] for index in members] for members in layout.members]
-    rows = [[run.row for run in group] for group in groups]
+    failures: dict[str, list[RecordedRun]] = {}
+    for run in collection.failed:
+        failures.setdefault(repr(run.axes), []).append(run)
+    with_failures = [group + failures.pop(repr(group[0].axes), []) for group in groups]
+    rows = [[run.row for run in group] for group in with_failures]
     if groups:
-        by_target = Judge(judge.target)  # unlike a tuning criterion, it applies to every run
+        # Unlike a tuning criterion, the target applies to every run.
+        by_target = Judge(judge.target, metric=judge.metric)
         scores = [by_target.score_rows(seeds, collection.directions) for seeds in rows]
         layout.focus_on(layout.settings[scores.index(min(scores))])
 
@@ -127,12 +136,12 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
     order = order if scripts else list(range(len(runs)))
     return ReportData(
         title=title,
-        answer=sections.describe_answer(collection, layout, rows),
+        answer=describe_verdict(collection),
         about=" ".join(study.about for study in collection.studies if study.about),
         made=f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC, offbeat {VERSION}, runs: {len(runs):,}",
         live_s=live_s,
         notes=collection.notes,
-        warnings=collection.warnings,
+        warnings=collection.warnings + collection.caveats,
         configuration=describe_configuration(runs + collection.failed),
         axes=layout.axes,
         settings=layout.settings,
@@ -155,7 +164,9 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         ),
         timelines_of=sum(bool(run.trace_path or run.timeline_path) for run in runs),
         graphs=[*sections.describe_graphs(runs), *script_graphs[: sections.MAX_GRAPHS]],
-        table=sections.build_summary_table(collection, layout, groups),
+        table=sections.build_summary_table(
+            collection, layout, [*with_failures, *failures.values()] if runs else []
+        ),
         machines=[
             table for one, name in folders for table in tabulate_machines(one, MAX_EVENTS, name)
         ],

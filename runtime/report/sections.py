@@ -19,12 +19,12 @@ from offbeat.runtime.api.scenes import MAX_ARRIVALS, MAX_NODES, GraphScene, desc
 from offbeat.runtime.api.seed_groups import LOCAL_STEPS_LABEL
 from offbeat.runtime.api.trace_summary import Timeline, find_first_arrivals, summarize_timeline
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.collection import RunCollection
 from offbeat.runtime.report.machines import MachineMark, MachineTable
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.script_timeline import summarize_script_timeline
+from offbeat.runtime.report.speedups import TIME
 from offbeat.runtime.run.records import read_trace_chunks
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.fits import FitFigure
@@ -41,7 +41,6 @@ MAX_CURVE_POINTS = 120
 MAX_STALENESS_BINS = 400
 MAX_TIMELINES = 12
 MAX_GRAPHS = 12
-TIME = "seconds_to_target"
 PREFERRED_NODES = 16  # of a drawn graph, if there are several sizes
 
 Group = Sequence[RecordedRun]
@@ -194,39 +193,6 @@ def list_measures(
     return sorted(measures, key=lambda measure: [measure["key"] != key for key in first])
 
 
-def describe_answer(
-    collection: RunCollection, layout: Layout, rows: Sequence[Sequence[Row]]
-) -> str:
-    """Return which setting reaches the target first, given the ``rows`` of each setting's seeds."""
-    target = collection.judge.target
-    if target is None or not rows:
-        return ""
-    level = f"{metrics.describe(target.metric, collection.splits).label} {target.level:g}"
-    ranked = []
-    for setting, seeds in zip(layout.settings, rows, strict=True):
-        times = [row.get(TIME) for row in seeds]
-        if (median := tables.median(times)) is not None:
-            times_s = [math.inf if time is None else time for time in times]
-            ranked.append((median, setting["short"], times_s))
-    if not ranked:
-        return f"No setting reaches {level} in more than half of its runs."
-    (seconds, name, best_times_s), *others = sorted(ranked)
-    text = f"{name} reaches {level}{' first,' if len(rows) > 1 else ''} after {seconds:,.4g} s."
-    if others:
-        next_seconds, next_name, next_times_s = others[0]
-        text += f" Next is {next_name}, after {next_seconds:,.4g} s."
-        if max(best_times_s) > min(next_times_s):
-            text += " Their ranges over the seeds overlap."
-    if missed := len(rows) - len(ranked):
-        text += (
-            f" Of {len(rows)} settings, {missed} {'does' if missed == 1 else 'do'} not reach it."
-        )
-    if collection.has_default_target:
-        text += " That is the best value that all runs which learn have reached."
-        text += f" To choose another, pass --target {target.metric}=VALUE."
-    return text
-
-
 def summarize_measures(rows: Sequence[Sequence[Row]], measures: Sequence[Measure]) -> list[Reached]:
     """Return each measure's range over the rows of each setting."""
     summaries = []
@@ -234,7 +200,7 @@ def summarize_measures(rows: Sequence[Sequence[Row]], measures: Sequence[Measure
         for measure in measures:
             key = measure["key"]
             summary = Reached(s=index, key=key, mid=None, lo=None, hi=None)
-            middle = tables.median([row.get(key) for row in seeds])
+            middle = tables.median([row.get(key) for row in seeds], measure["better"])
             if middle is not None:
                 known = [row[key] for row in seeds if row.get(key) is not None]
                 summary["mid"] = middle / measure["unit"]
@@ -458,19 +424,21 @@ def _drop_defaults(spec: Spec) -> str:
 def build_summary_table(
     collection: RunCollection, layout: Layout, groups: Sequence[Group]
 ) -> SummaryTable:
-    """Return the final results, as medians over the seeds of each setting."""
+    """Return the final results, as medians over each setting's seeds, failed ones included."""
     runs = collection.runs
     judge = collection.judge
     splits = collection.splits
-    tuned = collection.tuned_keys
+    tuned, directions = collection.tuned_keys, collection.directions
     finals = tables.final_columns(run.line for run in runs)
-    candidates = dict.fromkeys((judge.by or "gap", "gap", *tables.TO_TARGET, "floor", *finals))
+    candidates = dict.fromkeys(
+        (judge.by or "gap", "gap", *tables.TO_TARGET, tables.SPEEDUP, "floor", *finals)
+    )
     keys = [key for key in candidates if any(key in run.row for run in runs)]
     labels = tables.label_derived_columns(judge.metric, splits) | {"step": collection.step_label}
     columns = [(axis["label"], 0) for axis in layout.axes]
     columns += [(key, 1) for key in (*tuned, "seeds")]
     columns += [(labels.get(key) or metrics.describe(key, splits).column, 1) for key in keys]
-    marks = [mark_diverging(run.row for run in group) for group in groups]
+    marks = [tables.describe_status([run.row for run in group]) for group in groups]
     if any(marks):
         columns.append(("status", 0))
     rows = []
@@ -479,11 +447,16 @@ def build_summary_table(
         row += [group[0].row.get(key) for key in tuned]
         row.append(len(group))
         for key in keys:
-            median = tables.median([run.row.get(key) for run in group])
+            better = tables.find_column_direction(key, judge.metric, directions)
+            median = tables.median([run.row.get(key) for run in group], better)
             unit = 1e6 if key.startswith("bytes") else 1
             row += round_values([None if median is None else median / unit])
         if any(marks):
             row.append(mark)
         rows.append(row)
-    note = "Medians over the seeds, at the end of the runs." if len(runs) > len(groups) else ""
+    note = (
+        "Medians over the seeds, at the end of the runs."
+        if sum(map(len, groups)) > len(groups)
+        else ""
+    )
     return SummaryTable(columns=columns, rows=rows, note=note)

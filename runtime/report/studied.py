@@ -1,6 +1,7 @@
 """``offbeat.study``, which runs a parameter sweep, and the ``StudyResult`` that it returns."""
 
 import html
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,15 +16,16 @@ from offbeat.core.registry import to_plain
 from offbeat.runtime.api.seed_groups import Comparison, write_curves
 from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.api.shown import ProgressBar, render_html_table
-from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report
 from offbeat.runtime.report.collection import RunCollection
+from offbeat.runtime.report.speedups import add_speedups
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
 from offbeat.runtime.studies.labels import is_stored_graph
+from offbeat.runtime.studies.lines import Line
 from offbeat.runtime.studies.runner import Progress, run_study
-from offbeat.runtime.studies.study import Study, build_rows
+from offbeat.runtime.studies.study import Cell, Study, build_rows
 from offbeat.runtime.studies.study_table import LABEL
 from offbeat.runtime.studies.table import Row
 from offbeat.runtime.studies.tuning import describe_tuning, warn_of_edges
@@ -35,6 +37,7 @@ MAX_SHOWN = 60  # settings in a printed summary; results.csv has all
 SUMMARY_COLUMNS = (
     "steps_to_target",
     "seconds_to_target",
+    tables.SPEEDUP,
     "bytes_to_target",
     "floor",
     "loss",
@@ -60,6 +63,8 @@ class StudyResult:
         folder: The folder with the study's files.
         splits: The data that each metric is measured on, as ``{"loss": "train"}``.
         directions: Whether each custom metric of the task is better "lower" or "higher".
+        reused: How many of the rows the folder already had.
+        metric: The evaluation by which a script without a target is compared.
     """
 
     study: Study
@@ -67,6 +72,8 @@ class StudyResult:
     folder: Path
     splits: Mapping[str, str] = field(default_factory=dict)
     directions: Mapping[str, str] = field(default_factory=dict)
+    reused: int = field(default=0, compare=False)
+    metric: str | None = None
     # By name, why a file that ``study`` writes is missing or out of date.
     _unwritten: dict[str, Exception] = field(default_factory=dict, init=False, compare=False)
 
@@ -171,8 +178,10 @@ class StudyResult:
         present = {key for row in self.rows for key in row}
         if "goodput" in present and study.judge.by != "busy":
             present.discard("busy")  # nearly the same
+        if self.metric not in (None, "loss"):  # a training loss would invite a wrong ranking
+            present -= {"loss", *([] if study.tuned_metric else ["floor"])} - {study.judge.by}
         criterion = [study.judge.by] if study.judge.by else []
-        wanted = dict.fromkeys((*criterion, *SUMMARY_COLUMNS, study.judge.metric))
+        wanted = dict.fromkeys((*criterion, *SUMMARY_COLUMNS, self.metric or study.judge.metric))
         columns = [key for key in wanted if key in present]
         labels = tables.label_derived_columns(study.judge.metric, self.splits)
         headings = [key.removeprefix(LABEL) for key in (*varied, *tuned)]
@@ -180,14 +189,16 @@ class StudyResult:
 
         groups = tables.group_rows(self._label_rows(), varied)
         names = [tables.drop_arguments(list(map(str, axis))) for axis in zip(*groups, strict=True)]
-        marks = [mark_diverging(group) for group in groups.values()]
+        marks = [tables.describe_status(group) for group in groups.values()]
         if any(marks):
             headings.append("status")
         lines = []
         for index, group in enumerate(groups.values()):
             line = [axis[index] for axis in names]
             line += [str(group[0].get(key, "")) for key in tuned]
-            line += [_format_median(group, key) for key in columns]
+            for key in columns:
+                better = tables.find_column_direction(key, study.judge.metric, self.directions)
+                line.append(_format_median(group, key, better))
             if any(marks):
                 line.append(marks[index])
             lines.append(line)
@@ -203,8 +214,8 @@ class StudyResult:
         return f"<StudyResult {self.study.name}: {len(self.rows)} runs in {self.folder}>"
 
 
-def _format_median(rows: Sequence[Row], key: str) -> str:
-    median = tables.median([row.get(key) for row in rows])
+def _format_median(rows: Sequence[Row], key: str, better: str | None) -> str:
+    median = tables.median([row.get(key) for row in rows], better)
     if median is None:
         return ""
     if key.startswith("bytes"):
@@ -269,6 +280,20 @@ def study(
         sweep = Study.read(Path(source), overrides, quick)
     import_optional("pyarrow", "report", "a study's table")  # fail now, not after hours of runs
     folder = find_study_folder(sweep.name, folder)
+    if sweep.script is not None:  # its runs choose the tuned metric, which the result needs
+        sweep = sweep.for_folder(folder)
+    labels = sweep.read_labels(folder)
+    new_keys = set()
+    prints_runs = progress is True and sweep.script is not None and not sys.stderr.isatty()
+
+    def note_run(cell: Cell, line: Line, done: int, total: int) -> None:
+        new_keys.add(cell.key)
+        if prints_runs:
+            keys = [key for key in cell.axes if key not in sweep.labelled_keys]
+            name = tables.label_setting({key: labels.get(key, cell.axes[key]) for key in keys})
+            outcome = f"failed: {line['error']}" if "error" in line else "finished"
+            print(f"[{done}/{total}] {name}, seed {cell.seed}: {outcome}", file=sys.stderr)
+
     with ProgressBar(sweep.name) as bar:
 
         def report_progress(done: int, total: int, failed: int) -> None:
@@ -286,19 +311,35 @@ def study(
             retry=retry,
             folders=folders,
             progress=report_progress,
+            on_run=note_run,
         )
     rows = build_rows(sweep, cells)
-    labels = sweep.read_labels(folder)
+    metric = None if sweep.script is None else _add_gains(rows, sweep, folder)
     for row, (cell, _) in zip(rows, cells, strict=True):
         for key in (key for key, value in cell.axes.items() if is_stored_graph(value)):
             row[key] = labels.get(key, row[key])
     lines = [line for _, line in cells]
     directions = {key: way for line in lines for key, way in line.get("better", {}).items()}
-    result = StudyResult(sweep, rows, folder, tables.collect_splits(lines), directions)
+    reused = sum(cell.key not in new_keys for cell, _ in cells)
+    splits = tables.collect_splits(lines)
+    result = StudyResult(sweep, rows, folder, splits, directions, reused, metric)
     for warning in result.warnings:
         log.warning("%s", warning)
     _write_files(result)
     return result
+
+
+def _add_gains(rows: Sequence[Row], study: Study, folder: Path) -> str | None:
+    """Add the gains over ``ddp`` to a script's rows, and return the metric of a default target."""
+    collection = RunCollection()
+    collection.add_study(study, study.read_done(folder), folder)
+    collection.set_default_target()
+    add_speedups(collection.runs)
+    compared = {run.row["cell"]: run.row for run in collection.runs if tables.SPEEDUP in run.row}
+    for row in rows:
+        found = compared.get(row["cell"], {})
+        row |= {key: found[key] for key in (*tables.TO_TARGET, tables.SPEEDUP) if key in found}
+    return collection.main_metric if study.target is None else None
 
 
 def _write_files(result: StudyResult) -> None:

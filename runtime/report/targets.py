@@ -6,30 +6,17 @@ from collections.abc import Sequence
 import numpy as np
 
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.studies.lines import Line, get_curve, list_curve_names
+from offbeat.runtime.studies.lines import Line, get_curve
+from offbeat.runtime.studies.script_metrics import fail_without_metric
 from offbeat.runtime.studies.table import Target
 
 MIN_PROGRESS = 0.5  # a run learns if it makes at least this share of the best run's progress
 DIGITS = 3  # of the level
 
 
-def choose_script_metric(lines: Sequence[Line]) -> str | None:
-    """Return the metric that best compares these scripts: an evaluation, and a loss if possible.
-
-    A training loss comes last, because on non-IID data it rewards nodes that drift apart.
-    """
-    first = lines[0]
-    shared = [
-        name
-        for name in list_curve_names(first)
-        if name in first["better"] and all(name in list_curve_names(line) for line in lines)
-    ]
-    evaluated = first["evaluations"]
-    return min(shared, key=lambda name: (name not in evaluated, "loss" not in name), default=None)
-
-
 def choose_target(lines: Sequence[Line], metric: str) -> Target | None:
     """Return the best level that all runs which learn have reached; None if no run has learnt."""
+    lines = [line for line in lines if "error" not in fail_without_metric(line, metric)]
     curves = [get_curve(line, metric).get(metric) for line in lines]
     if not lines or any(curve is None or metrics.is_final_only(curve) for curve in curves):
         return None
@@ -44,13 +31,13 @@ def choose_target(lines: Sequence[Line], metric: str) -> Target | None:
         return None
     learners = zip(finite, gains, strict=True)
     level = max(values.min() for values, gain in learners if gain >= MIN_PROGRESS * max(gains))
-    return Target(metric=metric, level=sign * _round_up(float(level)))
+    return Target(metric=metric, level=sign * round_up(float(level)))
 
 
-def _round_up(value: float) -> float:
+def round_up(value: float) -> float:
     """Return a short number that is at least ``value``.
 
-    >>> _round_up(0.12341), _round_up(-0.9876), _round_up(2.0)
+    >>> round_up(0.12341), round_up(-0.9876), round_up(2.0)
     (0.124, -0.987, 2.0)
     """
     rounded = float(f"{value:.{DIGITS}g}")

@@ -19,7 +19,10 @@ def parse_target(table: object) -> Target:
     if isinstance(table, Mapping) and "level" in table:
         table = load_wrapper("target level")(table)
     if not isinstance(table, Mapping) or len(table) != 1:
-        raise ConfigError("target must have one metric and its level, as [target] accuracy = 0.9")
+        raise ConfigError(
+            "target must have one metric and its level, as [target] accuracy = 0.9. The direction "
+            'of a script\'s metric belongs at the top, as better = { reward = "higher" }.'
+        )
     ((metric, level),) = table.items()
     return Target(metric=metric, level=level)
 
@@ -32,12 +35,13 @@ class Judge:
         by: The column of the table to optimise. By default it is the steps to the target, with
             ties broken by ``floor``: the mean of the target's metric, or of the loss, over the last
             fifth of the evaluations.
+        metric: The metric that takes the place of the loss if there is no target.
     """
 
-    def __init__(self, target: Target | None, by: str | None = None) -> None:
+    def __init__(self, target: Target | None, by: str | None = None, metric: str = "loss") -> None:
         self.target = target
         self.by = by
-        self.metric = "loss" if target is None else target.metric
+        self.metric = metric if target is None else target.metric
 
     @property
     def columns(self) -> list[str]:
@@ -101,7 +105,9 @@ class Judge:
 
     def score(self, lines: Sequence[Line]) -> Score:
         """Return the score of a candidate from the lines of its seeds."""
-        rows = [build_row(line, self.target) for line in lines]
+        rows = [build_row(line, self.target, self.metric) for line in lines]
+        if self.by is not None and all("evaluations" in line for line in lines):
+            rows = [{self.by: None} | row for row in rows]  # a script may stop before it evaluates
         return self.score_rows(rows, lines[0].get("better", {}))
 
     def score_rows(self, rows: Sequence[Row], directions: Mapping[str, str]) -> Score:
@@ -111,9 +117,12 @@ class Judge:
         by = self.by or "floor"
         if by not in rows[0]:
             raise ConfigError(f'tune.by: the table has no column "{by}"{suggest_name(by, rows[0])}')
+        is_only_column = self.by is not None or self.target is None
+        if is_only_column and any(row.get(by) is None for row in rows):
+            return math.inf, 0.0
         sign = -1 if self.better(by, directions) == metrics.HIGHER else 1
         value = _mean([None if row[by] is None else sign * row[by] for row in rows])
-        if self.by is not None or self.target is None:
+        if is_only_column:
             return value, 0.0
         return _mean([row.get("steps_to_target") for row in rows]), value
 

@@ -5,7 +5,6 @@ Its ``curve`` has what the script has recorded in its batches, as a mean over re
 """
 
 import json
-import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,15 +13,11 @@ from offbeat.core.errors import StorageError
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.run.loop_evaluations import EVALUATIONS, PREFIX, name_evaluation
 from offbeat.runtime.studies.lines import Line, Table
+from offbeat.runtime.studies.script_metrics import find_directions
 
 Row = dict[str, Any]
 
 SPECTRAL_GAP = "spectral_gap"  # in the experiment.toml of gossip
-# A recorded name with one of these words is a metric that can be a target.
-DIRECTIONS = {
-    **dict.fromkeys(["loss", "error", "perplexity", "ppl"], metrics.LOWER),
-    **dict.fromkeys(["accuracy", "acc", "score"], metrics.HIGHER),
-}
 
 
 def read_rows(path: Path) -> list[Row]:
@@ -42,20 +37,6 @@ def drop_repeated_steps(rows: Iterable[Row]) -> list[Row]:
             kept.pop()
         kept.append(row)
     return kept
-
-
-def find_directions(names: Iterable[str]) -> dict[str, str]:
-    """Return which way each recorded name is better, if one of its words says so.
-
-    >>> find_directions(["val_loss", "acc/top1", "lr"])
-    {'val_loss': 'lower', 'acc/top1': 'higher'}
-    """
-    directions = {}
-    for name in names:
-        for word in re.findall(r"[a-z]+", name.lower()):
-            if word in DIRECTIONS:
-                directions[name] = DIRECTIONS[word]
-    return directions
 
 
 def describe_loop_run(folder: Path, settings: Table, rows: Sequence[Row], final: Row) -> Line:

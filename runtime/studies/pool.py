@@ -158,19 +158,21 @@ def run_on_ray(
     jobs: int,
     limit_s: float = math.inf,
     address: str = "",
+    **task_options: int,
 ) -> Generator[tuple[int, Outcome], None, None]:
     """Run jobs as Ray tasks, on the cluster at ``address`` or else on a new local Ray."""
     from offbeat.runtime.engines.ray.start import load, start
 
     ray = load()
     session = start(address or "local")
-    task = ray.remote(num_cpus=1, max_retries=0)(_on_one_core)
+    task = ray.remote(**{"num_cpus": 1, "max_retries": 0, **task_options})(_on_one_core)
     running: dict[object, tuple[int, float]] = {}  # Ray's reference -> job index and start time
     todo = iter(range(len(work)))
     try:
+        shared = ray.put(function)  # once, since it may hold a project's files
         while True:
             while len(running) < jobs and (index := next(todo, None)) is not None:
-                running[task.remote(function, work[index])] = index, time.monotonic()
+                running[task.remote(shared, work[index])] = index, time.monotonic()
             if not running:
                 return
             ready, _ = ray.wait(list(running), timeout=POLL_S)

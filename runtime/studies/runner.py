@@ -1,6 +1,7 @@
 """Run the cells of a study that its folder does not have yet."""
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import closing
 from functools import partial
@@ -15,17 +16,25 @@ from offbeat.runtime.experiment.code_files import list_code_files
 from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.cell import CellJob, run_cell
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY
-from offbeat.runtime.studies.lines import CellsFile, Line, decode_line, encode_line, start_line
+from offbeat.runtime.studies.lines import (
+    CellsFile,
+    Done,
+    Line,
+    decode_line,
+    encode_line,
+    start_line,
+)
+from offbeat.runtime.studies.script_checks import OUTDATED, check_target, find_unfair_runs
 from offbeat.runtime.studies.shared_training import group_by_training, run_shared_training
 from offbeat.runtime.studies.stacks import group_into_stacks, run_stack
 from offbeat.runtime.studies.stored import (
     FOLDERS,
     REVISION_KEY,
+    TUNED_METRIC_KEY,
     describe_corrected_cells,
     write_study_table,
 )
 from offbeat.runtime.studies.study import Cell, Study
-from offbeat.runtime.studies.table import build_row
 
 Progress = Callable[[int, int, int], None]  # receives the cells done, to do in all, and failed
 
@@ -39,6 +48,7 @@ def run_study(
     retry: bool = False,
     folders: bool = False,
     progress: Progress = lambda done, total, failed: None,
+    on_run: Callable[[Cell, Line, int, int], None] = lambda cell, line, done, total: None,
 ) -> list[tuple[Cell, Line]]:
     """Run the missing cells of a study, including tuning trials, and store them in ``folder``.
 
@@ -50,6 +60,7 @@ def run_study(
         retry: Whether to run failed cells again.
         folders: Whether each cell keeps a run folder, with its trace and checkpoints.
         progress: Called after every cell.
+        on_run: Receives each cell that has run, its line, and the cells done and to do in all.
 
     Returns:
         Each cell of the study's table with its line. Rejected tuning trials are not included.
@@ -59,12 +70,7 @@ def run_study(
         StorageError: The folder cannot be read or written.
     """
     runner = pool.find_runner(engine)
-    if study.script is not None and runner is not pool.run_in_processes:
-        raise ConfigError(
-            f'engine: a study runs the fleets of a script on this machine, not with "{engine}". '
-            "Leave the engine out."
-        )
-    if folders and runner is not pool.run_in_processes:
+    if folders and study.script is None and runner is not pool.run_in_processes:
         raise ConfigError(
             f'Run folders cannot be kept with engine "{engine}", only on this machine. '
             'Use the engine "processes", or turn folders off.'
@@ -77,27 +83,67 @@ def run_study(
             log.warning("%s", note)
         if retry:
             done = {key: line for key, line in done.items() if "error" not in line}
-        missing, wanted = study.plan(done)
+        done = {key: line for key, line in done.items() if OUTDATED not in line}
+        new_keys: set[str] = set()
+        missing, wanted = _plan_fair_runs(study, done, file, new_keys)
         _save_study(study, folder)
         if study.script is None:
             study.judge.check_recorded([cell.table for cell in missing])
         logged: set[str] = set()
         while missing:
             work = [_make_job(study, cell, folder, folders) for cell in missing]
-            failed = sum("error" in line for line in done.values())
+            failed = sum("error" in done.get(key, {}) for key in study.planned)
             progress(0, len(work), failed)
-            with closing(_run_jobs(study, work, runner, jobs, logged)) as lines:
+            with closing(_run_jobs(study, work, engine, jobs, logged)) as lines:
                 for count, text in enumerate(lines, start=1):
                     file.add(text)
-                    line = decode_line(text)
+                    line = study.add_directions(decode_line(text))
                     done[line["cell"]] = line
+                    new_keys.add(line["cell"])
                     failed += "error" in line
+                    on_run(study.planned[line["cell"]], line, count, len(work))
                     if study.script is not None:  # only a run shows what a script records
-                        build_row(line, study.target)
+                        check_target(study, done, is_final=False)
                     progress(count, len(work), failed)
-            missing, wanted = study.plan(done)  # finished trials decide which cells come next
+            # Finished trials decide which cells come next.
+            missing, wanted = _plan_fair_runs(study, done, file, new_keys)
             _save_study(study, folder)
-    return [(cell, done[cell.key]) for cell in wanted]
+    if study.script is not None:
+        check_target(study, done, is_final=True)
+        if any("curve" in done[one.key] and "inputs" not in done[one.key] for one in wanted):
+            log.warning(
+                "Some stored runs are of a release that did not record which files they read. If "
+                "the script's configuration has changed since then, use a new folder."
+            )
+    if any(cell.is_untuned for cell in wanted):
+        if study.script is not None and all(cell.is_untuned for cell in wanted):
+            raise ConfigError(study.describe_missing_scores())
+        log.warning("%s", study.describe_missing_scores())
+    return [(cell, study.get_result(cell, done)) for cell in wanted]
+
+
+def _plan_fair_runs(
+    study: Study, done: Done, file: CellsFile, new_keys: set[str]
+) -> tuple[list[Cell], list[Cell]]:
+    """Return the study's plan, after failing the runs of a script that cannot be compared.
+
+    A stored run with a changed input is planned again. One with ``new_keys`` is not, since a file
+    that keeps changing would never let the study end.
+    """
+    while True:  # each pass fails at least one more line
+        plan = study.plan(done)
+        unfair = [] if study.script is None else find_unfair_runs(study, done, new_keys)
+        if not unfair:
+            return plan
+        repeated: Counter[str] = Counter()
+        for line in unfair:
+            file.add(encode_line(line))  # so that a report never mixes old and new results
+            done[line["cell"]] = line
+            if OUTDATED in line and line["cell"] not in new_keys:
+                del done[line["cell"]]
+                repeated[line[OUTDATED]] += 1
+        for path, count in repeated.items():
+            log.warning("%s has changed, which repeats %d of the stored runs.", path, count)
 
 
 def _save_study(study: Study, folder: Path) -> None:
@@ -105,17 +151,25 @@ def _save_study(study: Study, folder: Path) -> None:
     table = {**study.source, REVISION_KEY: study.revision, "files": study.files}
     if study.code_parts:
         table[CODE_PARTS_KEY] = study.code_parts
+    table.pop(TUNED_METRIC_KEY, None)
+    if study.tuned_metric is not None:
+        table[TUNED_METRIC_KEY] = study.tuned_metric
     write_study_table(folder, table)
 
 
 def _run_jobs(
-    study: Study, work: list[CellJob], runner: pool.CellRunner, jobs: int, logged: set[str]
+    study: Study, work: list[CellJob], engine: str, jobs: int, logged: set[str]
 ) -> Generator[bytes, None, None]:
     """Yield each cell's encoded line: first those that share a run, and then the rest.
 
     The processes' messages about the script's variables are logged, unless they are in ``logged``.
     """
-    limit_s = study.limits.cell_s
+    limit_s, runner = study.limits.cell_s, pool.find_runner(engine)
+    if study.script is not None and runner is not pool.run_in_processes:
+        from offbeat.runtime.studies.script_ray import run_script_cells_on_ray
+
+        yield from run_script_cells_on_ray(work, jobs, limit_s, engine.partition(":")[2])
+        return
     if study.script is not None:
         from offbeat.runtime.studies.script_cell import run_script_cells
 

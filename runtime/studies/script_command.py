@@ -1,9 +1,11 @@
 """The experiment of a study that runs a training script: its command line and its fleet.
 
-An axis of such a study is a placeholder such as ``{lr}`` in either of them, or a key of the fleet.
+An axis of such a study is a placeholder such as ``{lr}`` in either of them, a key of the fleet, or
+``algorithm``, ``topology`` or ``balance``, which become options of ``offbeat launch``.
 The command is split into words before any value is inserted, so a value stays one argument.
 """
 
+import math
 import re
 import shlex
 from collections.abc import Callable, Collection, Mapping
@@ -15,12 +17,15 @@ from typing import Any
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Reads, Spec
 from offbeat.runtime.experiment import files
+from offbeat.runtime.launch.method_options import METHOD_OPTIONS, check_method_options
 from offbeat.runtime.studies.lines import Table
 from offbeat.topologies.saved import SAVED
 from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
 from offbeat.workers.fleet.fleet_file import FILE_KEY
 
 SCRIPT, FLEET, SEED = "script", "fleet", "seed"
+LAUNCH, STOP, OUT = "launch", "stop", "out"
+OWN_FOLDER = "<the run's folder>"  # the value of {out} until the run starts, so that keys lack it
 PLACEHOLDER = re.compile(r"\{\{|\}\}|\{([A-Za-z_][\w.-]*)\}")
 FLEET_KEYS = (*(field.name for field in fields(Fleet) if field.init), "machines")
 SETTINGS_FILES = (".py", ".toml", ".yaml", ".yml")  # an argument with such a file is an input
@@ -39,19 +44,23 @@ class ScriptCommand:
 
     Attributes:
         placeholders: The names that the command and the fleet have in braces.
+        stop_s: The seconds after which each run is stopped, if there are any.
 
     Raises:
         ConfigError: The section is invalid.
     """
 
     def __init__(self, experiment: Mapping[str, Any]) -> None:
-        if unknown := [key for key in experiment if key not in (SCRIPT, FLEET)]:
+        known = (SCRIPT, FLEET, STOP, *METHOD_OPTIONS)
+        if unknown := [key for key in experiment if key not in known]:
             raise ConfigError(
-                f"experiment: a study of a script has only script and fleet, not {unknown[0]}. "
+                f"experiment: a study of a script has only {', '.join(known)}, not {unknown[0]}. "
                 f"Make that an argument of the script, and vary it in [grid] as {{{unknown[0]}}}."
             )
         self._words = split_command(experiment[SCRIPT])
         self._fleet = experiment.get(FLEET)
+        self._method = {key: experiment[key] for key in METHOD_OPTIONS if key in experiment}
+        self.stop_s = _read_stop_s(experiment[STOP]) if STOP in experiment else None
         texts = [*self._words, self._fleet if isinstance(self._fleet, str) else ""]
         found = (match[1] for text in texts for match in PLACEHOLDER.finditer(text))
         self.placeholders = list(dict.fromkeys(filter(None, found)))
@@ -59,18 +68,22 @@ class ScriptCommand:
     def check_axes(self, keys: Collection[str]) -> None:
         """Raise ConfigError unless each placeholder has an axis, and each axis has a use."""
         for name in self.placeholders:
-            if name != SEED and name not in keys:
+            if name not in (SEED, OUT) and name not in keys:
                 raise ConfigError(
                     f"script: no axis gives {{{name}}} its values. Add {name} = [...] to [grid], "
                     f"or write {{{{{name}}}}} for the braces themselves."
                 )
         for key in keys:
-            if key not in self.placeholders and key != FLEET and self._find_fleet_key(key) is None:
-                hint = suggest_name(key, [*self.placeholders, *FLEET_KEYS])
+            usable = [*self.placeholders, FLEET, *METHOD_OPTIONS]
+            if key not in usable and self._find_fleet_key(key) is None:
+                hint = suggest_name(key, [*usable, *FLEET_KEYS])
                 raise ConfigError(
                     f"grid: nothing uses {key}, so its runs would be equal. Put {{{key}}} into the "
                     f"script's arguments, or vary a placeholder or a key of the fleet{hint}"
                 )
+        if overruled := self._method.keys() & set(self.placeholders):
+            key = min(overruled)
+            raise ConfigError(f"experiment: {key} would overrule {{{key}}}. Remove one of them.")
         if self._fleet is None and FLEET not in keys:
             raise ConfigError('experiment: the script needs its workers. Add fleet = "4 100ms".')
 
@@ -82,7 +95,7 @@ class ScriptCommand:
 
     def make_table(self, axes: Mapping[str, Any], seed: int) -> Table:
         """Return the cell with these values: its script, arguments, fleet and seed."""
-        values = {**axes, SEED: seed}
+        values = {OUT: OWN_FOLDER, **axes, SEED: seed}
         filled = [(word, _fill(word, values)) for word in self._words]
         # TOML has no null. So an empty value leaves out the argument that it would fill alone.
         script, *arguments = (text for word, text in filled if text or not word)
@@ -91,12 +104,39 @@ class ScriptCommand:
         }
         fleet = self._fleet if FLEET in self.placeholders else axes.get(FLEET, self._fleet)
         fleet = _fill(fleet, values) if isinstance(fleet, str) else fleet
-        return {
+        table: Table = {
             SCRIPT: script,
             "arguments": arguments,
             FLEET: _format_fleet(fleet, options),
             SEED: seed,
         }
+        varied = {key: one for key, one in axes.items() if key not in self.placeholders}
+        given = self._method | varied
+        if method := {key: given[key] for key in METHOD_OPTIONS if key in given}:
+            table[LAUNCH] = {key: _format_option(key, one) for key, one in method.items()}
+        if self.stop_s is not None:
+            table[STOP] = {"seconds": self.stop_s}
+        return table
+
+
+def _read_stop_s(stop: object) -> float:
+    seconds = stop.get("seconds") if isinstance(stop, Mapping) and len(stop) == 1 else None
+    if (
+        isinstance(seconds, bool)
+        or not isinstance(seconds, int | float)
+        or not 0 < seconds < math.inf
+    ):
+        raise ConfigError(
+            f"stop: a study can only limit a script's time, as in stop = {{ seconds = 600 }}, but "
+            f"this is {stop!r}. For a number of steps, use an argument of the script."
+        )
+    return float(seconds)
+
+
+def _format_option(key: str, value: object) -> str:
+    if key == "balance" and (value == "" or isinstance(value, bool)):
+        return "micro-batches" if value else "none"  # a table calls "" no balance
+    return _format_value(key, value)
 
 
 def split_command(text: object) -> list[str]:
@@ -187,7 +227,15 @@ def replace_script_paths(table: Table, digest: Digester, known: Collection[str] 
             return option + equals + digest(path, files.CODE if path.endswith(".py") else Reads())
         return STORED_GRAPH.sub(r"\1", word)  # the name of that file is its digest
 
-    return {
+    def replace_option(key: str, text: str) -> str:
+        if not text or STORED_GRAPH.search(text):
+            return STORED_GRAPH.sub(r"\1", text)
+        return str(files.rewrite_paths({key: text}, digest)[key])
+
+    further = {STOP: table[STOP]} if STOP in table else {}
+    if LAUNCH in table:
+        further[LAUNCH] = {key: replace_option(key, text) for key, text in table[LAUNCH].items()}
+    return further | {
         SCRIPT: digest(table[SCRIPT], files.CODE),
         "arguments": list(map(replace_argument, table["arguments"])),
         FLEET: files.rewrite_paths({FLEET: table[FLEET]}, digest)[FLEET],
@@ -196,9 +244,10 @@ def replace_script_paths(table: Table, digest: Digester, known: Collection[str] 
 
 
 def check_cell(table: Table) -> None:
-    """Raise ConfigError if ``offbeat launch`` would refuse a cell's script or its fleet."""
+    """Raise ConfigError if ``offbeat launch`` would refuse a cell's script, fleet or method."""
     from offbeat.runtime.emulation.fleets import parse_fleet
 
     if not Path(table[SCRIPT]).expanduser().is_file():
         raise ConfigError(f"script: there is no file {table[SCRIPT]}")
     parse_fleet(table[FLEET])
+    check_method_options(table.get(LAUNCH, {}))

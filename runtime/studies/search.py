@@ -161,6 +161,7 @@ class Search:
         self._seeds = seeds
         self._tuning_seeds = tune.seeds or seeds[:1]
         self._read_lines = read_lines
+        self.is_arbitrary = False  # whether ``find_best`` has found no candidate with a score
 
     def find_best(self) -> Setting:
         """Return the best values. If all fail, the study's cells report why."""
@@ -177,6 +178,7 @@ class Search:
             elif self._tune.stable and not has_failed and self._is_unstable(best):
                 scores[best] = FAILED
             else:
+                self.is_arbitrary = scores[best] == (math.inf, 0.0)
                 return self._describe(best)
 
     def _run_first_trials(self) -> dict[Point, Score]:

@@ -14,6 +14,7 @@ from offbeat.runtime.studies.lines import Done, Table
 FILE = "study.toml"
 FOLDERS = "runs"  # the subfolder with a run folder per cell, if they are kept
 REVISION_KEY = "revision"
+TUNED_METRIC_KEY = "tuned_metric"
 
 
 def read_study_table(folder: Path) -> Table:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import product
 from pathlib import Path
@@ -23,18 +23,19 @@ from offbeat.core.imports import forbid_code
 from offbeat.core.limits import MAX_CELLS, check_limit, check_nesting
 from offbeat.core.logs import log
 from offbeat.core.registry import Positive, Reads, parse_call, settings
-from offbeat.runtime.experiment import files
+from offbeat.runtime.experiment import files, metrics
 from offbeat.runtime.experiment.components import make_part, make_settings
 from offbeat.runtime.experiment.fitting import Method, fit_settings
 from offbeat.runtime.experiment.loading import KEYS, read_toml
 from offbeat.runtime.experiment.overrides import check_unique_keys, set_key
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import FORMAT_KEY
-from offbeat.runtime.studies import cell, judge
+from offbeat.runtime.studies import cell, script_metrics
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY, infer_code_parts, make_part_key
 from offbeat.runtime.studies.fits import Bound
+from offbeat.runtime.studies.judge import Judge, parse_target
 from offbeat.runtime.studies.labels import Labels
-from offbeat.runtime.studies.lines import VERSION, Done, Line, Table, read_cells
+from offbeat.runtime.studies.lines import VERSION, Done, Line, Table, list_curve_names, read_cells
 from offbeat.runtime.studies.script_command import (
     ScriptCommand,
     check_cell,
@@ -42,7 +43,7 @@ from offbeat.runtime.studies.script_command import (
     replace_script_paths,
 )
 from offbeat.runtime.studies.search import Search, Setting, Tune
-from offbeat.runtime.studies.stored import FILE, REVISION_KEY, read_study_table
+from offbeat.runtime.studies.stored import FILE, REVISION_KEY, TUNED_METRIC_KEY, read_study_table
 from offbeat.runtime.studies.study_table import (
     FACTORIES,
     LABEL,
@@ -58,7 +59,7 @@ from offbeat.runtime.studies.study_table import (
     read_grid,
     read_seeds,
 )
-from offbeat.runtime.studies.table import Row, build_row, format_axis_value
+from offbeat.runtime.studies.table import Row, build_row, format_axis_value, get_line_direction
 
 BUDGETS = ("steps", "seconds", "gradients", "epochs")  # the stop rules that halving can shorten
 SECTIONS = (
@@ -70,11 +71,13 @@ SECTIONS = (
     "seeds",
     "tune",
     "target",
+    "better",
     "bound",
     "between",
     "limits",
     "quick",
     "files",
+    TUNED_METRIC_KEY,
     CODE_PARTS_KEY,
     FORMAT_KEY,
     REVISION_KEY,
@@ -104,12 +107,14 @@ class Cell:
         axes: Its values of the varied and tuned keys, without the seed.
         seed: Its seed.
         table: Its experiment.
+        is_untuned: Whether its tuned values are arbitrary, because no candidate had a score.
     """
 
     key: str
     axes: Mapping[str, Any]
     seed: int
     table: Table
+    is_untuned: bool = False
 
 
 class Study:
@@ -146,11 +151,13 @@ class Study:
         self.axes = read_grid(get_section(table, "grid"), "grid", known_keys)
         if self.script is None:
             self._complete_experiment()
+        self._directions = self._read_directions()
+        self.planned: dict[str, Cell] = {}  # the cells and the trials of the last plan, by key
         if not isinstance(groups := table.get("zip", []), list):
             raise ConfigError(f"zip must be tables, as [[zip]], not {groups!r}")
         self.zipped = [read_grid(group, "zip", known_keys) for group in groups]
         self.seeds = read_seeds(table.get("seeds", [0]))
-        self.target = judge.parse_target(table["target"]) if "target" in table else None
+        self.target = parse_target(table["target"]) if "target" in table else None
         self.tune = None
         if "tune" in table:
             tune = dict(get_section(table, "tune"))
@@ -159,7 +166,8 @@ class Study:
                 tune["methods"] = {name: read_grid(methods[name], "tune.grid") for name in methods}
             self.tune = Tune(**tune)
             self.tune.check()
-        self.judge = judge.Judge(self.target, self.tune.by if self.tune else None)
+        # The evaluation by which a script without a target is tuned. Its trials show which it has.
+        self.tuned_metric: str | None = None if build else table.get(TUNED_METRIC_KEY)
         self.limits = make_settings(Limits, table.get("limits", {}))
         self.bound = make_settings(Bound, table["bound"]) if "bound" in table else None
         if "between" in table:
@@ -169,6 +177,17 @@ class Study:
             self._build(groups)
             for note in sorted(self.notes):
                 log.warning("%s", note)
+
+    @property
+    def judge(self) -> Judge:
+        """The criteria that rank the runs."""
+        return Judge(self.target, self.tune.by if self.tune else None, self.tuned_metric or "loss")
+
+    def _read_directions(self) -> dict[str, str]:
+        directions = dict(get_section(self.source, "better"))
+        if directions and self.script is None:
+            raise ConfigError("better is for a script's metrics. Declare a task's in the task.")
+        return {name: metrics.get_direction(name, directions) for name in directions}
 
     def _complete_experiment(self) -> None:
         """Spell out the defaults of the shared experiment, and move its lists to the grid."""
@@ -331,7 +350,9 @@ class Study:
     def _make_cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
         """Return the cell with these values, shortened to ``share`` of the full length."""
         table = self._make_table(axes, seed, share)
-        return Cell(_hash_settings(self.replace_paths(table, self._digest_file)), axes, seed, table)
+        key = _hash_settings(self.replace_paths(table, self._digest_file))
+        self.planned[key] = Cell(key, axes, seed, table)
+        return self.planned[key]
 
     def replace_paths(self, table: Table, replace: Callable[[str, Reads], str]) -> Table:
         """Return a cell's table with each path of a file that it reads passed to ``replace``."""
@@ -359,8 +380,33 @@ class Study:
             is_current = line.get("version") == VERSION and line["revision"] == REVISION
             # Without its Python files, a study may not know all options that name files.
             is_current &= self._builds or not self.code_parts
-            done[key if is_current else self._find_key(line, digests)] = line
+            done[key if is_current else self._find_key(line, digests)] = self.add_directions(line)
         return done
+
+    def add_directions(self, line: Line) -> Line:
+        """Return a line that says which way each of a script's metrics is better in this study."""
+        if "evaluations" not in line:
+            return line
+        usual = script_metrics.find_directions(list_curve_names(line))
+        return line | {"better": line["better"] | usual | self._directions}
+
+    def get_result(self, cell: Cell, done: Done) -> Line:
+        """Return a finished cell's line, with an error if a script's run cannot be ranked."""
+        line = done[cell.key]
+        if self.script is None or "error" in line:
+            return line
+        if cell.is_untuned and "inputs" in line:  # an earlier release's result stays
+            return line | {"error": self.describe_missing_scores()}
+        if self.target is None:
+            return line
+        return script_metrics.fail_without_metric(line, self.target.metric)
+
+    def describe_missing_scores(self) -> str:
+        """Return the message for a setting in whose tuning no candidate had a score."""
+        return (
+            f'tune: no candidate has a finite "{self.judge.by or self.judge.metric}", so none is '
+            "the best. Try other candidates, an easier target, or another tune.by."
+        )
 
     def _find_key(self, line: Line, digests: Mapping[str, str]) -> str:
         """Return the key of a line that another release wrote; ``digests`` are of its files."""
@@ -468,19 +514,27 @@ class Study:
         """
         missing: dict[str, Cell] = {}
         wanted: list[Cell] = []
+        self.planned = {}
+        if self._builds:
+            self.tuned_metric = None
         for axes in self.settings():
             try:
-                chosen = axes | self._tune_setting(axes, done)
+                tuned, is_arbitrary = self._tune_setting(axes, done)
             except _MissingTrialsError as needed:
                 missing |= {trial.key: trial for trial in needed.cells}
                 continue
-            cells = [self._make_cell(chosen, seed) for seed in self.seeds]
-            wanted += cells
+            cells = [self._make_cell(axes | tuned, seed) for seed in self.seeds]
+            wanted += [replace(one, is_untuned=True) for one in cells] if is_arbitrary else cells
             missing |= {run.key: run for run in cells if run.key not in done}
         return list(missing.values()), wanted
 
-    def _tune_setting(self, axes: Setting, done: Done) -> Setting:
-        """Return a setting's best tuned values, or raise _MissingTrialsError."""
+    def _tune_setting(self, axes: Setting, done: Done) -> tuple[Setting, bool]:
+        """Return a setting's best tuned values, and whether no candidate had a score.
+
+        Raises:
+            _MissingTrialsError: Some trials have yet to run.
+        """
+        judge = self.judge
 
         def read_lines(
             candidates: Sequence[Setting], seeds: Sequence[int], share: float
@@ -491,12 +545,36 @@ class Study:
             ]
             if missing := [trial for cells in trials for trial in cells if trial.key not in done]:
                 raise _MissingTrialsError(missing)
-            return [[done[trial.key] for trial in cells] for cells in trials]
+            lines = [[self.get_result(trial, done) for trial in cells] for cells in trials]
+            if self.script is not None and self._builds:
+                self._choose_tuned_metric(
+                    [one for own in lines for one in own if "error" not in one]
+                )
+                judge.metric = self.judge.metric
+            return lines
 
         if self.tune is None:
-            return {}
+            return {}, False
         method = self._name_method(axes)
-        return Search(self.tune, method, self.judge, self.seeds, read_lines).find_best()
+        search = Search(self.tune, method, judge, self.seeds, read_lines)
+        return search.find_best(), search.is_arbitrary
+
+    def _choose_tuned_metric(self, lines: Sequence[Line]) -> None:
+        """Tune a script without a target by its evaluation, or raise ConfigError if none can."""
+        by = self.judge.by
+        if self.target is None and by in (None, "floor") and self.tuned_metric is None:
+            evaluated = [name for one in lines for name in script_metrics.list_evaluated_names(one)]
+            by = self.tuned_metric = script_metrics.choose_script_metric(lines)
+            if evaluated and by not in evaluated:
+                by = self.tuned_metric = evaluated[0]  # which has no direction
+            if lines and by is None:
+                raise ConfigError(
+                    "tune: the script records nothing that ranks the candidates. "
+                    f"{script_metrics.RECORD_EVALUATIONS} Or name a column in tune.by."
+                )
+        for line in lines:
+            if by is not None and by not in metrics.COSTS and by in list_curve_names(line):
+                get_line_direction(line, by)
 
     @property
     def tuned_keys(self) -> list[str]:
@@ -562,5 +640,5 @@ def build_rows(study: Study, cells: Sequence[tuple[Cell, Line]]) -> list[Row]:
         row["seed"] = one.seed
         if study.tune:
             row["tuned_at_edge"] = study.edge(one.axes)
-        rows.append(row | build_row(line, study.target))
+        rows.append(row | build_row(line, study.target, study.judge.metric))
     return rows

@@ -4,7 +4,7 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from offbeat.core.imports import import_optional
 from offbeat.core.registry import Finite, Spec, settings
 from offbeat.runtime.api.seed_tables import disarm_formula
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
+from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence, mark_diverging
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.studies.lines import Line, get_curve, list_curve_names
 
@@ -29,6 +29,7 @@ REACHED = {
     "epsilon": "epsilon",
 }
 TO_TARGET = {f"{name}_to_target": metric for name, metric in REACHED.items()}
+SPEEDUP = "speedup"  # the seconds that ddp takes to the target, over those of a run
 
 
 @settings
@@ -37,19 +38,20 @@ class Target:
 
     metric: str
     level: Finite
+    better: Literal["lower", "higher"] | None = None  # by default, as the runs have recorded
 
 
-def build_row(line: Line, target: Target | None) -> Row:
+def build_row(line: Line, target: Target | None, metric: str = "loss") -> Row:
     """Return the results of a cell as a row.
 
-    ``floor`` is the mean of the target's metric, or of the loss, over the last fifth of the
+    ``floor`` is the mean of the target's metric, or else of ``metric``, over the last fifth of the
     evaluations, and None if that is not finite. ``..._to_target`` is None if the run did not reach
     the target. The row of a failed cell has only ``cell`` and ``error``.
 
     Raises:
         ConfigError: The run has no curve of the target's metric.
     """
-    metric = target.metric if target is not None else "loss"
+    metric = target.metric if target is not None else metric
     row: Row = {"cell": line["cell"], "error": line.get("error")}
     if row["error"]:
         return row
@@ -70,7 +72,8 @@ def build_row(line: Line, target: Target | None) -> Row:
         reached = metrics.find_cost_to_level(curve, metric, target.level, direction)
         row |= {column: reached.get(cost) for column, cost in TO_TARGET.items() if cost in curve}
     row |= {key: final[key] for key in final_columns([line]) if key in final}
-    floor = metrics.average_tail(curve[metric]) if metric in curve else math.nan
+    has_floor = len(curve.get(metric, ())) > 0 and final.get(metric, 0) is not None
+    floor = metrics.average_tail(curve[metric]) if has_floor else math.nan
     row["floor"] = floor if math.isfinite(floor) else None
     losses = [*line["curve"].get("loss", ()), final.get("loss")]
     row[DIVERGING] = describe_divergence(losses) is not None
@@ -82,9 +85,9 @@ def get_line_direction(line: Line, metric: str) -> str:
     directions = line.get("better", {})
     if "evaluations" in line and not metrics.filter_targets([metric], directions):
         raise ConfigError(
-            f'target: it is not known whether a higher or lower "{metric}" is better. Record it '
-            'under a name with the word "loss" or "error" if lower is better, and with "accuracy" '
-            'or "score" if higher is.'
+            f'target: it is not known whether a higher or lower "{metric}" is better. At the top '
+            f'of a study, write better = {{ "{metric}" = "higher" }} or "lower". For a report, pass '
+            f'--target "{metric}>=VALUE" or "{metric}<=VALUE".'
         )
     return metrics.get_direction(metric, directions)
 
@@ -109,6 +112,7 @@ def label_derived_columns(metric: str, splits: Mapping[str, str]) -> dict[str, s
     labels = {column: column.replace("_", " ") for column in TO_TARGET}
     labels["bytes_to_target"] = "MB to target"
     labels["floor"] = f"{metrics.describe(metric, splits).column}, last fifth"
+    labels[SPEEDUP] = "speedup over ddp"
     labels["wall_s"] = "real seconds"
     return labels
 
@@ -194,7 +198,28 @@ def group_rows(rows: Sequence[Row], keys: Sequence[str]) -> dict[tuple[object, .
     return groups
 
 
-def median(values: Sequence[float | None]) -> float | None:
-    """Return the median with None counted as infinity, or None if the median is infinite."""
-    middle = np.median([math.inf if value is None else value for value in values])
+def median(values: Sequence[float | None], better: str | None = None) -> float | None:
+    """Return the median with None as the worst value, or None if the median is one of those.
+
+    >>> median([0.9, 0.5, None], "higher"), median([0.9, 0.5, None]), median([0.9, None])
+    (0.5, 0.9, None)
+    """
+    worst = -math.inf if better == metrics.HIGHER else math.inf
+    middle = np.median([worst if one is None or math.isnan(one) else one for one in values])
     return float(middle) if math.isfinite(middle) else None
+
+
+def find_column_direction(column: str, metric: str, directions: Mapping[str, str]) -> str | None:
+    """Return which way a column is better, if that is known. ``floor`` is that of ``metric``."""
+    name = metric if column == "floor" else column
+    if name == SPEEDUP:
+        return metrics.HIGHER
+    is_known = metrics.filter_targets([name], directions)
+    return metrics.get_direction(name, directions) if is_known else None
+
+
+def describe_status(rows: Sequence[Row]) -> str:
+    """Return how many of a setting's seeds have failed or diverge; "" if all are healthy."""
+    failed = sum(bool(row.get("error")) for row in rows)
+    failures = "failed" if failed == len(rows) else f"failed ({failed} of {len(rows)})"
+    return ", ".join(filter(None, [failures if failed else "", mark_diverging(rows)]))

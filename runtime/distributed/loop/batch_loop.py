@@ -1,5 +1,6 @@
 """The loop behind ``optimizer.batches()``, which yields a rank's batches of each step."""
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -172,6 +173,8 @@ class BatchLoop:
         self.team.check_present()
         self.check_may_continue("batches()")
         self.join(may_jump=False)
+        if clock.read_s() >= journal.deadline_s:
+            self.position.wants_stop = self.position.is_stop_final = True
         self._step_size.batches = size
         deal = self.dealer.deal_step(StepRequest(loader, size, is_divided, is_equal))
         self.position.counts_calls = self.position.is_in_step = True
@@ -179,7 +182,7 @@ class BatchLoop:
         try:
             with closing(deal.shares):
                 for slots in deal.shares:
-                    journal.note_batch()
+                    journal.note_batch(self.position.step, isinstance(deal.feed, LoaderFeed))
                     if pacer is not None:
                         pacer.begin_fetching()
                     with self._fetching_share(deal.feed, slots, size, is_divided) as group:
@@ -255,6 +258,12 @@ class BatchLoop:
 
     def check_may_continue(self, call: LoopName) -> None:
         """Raise ConfigError after a stop, or in the middle of a step."""
+        if self.position.should_stop and journal.deadline_s < math.inf:
+            self._connection.warn_on_first_rank(
+                "offbeat: the study has stopped the run, and ends the script here. To run the code "
+                'after its loop, end each pass with "if optimizer.should_stop: break".'
+            )
+            raise SystemExit(0)
         if self.position.should_stop:
             raise ConfigError(
                 f"{call}: a rank has called request_stop(), and the run has stopped. End each pass "

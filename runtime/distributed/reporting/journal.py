@@ -5,6 +5,8 @@ Each entry is written at once, so that it outlasts a kill. The driver imports th
 
 import json
 import logging
+import math
+import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from offbeat.core import clock
+from offbeat.runtime.distributed.variables import STOP_AFTER_S
 
 if TYPE_CHECKING:
     from offbeat.runtime.distributed.comm.status import RankStatus
@@ -21,6 +24,7 @@ log = logging.getLogger("offbeat")
 
 JOURNAL = "journal.jsonl"
 START = "start"  # the file exists once all machines are ready
+DEADLINE = "deadline"  # a file, so that a restarted script keeps it
 START_POLL_S = 0.02
 COUNTERS = ("steps", "batches", "updates", "staleness")  # fields of both a status and the records
 
@@ -47,7 +51,10 @@ class Joined(JournalEntry):
 
 
 class Began(JournalEntry):
-    """It fetches its first batch."""
+    """It fetches its first batch, for this step of the run."""
+
+    step: int = 0
+    has_own_data: bool = False  # without a SharedBatchSampler
 
 
 class FirstStep(JournalEntry):
@@ -127,12 +134,19 @@ def decode_entry(line: bytes) -> AnyEntry:
 
 
 class Journal:
-    """Does nothing until it is opened. Any thread may call it."""
+    """Does nothing until it is opened. Any thread may call it.
+
+    Attributes:
+        has_trained: Whether this process has fetched a batch.
+        deadline_s: When the time ends that a study has given the run.
+    """
 
     def __init__(self) -> None:
         self._folder: Path | None = None
         self._rank = 0
         self._has_begun = self._has_warned = False
+        self.has_trained = False
+        self.deadline_s = math.inf
 
     def open(self, folder: Path, rank: int = 0) -> None:
         """Write to ``folder`` from now on, as the process with this ``rank`` in its machine."""
@@ -152,11 +166,16 @@ class Journal:
                 log.warning(text, self._folder / JOURNAL, error.strerror)
             self._has_warned = True
 
-    def note_batch(self) -> None:
+    def note_batch(self, step: int, has_own_data: bool) -> None:
         """Note that the script is about to fetch a batch."""
         if not self._has_begun:
-            self._has_begun = True
-            self.note(Began)
+            self._has_begun = self.has_trained = True
+            self.note(Began, step, has_own_data)
+            if self._folder is not None and not self._rank and STOP_AFTER_S in os.environ:
+                path = self._folder / DEADLINE
+                if not path.exists():
+                    path.write_text(str(clock.read_s() + float(os.environ[STOP_AFTER_S])))
+                self.deadline_s = float(path.read_text())
 
     def note_status(self, status: "RankStatus") -> None:
         """Note how far this process is."""

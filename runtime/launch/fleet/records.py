@@ -85,6 +85,7 @@ class FleetRecords:
         self._unsettled_evaluations: list[tuple[float, float]] = []  # which may outlast the run
         self._settings = self._graph = ""
         self._step_settings: Mapping[str, Any] = {}
+        self._start: dict[str, int] = {}  # what the first batch of this launch has shown
         self._step_offsets: dict[int, int] = {}  # by stage
         self._row_s = self._published_s = -math.inf
         folder.append(loop_folder.EVENTS, "")
@@ -147,6 +148,8 @@ class FleetRecords:
                 machine.stage += 1
             case journal.Began():
                 machine.has_begun = True
+                if not self._start:
+                    self._start = {"first_step": entry.step, "has_own_data": entry.has_own_data}
             case journal.FirstStep():
                 self._step_settings = entry.settings
             case journal.Joined() if not machine.totals.is_training:
@@ -294,7 +297,7 @@ class FleetRecords:
             workers.append({"name": machine.name, "batches": machine.totals.batches, **times_s})
         self._write_machines()
         self._folder.flush()
-        summary = {"reason": reason, **row, **extra, "workers": workers}
+        summary = {"reason": reason, **row, **self._start, **extra, "workers": workers}
         self._count_evaluation_time()
         if (total_s := len(workers) * (self.time_s - self._earlier_s)) > 0:
             summary[EVALUATION_SHARE] = self._evaluating_s / total_s

@@ -12,17 +12,17 @@ MAX_SHIPPED_BYTES = 500 * 10**6
 SECRET = ".key_secret"
 IGNORE_FILE = ".rayignore"
 CACHE = "__pycache__"
-# A folder with one of these is a virtual environment or a run folder.
-MARKERS = ("pyvenv.cfg", "conda-meta", "driver.lock", "script.lock", "server.lock")
+# A folder with one of these is a virtual environment or the folder of a run or a study.
+MARKERS = ("pyvenv.cfg", "conda-meta", "driver.lock", "script.lock", "server.lock", "cells.jsonl")
 
 # The contents and the mode, by relative path. An empty folder has None for its contents.
 Files = Mapping[str, tuple[bytes | None, int]]
 IsIgnored = Callable[[Path], bool]
 
 
-def pack_script_folder(script: Path) -> Files:
-    """Return the files beside and below a script, or raise ConfigError if they are too large."""
-    folder, sizes, total = script.parent, {script: 0}, 0
+def pack_script_folder(script: Path, root: Path | None = None) -> Files:
+    """Return the files in a script's folder or in ``root``; raise ConfigError if too large."""
+    folder, sizes, total = root or script.parent, {script: 0}, 0
     try:
         for path in _walk_folder(folder, ()):
             sizes[path] = path.stat().st_size if path.is_file() else 0

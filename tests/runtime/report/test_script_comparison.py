@@ -108,12 +108,8 @@ def test_the_report_opens_with_the_time_to_what_all_that_learn_have_reached(fold
     assert titles == [f"Machines of {setting['short']}" for setting in data["settings"]]
 
 
-@pytest.mark.parametrize(
-    ("last_loss", "step_s", "overlaps"), [(2.0, 3, False), (2.0, 4.5, True), (3.0, 3, True)]
-)
-def test_the_answer_says_if_the_lead_is_within_the_range_of_the_seeds(
-    last_loss, step_s, overlaps, tmp_path
-):
+@pytest.mark.parametrize(("last_loss", "step_s", "wins"), [(2.0, 4.5, 3), (2.0, 7, 2), (3.0, 3, 2)])
+def test_the_answer_says_in_how_many_seeds_the_leader_is_ahead(last_loss, step_s, wins, tmp_path):
     runs = {"a": [(2.0, 1), (2.0, 2), (last_loss, step_s)], "b": [(2.0, 4), (2.0, 5), (2.0, 6)]}
     folders = [
         write_run(tmp_path / f"{name}{seed}", [4.0, loss], seconds, f"{name} --seed {seed}")
@@ -122,7 +118,7 @@ def test_the_answer_says_if_the_lead_is_within_the_range_of_the_seeds(
     ]
     answer = collect_data(folders, target=Target(metric="val_loss", level=2.0))["answer"]
     assert "first, after 20 s." in answer
-    assert answer.endswith("after 50 s." + overlaps * " Their ranges over the seeds overlap.")
+    assert answer.endswith(f"is ahead in {wins} of 3 seeds.")
 
 
 def test_runs_on_the_same_graph_share_its_picture(tmp_path):
@@ -165,13 +161,15 @@ def test_a_given_target_decides_in_the_report_the_table_and_the_plot(folders, tm
         assert "METRIC=VALUE" in str(outcome.exception) + outcome.output
 
 
-@pytest.mark.parametrize(("name", "seconds"), [("top1_accuracy", 15.0), ("bleu", None)])
+@pytest.mark.parametrize(("name", "seconds"), [("top1_accuracy", 15.0), ("wins", None)])
 def test_a_name_says_which_way_a_metric_is_better(name, seconds, tmp_path):
     folder = write_run(tmp_path / "run", [0.0, 0.5, 1.0], 1.0, name=name)
     target = Target(metric=name, level=0.75)
     if seconds is None:
-        with pytest.raises(ConfigError, match='with "accuracy" or "score"'):
+        with pytest.raises(ConfigError, match="wins>=VALUE"):
             collect_data([folder], target=target)
+        words = ["table", str(folder), "--target", "wins>=0.75", "--metric", "seconds_to_target"]
+        assert "15" in CliRunner().invoke(app, words).output
     else:
         assert f"after {seconds:g} s" in collect_data([folder], target=target)["answer"]
 

@@ -109,7 +109,8 @@ def test_a_mistake_is_refused_before_any_run(arguments, sections, message, scrip
         ({"script": "missing.py", "fleet": 2}, r"no file missing\.py"),
         ({"script": "python train.py", "fleet": 2}, "leave out python"),
         ({"script": "train.py"}, "needs its workers"),
-        ({"script": "train.py", "fleet": 2, "algorithm": "dsgd"}, "only script and fleet"),
+        ({"script": "train.py", "fleet": 2, "task": "mlp"}, "only script, fleet.*not task"),
+        ({"script": "train.py", "fleet": 2, "stop": {"steps": 5}}, "only limit a script's time"),
     ],
 )
 def test_the_experiment_has_a_script_and_a_fleet(experiment, message):
@@ -178,7 +179,7 @@ def test_a_study_tunes_compares_continues_and_keeps_a_failure_as_a_row(script, t
     assert 'did you mean "ring"' in rows["wrong", "0"]["error"]
 
     data = collect_data([folder])
-    assert "reaches val_loss 0.5 first" in data["answer"]
+    assert "It is a tie" in data["answer"]
     assert data["measures"][0]["key"] == "seconds_to_target"
     assert [figure["id"] for figure in data["against"]] == ["gap"]
     assert "val\\_loss" in result.table(format="latex")
@@ -199,4 +200,4 @@ def test_a_target_that_the_script_does_not_record_ends_the_study_after_one_run(s
     table = {"seeds": 5, "experiment": experiment, "target": {"val_los": 1}}
     with pytest.raises(ConfigError, match='did you mean "val_loss"'):
         offbeat.study(table, tmp_path / "study", jobs=1)
-    assert len(list((tmp_path / "study" / "runs").iterdir())) == 1
+    assert len(list((tmp_path / "study" / "runs").glob("*/output.log"))) == 1

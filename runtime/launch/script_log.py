@@ -1,0 +1,141 @@
+"""Logs the files that a script opens, and the error that ends it, if a study has started it.
+
+It sees what Python opens, which includes imports and ``torch.load``. It misses the files of
+subprocesses and of libraries in other languages, such as the one that ``torch.save`` writes.
+"""
+
+import hashlib
+import importlib.util
+import json
+import os
+import sys
+import sysconfig
+import tempfile
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from stat import S_ISREG
+from typing import Any
+
+import msgspec
+
+import offbeat
+from offbeat.core.errors import ComputeError
+from offbeat.runtime.distributed.reporting.journal import journal
+
+LOG_VARIABLE = "OFFBEAT_SCRIPT_LOG"  # the log's path
+MAX_HASHED_BYTES = 2**22  # of each file, from its beginning
+MAX_FILES = 1000  # with one suffix; more are a data set
+SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/usr/lib", "/usr/share", "~/.cache")
+PACKAGE_FOLDERS = ("site-packages", "dist-packages", "__pycache__")
+MISSING = "missing"
+
+
+class FileRead(msgspec.Struct, tag=True):
+    """The script has opened a file for reading, or has tried to."""
+
+    path: str
+    digest: str
+    modified_ns: int
+    is_before_training: bool
+
+
+class FileWritten(msgspec.Struct, tag=True):
+    """The script has opened a file for writing, or has moved one there."""
+
+    path: str
+
+
+class ScriptFailed(msgspec.Struct, tag=True):
+    """The script has raised an exception, which may only follow from another machine's."""
+
+    error: str
+    is_consequence: bool
+
+
+LogEntry = FileRead | FileWritten | ScriptFailed
+
+
+def read_version(path: str | Path) -> tuple[str, int]:
+    """Return a digest of a file's size and first bytes, and the time of its last change."""
+    with suppress(OSError):  # then the script cannot read it either
+        status = os.stat(path)
+        if S_ISREG(status.st_mode):
+            with open(path, "rb") as file:
+                digest = hashlib.blake2b(file.read(MAX_HASHED_BYTES), digest_size=8)
+            return f"{digest.hexdigest()}-{status.st_size}", status.st_mtime_ns
+    return MISSING, 0
+
+
+def read_script_log(path: Path) -> list[LogEntry]:
+    """Return the entries of all processes, in the order in which they were written."""
+    lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+    return [msgspec.convert(json.loads(line), LogEntry) for line in lines]
+
+
+def _write_entry(log_path: str, entry: LogEntry) -> None:
+    line = json.dumps(msgspec.to_builtins(entry))  # unlike msgspec, it takes any file's name
+    with open(log_path, "ab", buffering=0) as file:
+        file.write(f"{line}\n".encode())
+
+
+class FileWatcher:
+    """An audit hook that logs each of the user's files once."""
+
+    def __init__(self, log_path: str, own_folders: list[str]) -> None:
+        self._log_path = log_path
+        package = Path(offbeat.__path__[0])
+        folders = [*SYSTEM_FOLDERS, *own_folders, sysconfig.get_path("stdlib"), str(package)]
+        folders += [str(part.resolve()) for part in package.iterdir()]  # links, if it is editable
+        self._ignored = (
+            *(os.path.join(os.path.expanduser(one), "") for one in folders if one),
+            os.path.join(tempfile.gettempdir(), "torchinductor_"),
+        )
+        self._is_restart = os.environ["TORCHELASTIC_RESTART_COUNT"] != "0"
+        self._seen = {(log_path, True)}
+        self._counts: Counter[str] = Counter()
+
+    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Log the file of an audit event, if it has one."""
+        if event == "open" and not isinstance(arguments[0], int):
+            self._note_file(arguments[0], bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
+        elif event == "os.rename":
+            self._note_file(arguments[1], is_written=True)
+
+    def _note_file(self, given: str | bytes | Path, is_written: bool) -> None:
+        path = os.path.abspath(os.fsdecode(given))
+        if path.endswith(".pyc") and not is_written:
+            with suppress(ValueError):  # it is not the cache of a source file
+                path = importlib.util.source_from_cache(path)
+        if (path, is_written) in self._seen or path.startswith(self._ignored):
+            return
+        suffix = os.path.splitext(path)[1]
+        is_installed = any(part in PACKAGE_FOLDERS for part in path.split(os.sep))
+        if is_installed or (self._counts[suffix] >= MAX_FILES and suffix != ".py"):
+            return
+        self._seen.add((path, is_written))  # first, since the digest opens the file too
+        self._counts[suffix] += 1
+        if is_written:
+            _write_entry(self._log_path, FileWritten(path))
+        else:
+            is_early = not (journal.has_trained or self._is_restart)
+            _write_entry(self._log_path, FileRead(path, *read_version(path), is_early))
+
+
+def watch_files(own_folders: list[str]) -> None:
+    """Log the files that this process and its forks open, except in offbeat's ``own_folders``."""
+    if log_path := os.environ.get(LOG_VARIABLE):
+        watcher = FileWatcher(log_path, [*own_folders, os.path.dirname(log_path)])
+        sys.addaudithook(watcher.on_event)
+
+
+def log_failure(error: BaseException) -> None:
+    """Log the exception that ends the script, also if it was turned into ``sys.exit(1)``."""
+    if not (log_path := os.environ.get(LOG_VARIABLE)):
+        return
+    if isinstance(error, SystemExit) and not isinstance(error.code, str):
+        if not error.code or not isinstance(error.__context__, Exception):
+            return
+        error = error.__context__
+    text = f"{type(error).__name__}: {error}".removesuffix(": ")
+    _write_entry(log_path, ScriptFailed(" ".join(text.split()), isinstance(error, ComputeError)))

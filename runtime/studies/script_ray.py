@@ -1,0 +1,116 @@
+"""Runs the cells of a script's study as Ray tasks. Each task emulates a whole fleet on its node."""
+
+import math
+import os
+import re
+import tempfile
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, chdir, closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from offbeat.core.logs import log
+from offbeat.runtime.emulation.fleets import parse_fleet
+from offbeat.runtime.engines.ray.start import load, start
+from offbeat.runtime.launch.fleet import shipping
+from offbeat.runtime.launch.fleet.memory import SCRIPT_BYTES
+from offbeat.runtime.launch.fleet.plan import FILES
+from offbeat.runtime.launch.script_log import read_version
+from offbeat.runtime.studies import pool
+from offbeat.runtime.studies.cell import CellJob
+from offbeat.runtime.studies.graphs import GRAPHS
+from offbeat.runtime.studies.lines import Line, decode_line, encode_line, start_line
+from offbeat.runtime.studies.script_cell import clear_run_folder, run_script_cells
+
+MAX_RETRIES = 3  # of a run whose node or process is lost
+
+# A run's line, the files of its folder, and the names of those that were too large to send.
+Reply = tuple[Line, shipping.Files, list[str]]
+
+
+def run_script_cells_on_ray(
+    work: Sequence[CellJob], jobs: int, limit_s: float, address: str
+) -> Generator[bytes, None, None]:
+    """Yield each cell's encoded line, once its run folder has arrived."""
+    script = Path(os.path.abspath(os.path.expanduser(work[0].table["script"])))
+    root = Path.cwd() if script.is_relative_to(Path.cwd()) else script.parent
+    study_folder = Path(str(work[0].folder)).parent.parent
+    files = {f"code/{name}": one for name, one in shipping.pack_script_folder(script, root).items()}
+    for path in (study_folder / GRAPHS).glob("*"):
+        files[f"{GRAPHS}/{path.name}"] = path.read_bytes(), path.stat().st_mode
+    moves = {f"{(study_folder / GRAPHS).resolve()}/": f"../{GRAPHS}/", f"{root}/": ""}
+    if root != Path.cwd():
+        moves[work[0].table["script"]] = script.name
+    sent = [job._replace(table=_move_paths(job.table, moves)) for job in work]
+    fleets = [parse_fleet(job.table["fleet"]) for job in work]
+    with ExitStack() as stack:
+        stack.callback(start(address or "local").stop)
+        nodes = [node["Resources"] for node in load().nodes() if node["Alive"]]
+        cores = int(sum(node.get("CPU", 0) for node in nodes))
+        if any(fleet.law().measured for fleet in fleets):
+            jobs = 1
+        elif jobs < min(cores, len(work)):
+            log.warning("The cluster has %d cores. To use them all, pass --jobs %d.", cores, cores)
+        largest = max(
+            (node.get("memory", 0) for node in nodes if node.get("CPU")), default=math.inf
+        )
+        memory = min(SCRIPT_BYTES * max(fleet.workers for fleet in fleets), largest)
+        run_one = partial(_run_in_copy, files, limit_s)
+        outcomes = pool.run_on_ray(run_one, sent, jobs, max_retries=MAX_RETRIES, memory=int(memory))
+        for index, (reply, error) in stack.enter_context(closing(outcomes)):
+            job = work[index]
+            line = {"error": error} if reply is None else _store_reply(reply, Path(str(job.folder)))
+            yield encode_line(line | start_line(job.cell, job.table))
+
+
+def _move_paths(value: Any, moves: dict[str, str]) -> Any:
+    """Return a cell's table, or a part of it, with the paths that its files have in the copy."""
+    if isinstance(value, dict):
+        return {_move_paths(key, moves): _move_paths(one, moves) for key, one in value.items()}
+    if isinstance(value, list):
+        return [_move_paths(one, moves) for one in value]
+    for old, new in moves.items() if isinstance(value, str) else ():
+        value = re.sub(rf"(?<![\w./]){re.escape(old)}", new, value)
+    return value
+
+
+def _run_in_copy(files: shipping.Files, limit_s: float, job: CellJob) -> Reply:
+    """Run a cell in a private copy of the code. This is the Ray task."""
+    with tempfile.TemporaryDirectory(prefix="offbeat-") as temporary:
+        code, folder = Path(temporary, "code"), Path(temporary, "runs", job.cell)
+        shipping.unpack_files(files, Path(temporary))
+        shipped = shipping.read_dates(code)
+        with chdir(code):
+            (text,) = run_script_cells([job._replace(folder=str(folder))], 1, limit_s)
+        line = decode_line(text)
+        if "error" in line:
+            line["error"] = line["error"].replace(str(folder), str(job.folder))
+        written = shipping.read_dates(code).items() - shipped.items()
+        paths = {f"{FILES}/{name}": code / name for name, _ in written}
+        paths |= {name: folder / name for name in shipping.read_dates(folder)}
+        packed, room = {}, shipping.MAX_SHIPPED_BYTES
+        for name, path in sorted(paths.items(), key=lambda item: item[1].stat().st_size):
+            if (room := room - path.stat().st_size) >= 0:
+                packed[name] = path.read_bytes(), path.stat().st_mode
+        return line, packed, sorted(paths.keys() - packed.keys())
+
+
+def _store_reply(reply: Reply, folder: Path) -> Line:
+    line, files, too_large = reply
+    clear_run_folder(folder)
+    shipping.unpack_files(files, folder)
+    if too_large:
+        log.warning(
+            "%s lacks %s, since a run on Ray returns at most %g MB. Write large files to a folder "
+            "that the nodes share.",
+            folder,
+            ", ".join(too_large),
+            shipping.MAX_SHIPPED_BYTES / 1e6,
+        )
+    inputs = {  # this machine cannot follow the changes of a node's own files
+        name: digest
+        for name, digest in line["inputs"].items()
+        if not os.path.isabs(name) or read_version(name)[0] == digest
+    }
+    return line | {"inputs": inputs}

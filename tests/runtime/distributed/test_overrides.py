@@ -1,0 +1,81 @@
+"""--algorithm, --topology and --balance of offbeat launch replace a script's arguments."""
+
+import pytest
+import torch
+
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.overrides import MethodArguments, apply_launch_options
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.settings import Options, make_setup
+from offbeat.runtime.launch.method_options import check_method_options
+
+DILOCO = MethodArguments("async-diloco", None, Options(local_steps=4, offload=True, fragments=2))
+GOSSIP = MethodArguments("motef-auto", "ring", Options(balance="micro-batches"))
+
+
+@pytest.fixture
+def launch(monkeypatch):
+    def set_up(script, has_optimizer=True, **options):
+        settings = LaunchSettings(["a"], [""], [1], 0, "", 1, **options)
+        for name, value in settings.to_environment().items():
+            monkeypatch.setenv(name, value)
+        monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
+        used, notes = apply_launch_options(script, 4, has_optimizer)
+        model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
+        return make_setup(model, torch.optim.AdamW(model.parameters()), *used, 4), " ".join(notes)
+
+    return set_up
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "local_steps", "is_balanced"),
+    [
+        ("ddp", (1, 1), False),
+        ("allreduce(compressor=int4)", (1, 1), True),
+        ("async-allreduce", (1, 1), True),
+        ("shuffled-auto", (1, 1), True),
+        ("delayed-nesterov-auto", (4, 8), False),
+        ("delayed-nesterov-auto(correct_drift=true)", (4, 8), True),
+        ("diloco(allreduce=ring)", (4, 1), False),
+        ("motef-auto", (1, 1), True),
+        ("motef-pairs", (1, 1), True),
+        ("dsgd", (4, 1), True),
+    ],
+)
+def test_a_new_method_keeps_only_the_settings_that_it_can_use(
+    algorithm, local_steps, is_balanced, launch
+):
+    first, first_notes = launch(DILOCO, algorithm=algorithm)
+    second, notes = launch(GOSSIP, algorithm=algorithm)
+    assert (first.local_steps, second.local_steps) == local_steps
+    assert ("cannot use local_steps=4" in first_notes) == (local_steps[0] == 1)
+    assert second.is_balanced == is_balanced == ("cannot use balance" not in notes)
+    assert ("given topology" in notes) == (algorithm not in ("motef-auto", "dsgd"))
+    assert second.is_ddp == (algorithm == "ddp")
+    assert f"--algorithm {algorithm} replaces the script's algorithm='motef-auto'" in notes
+
+
+def test_the_graph_and_the_balance_can_be_replaced_alone(launch):
+    setup, _ = launch(GOSSIP, topology="star", balance="none")
+    assert setup.settings["topology"].startswith("star")
+    assert not setup.is_balanced
+
+
+def test_what_would_be_lost_in_silence_is_refused(launch):
+    with pytest.raises(ConfigError, match="at most one partner"):
+        launch(GOSSIP, algorithm="motef-pairs", topology="ring")
+    with pytest.raises(ConfigError, match="learning rate would be replaced"):
+        launch(GOSSIP, has_optimizer=False, algorithm="dsgd")
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "hint"),
+    [
+        ("algorithm", "motef-pair", "motef-pairs"),
+        ("topology", "rnig", "ring"),
+        ("balance", "on", "none"),
+    ],
+)
+def test_a_misspelt_option_is_refused_before_the_script_starts(key, value, hint):
+    with pytest.raises(ConfigError, match=hint):
+        check_method_options({key: value})
