@@ -3,6 +3,8 @@
 from typing import TYPE_CHECKING
 
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.distributed.peers.overrides import apply_launch_options
+from offbeat.runtime.distributed.settings import MethodArguments
 from offbeat.runtime.distributed.torchrun.backend import StoreBackend
 
 if TYPE_CHECKING:
@@ -16,3 +18,12 @@ def find_backend() -> "type[StoreBackend | PeerBackend]":
     from offbeat.runtime.distributed.peers.backend import PeerBackend  # it imports ZeroMQ
 
     return PeerBackend
+
+
+def choose_method(
+    script: MethodArguments, nodes: int, has_optimizer: bool
+) -> tuple[MethodArguments, list[str]]:
+    """Return the script's arguments unless its launcher replaces some, and notes on the changes."""
+    if (launch := read_launch_settings()) is None:
+        return script, []
+    return apply_launch_options(launch, script, nodes, has_optimizer)

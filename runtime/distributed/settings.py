@@ -71,6 +71,14 @@ class Options(NamedTuple):
     balance: str | None = None
 
 
+class MethodArguments(NamedTuple):
+    """The arguments of ``DistributedOptimizer`` that describe the method."""
+
+    algorithm: Gossip | str | Mapping[str, object]
+    topology: TopologyLike | str | Mapping[str, object] | None
+    options: Options
+
+
 class Setup(NamedTuple):
     """The validated arguments.
 

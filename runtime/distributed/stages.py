@@ -25,11 +25,16 @@ from offbeat.runtime.distributed.comm.ranks import (
     select_gossip_group,
 )
 from offbeat.runtime.distributed.comm.transport import choose_wire_device
-from offbeat.runtime.distributed.launchers import find_backend
+from offbeat.runtime.distributed.launchers import choose_method, find_backend
 from offbeat.runtime.distributed.model.optimizer_set import list_parameter_ids, list_state_tensors
-from offbeat.runtime.distributed.overrides import MethodArguments, apply_launch_options
 from offbeat.runtime.distributed.replica import Replica
-from offbeat.runtime.distributed.settings import Options, Setup, make_setup, place_rounds
+from offbeat.runtime.distributed.settings import (
+    MethodArguments,
+    Options,
+    Setup,
+    make_setup,
+    place_rounds,
+)
 from offbeat.runtime.distributed.state import state_dicts
 from offbeat.topologies.convert import TopologyLike
 
@@ -84,7 +89,7 @@ def open_replica(
         nodes = len(ranks.members)
         run_nodes = backend.count_replicas(nodes)
         given = MethodArguments(algorithm, topology, options)
-        used, notes = apply_launch_options(given, run_nodes or nodes, optimizer is not None)
+        used, notes = choose_method(given, run_nodes or nodes, optimizer is not None)
         for note in notes if dist.get_rank() == 0 else ():
             log.warning("offbeat: %s", note)
         setup = make_setup(model, optimizer, *used, nodes, run_nodes)

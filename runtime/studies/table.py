@@ -86,8 +86,8 @@ def get_line_direction(line: Line, metric: str) -> str:
     if "evaluations" in line and not metrics.filter_targets([metric], directions):
         raise ConfigError(
             f'target: it is not known whether a higher or lower "{metric}" is better. At the top '
-            f'of a study, write better = {{ "{metric}" = "higher" }} or "lower". For a report, pass '
-            f'--target "{metric}>=VALUE" or "{metric}<=VALUE".'
+            f'of a study, write better = {{ "{metric}" = "higher" }} or "lower". For a report, '
+            f'pass --target "{metric}>=VALUE" or "{metric}<=VALUE".'
         )
     return metrics.get_direction(metric, directions)
 

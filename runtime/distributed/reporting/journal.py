@@ -174,8 +174,9 @@ class Journal:
             if self._folder is not None and not self._rank and STOP_AFTER_S in os.environ:
                 path = self._folder / DEADLINE
                 if not path.exists():
-                    path.write_text(str(clock.read_s() + float(os.environ[STOP_AFTER_S])))
-                self.deadline_s = float(path.read_text())
+                    deadline_s = clock.read_s() + float(os.environ[STOP_AFTER_S])
+                    path.write_text(str(deadline_s), encoding="utf-8")
+                self.deadline_s = float(path.read_bytes())
 
     def note_status(self, status: "RankStatus") -> None:
         """Note how far this process is."""

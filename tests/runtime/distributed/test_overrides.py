@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.overrides import MethodArguments, apply_launch_options
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.distributed.settings import Options, make_setup
+from offbeat.runtime.distributed.peers.overrides import apply_launch_options
+from offbeat.runtime.distributed.settings import MethodArguments, Options, make_setup
 from offbeat.runtime.launch.method_options import check_method_options
 
 DILOCO = MethodArguments("async-diloco", None, Options(local_steps=4, offload=True, fragments=2))
@@ -17,10 +17,8 @@ GOSSIP = MethodArguments("motef-auto", "ring", Options(balance="micro-batches"))
 def launch(monkeypatch):
     def set_up(script, has_optimizer=True, **options):
         settings = LaunchSettings(["a"], [""], [1], 0, "", 1, **options)
-        for name, value in settings.to_environment().items():
-            monkeypatch.setenv(name, value)
         monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-        used, notes = apply_launch_options(script, 4, has_optimizer)
+        used, notes = apply_launch_options(settings, script, 4, has_optimizer)
         model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
         return make_setup(model, torch.optim.AdamW(model.parameters()), *used, 4), " ".join(notes)
 

@@ -131,7 +131,7 @@ def test_tuning_fails_if_no_candidate_has_a_score(by, run):
 
 def test_any_metric_can_be_a_target_and_its_direction_repeats_no_run(run):
     curves, target = {"a": [(10, 0, 4)]}, {"wins": 1}
-    with pytest.raises(ConfigError, match='better = { "wins" = "higher" }'):
+    with pytest.raises(ConfigError, match=r'better = { "wins" = "higher" }'):
         run(curves, "wins", target=target)
     result, _ = run(curves, "wins", target=target, better={"wins": "higher"})
     assert (result.reused, result.rows[0]["seconds_to_target"]) == (1, 2.5)

@@ -1,15 +1,13 @@
 """Applies --algorithm, --topology and --balance of ``offbeat launch`` to a script's arguments."""
 
-from collections.abc import Mapping
-from typing import NamedTuple
-
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import parse_call
-from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE, read_launch_settings
+from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE, LaunchSettings
 from offbeat.runtime.distributed.settings import (
     DEFAULT_LOCAL_STEPS,
+    MethodArguments,
     Options,
     is_named_ddp,
     make_topology,
@@ -22,25 +20,13 @@ from offbeat.runtime.experiment.fitting import (
     get_own_topology,
     needs_topology,
 )
-from offbeat.topologies.convert import TopologyLike
 from offbeat.topologies.matchings import find_pairing_obstacle
 
 
-class MethodArguments(NamedTuple):
-    """The arguments of ``DistributedOptimizer`` that describe the method."""
-
-    algorithm: Gossip | str | Mapping[str, object]
-    topology: TopologyLike | str | Mapping[str, object] | None
-    options: Options
-
-
 def apply_launch_options(
-    script: MethodArguments, nodes: int, has_optimizer: bool
+    launch: LaunchSettings, script: MethodArguments, nodes: int, has_optimizer: bool
 ) -> tuple[MethodArguments, list[str]]:
     """Return the arguments to train with on so many ``nodes``, and a note for each change."""
-    launch = read_launch_settings()
-    if launch is None:
-        return script, []
     algorithm, topology, options = script
     notes = []
     for name, new, old in (
