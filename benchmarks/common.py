@@ -56,3 +56,9 @@ def finish(figures: dict[str, Any], targets: dict[str, bool]) -> None:
     ok = all(targets.values())
     print(json.dumps({"figures": figures, "targets": targets, "ok": ok}))
     raise SystemExit(0 if ok else 1)
+
+
+def print_table(header: list[str], rows: list[list[str]]) -> None:
+    """Print a Markdown table."""
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
+    print("", lines[0], "|---" * len(header) + "|", *lines[1:], "", sep="\n")

@@ -20,9 +20,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from common import arguments, where
+from common import arguments, print_table, where
 from gpu_race_training import CASES, MICRO_BATCHES, Record, Settings, time_contender
-from race_report import print_table
 from race_settings import DDP, POWER_SGD, SLOWDOWN
 from real_size_settings import CONTENDERS, FLOAT16
 

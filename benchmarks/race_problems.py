@@ -164,7 +164,6 @@ class Problem(NamedTuple):
     options: dict[str, Any]
     lr: float
     partition: str = "iid"
-    step_s: float = 0.05
     warmup_share: float = 0.05
     own_classes: int = 0
 
@@ -200,9 +199,6 @@ class Problem(NamedTuple):
         division: dict[str, Any] = {"partition": self.partition, "workers": workers, "seed": seed}
         return offbeat.TorchTask(model, compute_loss, train, batch=self.batch, **division)
 
-    def count_bytes(self) -> int:
-        return sum(parameter.nbytes for parameter in self.architecture().parameters())
-
     @torch.no_grad()
     def evaluate_model(self, model: nn.Module) -> tuple[float, float]:
         """Return the held-out loss, which is infinite after divergence, and the accuracy."""
@@ -233,10 +229,8 @@ PROBLEMS = {  # those of the quick race, ``preset_loss.py`` and ``time_to_loss.p
         build_perceptron, load_small_fashion, 32, "AdamW", ADAMW, 0.02, "dirichlet-equal(0.1)"
     ),
 }
-LONG: dict[str, Any] = {"step_s": 0.08, "warmup_share": 0.03}
-PROBLEMS |= {  # those of ``race.py``
+LONG: dict[str, Any] = {"warmup_share": 0.03}
+PROBLEMS |= {
     "long transformer": Problem(Transformer, load_text, 4, "AdamW", ADAMW, 0.01, **LONG),
-    "long cnn": PROBLEMS["cnn"]._replace(**LONG),
-    "long non-IID": PROBLEMS["non-IID"]._replace(**LONG),
     "long own classes": PROBLEMS["non-IID"]._replace(partition="iid", own_classes=2, **LONG),
 }

@@ -16,8 +16,7 @@ from typing import Any
 
 os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
-from common import arguments, finish, where
-from race_report import print_table
+from common import arguments, finish, print_table, where
 
 from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.advice.trials import Trials

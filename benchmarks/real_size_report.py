@@ -3,7 +3,7 @@
 from statistics import median
 from typing import Any, NamedTuple
 
-from race_report import print_table
+from common import print_table
 from real_size_settings import CASES, CONTENDERS
 
 

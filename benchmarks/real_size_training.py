@@ -112,7 +112,7 @@ class Trainer:
         self.marks: list[Mark] = []
         self.loader = None
         if contender.hook:
-            self.model, self.optimizer = wrap_in_ddp(contender, self.model, self.optimizer)
+            self.model = wrap_in_ddp(contender, self.model)
             self.rank = dist.get_rank()
             return
         self.optimizer = DistributedOptimizer(

@@ -15,11 +15,6 @@ SERVER_PORT = 39999
 PEER_PORTS = range(39900, 39932)
 
 
-def shape_shared_link(rate: float) -> str:
-    """Return the shell commands for one link that all processes and both directions share."""
-    return f"tc qdisc add dev lo root tbf rate {rate:.0f}bit burst 1mb latency 50ms"
-
-
 def shape_switch(rate: float, burst_bytes: int = 2**17) -> str:
     """Return the shell commands for a switch, where each process receives at ``rate``.
 

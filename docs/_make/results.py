@@ -183,3 +183,24 @@ def tabulate_one_bit_losses() -> str:
         rows.append([*settings, f"{ddp_loss:.3f}", *cells])
     headings = "Problem", "Optimiser", "Rate", "Nodes", "Steps", "DDP's loss"
     return format_table([*headings, *(f"`{method}`" for method in methods)], rows)
+
+
+def tabulate_hook_losses() -> str:
+    """Return the results of ``hook_loss.py``, whose first row is DDP's."""
+    losses = {row["contender"]: float(row["loss"]) for row in read_csv("hook_loss.csv")}
+    rows = [[name, f"{one:.3f} ({one / losses[DDP] - 1:+.1%})"] for name, one in losses.items()]
+    return format_table(["Contender", "Held-out loss"], rows)
+
+
+def tabulate_emulated_gains() -> str:
+    """Return the results of ``emulation.py``: the seconds per step, and the gains over DDP."""
+    rows = []
+    for row in read_csv("emulation.csv"):
+        keys = "real_s", "core_wait_s", "emulated_s", "real_gain", "emulated_gain"
+        cells = [f"{float(row[key]):.2f}" for key in keys]
+        error = float(row["emulated_gain"]) / float(row["real_gain"]) - 1
+        rows.append([row["cluster"], row["method"], *cells, f"{error:+.0%}"])
+    seconds = "Real seconds", "Wait for a core", "Emulated seconds"
+    return format_table(
+        ["Cluster", "Method", *seconds, "Real gain", "Emulated gain", "Error"], rows
+    )
