@@ -75,6 +75,7 @@ def pytest_addoption(parser):
         "--all-combinations", action="store_true", help="also run the cases that `cover` leaves out"
     )
     parser.addoption("--suite", choices=[*LISTS, REST], help="run only this part of CI")
+    parser.addoption("--seeds", help="those of test_seeded_faults.py, such as 17 or 0-299")
 
 
 def pytest_configure(config):

@@ -29,6 +29,14 @@ EXPECTED = {
     for path in sorted(FIXTURES.rglob("expected.json"))
 }
 RELEASES = [release for release in EXPECTED if "/" not in release]
+FORMATS = {  # of each release's checkpoints, the oldest first
+    "4b9d885": 1,
+    "9b5398e": 2,
+    "ba5da97": 3,
+    "190e5488": 4,
+    **dict.fromkeys(["98ae750c", "89b88d35", "082c659a", "fe67a5c7", "66abc1ef"], 5),
+    "c7681b32": 6,
+}
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
 VIRTUAL = [run for run in RUNS if "real" not in EXPECTED[run[0]][run[1]]]
 REAL = [run for run in RUNS if run not in VIRTUAL]
@@ -46,6 +54,16 @@ MIN_GAP = 1e-10  # at the boundary of top-k; processors differ by about 1e-15 in
 
 def mark_real_runs_wide(runs):
     return [pytest.param(*run, marks=[pytest.mark.wide] if run in REAL else []) for run in runs]
+
+
+def mark_repeats_soak(runs):
+    """Leave a run to soak if an earlier release has stored the same results in the same format."""
+    seen, cases = set(), []
+    for release, name in sorted(runs, key=lambda run: list(FORMATS).index(run[0].split("/")[0])):
+        key = FORMATS[release.split("/")[0]], name, json.dumps(EXPECTED[release][name])
+        cases.append(pytest.param(release, name, marks=[pytest.mark.soak] if key in seen else []))
+        seen.add(key)
+    return cases
 
 
 def assert_same_model(x, expected):
@@ -83,7 +101,9 @@ def test_every_stored_run_opens_with_its_last_model(stored, release, name):
 
 
 @pytest.mark.each(87)
-@pytest.mark.parametrize(("release", "name"), [run for run in VIRTUAL if run not in TIED])
+@pytest.mark.parametrize(
+    ("release", "name"), mark_repeats_soak([run for run in VIRTUAL if run not in TIED])
+)
 def test_a_stored_run_replays_and_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
     before = read_files(folder)

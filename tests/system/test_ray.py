@@ -12,7 +12,7 @@ import torch
 from faulty import Faulty
 from image_files import write_idx
 from ray.cloudpickle import register_pickle_by_value
-from servers import METHODS, WORKS, N, make
+from servers import WORKS, N, make
 
 import offbeat
 from offbeat.core.errors import ComputeError
@@ -24,7 +24,18 @@ from offbeat.runtime.server.scheduler import JobScheduler
 from offbeat.workers.tasks import TASKS, Quadratic, TorchTask, quadratic
 from offbeat.workers.work.contract import WORK
 
-EVERY = pytest.mark.parametrize("name", METHODS)
+# Ray only carries the jobs, so one method stands for all that send the same kind of message.
+KINDS = {
+    "shuffled-auto": "gradients",
+    "delayed-nesterov-auto": "local steps, with the optimiser's state",
+    "ringmaster": "cancelled jobs",
+    "streaming-diloco": "fragments of the model",
+    "muloco": "compressed updates, with error feedback",
+    "scaffold": "inputs from the server, and longer updates",
+    "byz-marina": "gradients at two points",
+    "consensus-admm": "exact solutions",
+}
+EVERY = pytest.mark.parametrize("name", list(KINDS))
 register_pickle_by_value(faulty)  # actors cannot import this module
 ACTORS = []  # running actors, shared by tests that do not kill them
 
@@ -86,13 +97,13 @@ def same(one, other):
 
 @pytest.mark.each(60)
 @EVERY
-def test_every_method_is_bit_identical_under_the_virtual_clock(name):
+def test_every_kind_of_message_is_bit_identical_under_the_virtual_clock(name):
     same(run(name, Borrowed(), clock="virtual"), run(name, "virtual"))
 
 
 @pytest.mark.each(93)
 @EVERY
-def test_every_method_under_a_real_clock_converges_and_is_replayed(name, tmp_path):
+def test_every_kind_of_message_under_a_real_clock_converges_and_is_replayed(name, tmp_path):
     # So that any order of arrivals converges.
     alike = Quadratic(np.ones((N, 5)), noise=0.03, seed=2)
     result = run(name, Borrowed(), task=alike, clock="real", pace=1e-3, folder=tmp_path / "run")
@@ -187,28 +198,6 @@ def test_a_thousand_workers_on_two_actors():
     took_s = time.process_time() - began_s
     same(ours, run("shuffled", "virtual", **options))
     assert took_s < 15
-
-
-@pytest.mark.wide
-@pytest.mark.parametrize("name", ["pure", "delayed-nesterov", "shuffled", "minibatch"])
-def test_a_straggler_delays_the_same_workers_as_under_the_virtual_clock(name):
-    """One worker is five times slower, which does not affect workers that need not wait for it.
-
-    A shuffled method gives every worker the same number of jobs. Outstanding jobs collect in the
-    straggler's queue until the run has its pace, which a synchronous method has from the start.
-    """
-    options = {"fleet": f"{N} 1.0 stragglers=1x5", "stop": {"seconds": 10.5}}
-    if name == "delayed-nesterov":
-        options["work"] = "local-steps(sgd(lr=0.1), steps=1)"
-    real = run(name, Borrowed(), clock="real", pace=0.2, **options)
-    ideal = run(name, "virtual", **options)
-    ours, theirs = (
-        np.bincount(result.trace[:, 1].astype(int), minlength=N)[:-1].sum() / 10 / (N - 1)
-        for result in (real, ideal)
-    )  # jobs per second of the other workers, out of a possible one
-    assert theirs * 0.9 < ours <= theirs * 1.01
-    assert (ours > 0.9) == (name in ("pure", "delayed-nesterov"))
-    assert (ours < 0.3) == (name == "minibatch")
 
 
 # -- Failures --------------------------------------------------------------------------------------

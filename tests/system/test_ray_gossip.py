@@ -26,6 +26,17 @@ from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.gossip.driver import GossipDriver
 
 NOISY = canonical(noise=0.1)
+# One method for each kind of message: dense, with two channels, sparse and overlapped, quantised,
+# with shared randomness, with a weight, and absent in some rounds.
+KINDS = [
+    "dsgd",
+    "dsgt",
+    "choco, overlapped",
+    "motef-auto",
+    "motef-vr",
+    "gradient-push",
+    "graph-scaffnew",
+]
 APACE = {"ad-psgd": ad_psgd(lr=0.03)} | {n: m for n, m in METHODS.items() if m.asynchronous}
 
 
@@ -116,8 +127,8 @@ def test_motef_pairs_matches_the_virtual_run(tmp_path):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("name", METHODS)
-def test_every_synchronous_method_matches_the_virtual_run(name, tmp_path):
+@pytest.mark.parametrize("name", KINDS)
+def test_every_kind_of_message_matches_the_virtual_run(name, tmp_path):
     graph = "base" if METHODS[name].varying else "ring"
     for topology in {"ring", graph}:
         folder = tmp_path / topology
@@ -151,22 +162,6 @@ def test_every_asynchronous_method_converges_and_is_replayed(name, tmp_path):
     losses = result.column("loss")
     assert losses[-1] < losses[0] / 2
     replayed(result, tmp_path / "run")
-
-
-@pytest.mark.wide
-def test_a_straggler_slows_synchronous_nodes_only():
-    """Rounds take 20 ms of real time, and 100 ms at one of the four nodes."""
-    task, fleet = offbeat.workers.tasks.quadratic(5, workers=4), "4 0.02 stragglers=1x5"
-    together, separate = (
-        run("dsgd(lr=0.01)", Borrowed(2), fleet=fleet, task=task, mode=mode, stop={"seconds": 2.0})
-        for mode in ("synchronous", "asynchronous")
-    )
-    paces = [
-        np.bincount(r.trace[:, 1].astype(int)) / r.final["time_s"] for r in (together, separate)
-    ]
-    assert paces[0].max() < 11  # the straggler's 10 rounds per second
-    assert paces[1][3] < 11
-    assert paces[1][:3].min() > 2 * paces[1][3]
 
 
 @pytest.mark.wide

@@ -289,8 +289,16 @@ def replay(rounds, look_ahead=0, max_norm=np.inf, width=8):
 def train_with_straggler(rank, options, reference):
     width = reference.get("width", 8)
     script = Script(f"{LATE}(max_delay=999, {options})", Tagged(width))
-    script.pause_s *= 1 if width == 8 else 10
-    rounds = script.finish()
+    mailbox = script.optimizer._replica.stepper.rounds.mailbox
+
+    def miss_rounds():
+        """Hold the last rank's batch until the others have finished three rounds without it."""
+        until, end_s = mailbox.rounds + 3, time.monotonic() + 120
+        while rank == N - 1 and len(script.batches) in (2, 3) and mailbox.rounds < until:
+            assert time.monotonic() < end_s, "the others wait for this batch"
+            time.sleep(0.01)
+
+    rounds = script.run_until(STEPS - 10, miss_rounds).finish()
     used = [row for batches in rounds for rows, *_ in batches for row in rows]
     assert sorted(used) == list(range(SAMPLES))
     usual = "overlap" in options
@@ -403,8 +411,9 @@ def stall(rank, place):
         stay("between steps")
         script.run_until(25)
         store.set(str(rank), "")
-        dist.barrier()
-        rounds = script.finish()
+        with nobody_late():
+            dist.barrier()
+            rounds = script.finish()
     dropped = script.optimizer.stats().dropped
     assert dropped[0] >= (place == "in a batch")
     assert sum(map(len, rounds)) + sum(dropped) == STEPS * N

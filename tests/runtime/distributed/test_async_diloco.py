@@ -111,9 +111,14 @@ def train_epochs(rank, variant):
     loop = Loop(rank, VARIANTS[variant][0])
     events = record_events(loop.optimizer)
     totals = []
+    store = dist.PrefixStore(f"epochs {variant}", get_group_store(dist.group.WORLD))
     for _ in range(2):
         for _ in loop.optimizer.epoch(range(20)):
+            if rank == N - 1 and loop.steps == 10:
+                store.wait(["the others have exceeded their share"])
             loop.step()
+            if rank < N - 1 and store.add("steps", 1) > 20 * (N - 1):
+                store.set("the others have exceeded their share", "")
         totals.append(loop.steps)
     return events, totals, flatten(loop.model)
 
@@ -124,7 +129,7 @@ def test_timed_epochs_take_ddps_steps_together_and_equal_a_plain_loop(variant, p
     _, options, tolerance = VARIANTS[variant]
     events, totals, models = zip(*pool.run(train_epochs, variant), strict=True)
     assert np.sum(totals, axis=0).tolist() == [20 * N, 40 * N]
-    assert totals[-1][-1] < 40
+    assert totals[-1][0] < 20
     np.testing.assert_allclose(models, replay_events(events, **options), rtol=0, atol=tolerance)
 
 
