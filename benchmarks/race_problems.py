@@ -167,9 +167,8 @@ class Problem(NamedTuple):
     warmup_share: float = 0.05
     own_classes: int = 0
 
-    @property
-    def is_iid(self) -> bool:
-        return self.partition == "iid" and not self.own_classes
+    def count_bytes(self) -> int:
+        return sum(parameter.nbytes for parameter in self.architecture().parameters())
 
     def draw_own_classes(self, seed: int) -> Tensor:
         classes = self.load_data()[0].tensors[1].unique()

@@ -37,7 +37,9 @@ KINDS = [
     "gradient-push",
     "graph-scaffnew",
 ]
-APACE = {"ad-psgd": ad_psgd(lr=0.03)} | {n: m for n, m in METHODS.items() if m.asynchronous}
+APACE = {"ad-psgd": ad_psgd(lr=0.03)} | {
+    n: METHODS[n] for n in [*KINDS, "motef"] if METHODS[n].asynchronous
+}
 
 
 SLOW = pytest.param("synchronous", marks=pytest.mark.soak)

@@ -9,10 +9,10 @@ from pathlib import Path
 import networkx as nx
 import psutil
 import pytest
+from ray_nodes import add_node
 
 import offbeat
 from offbeat.runtime.engines.ray.loopback import loopback_only
-from tests.support.ray_nodes import add_node
 
 SCRIPT = """
 import importlib, json, os, sys, time
