@@ -38,7 +38,10 @@ def advise_script(
     folder, cluster = studied.find_study_folder(first.name, out), parse_fleet(fleet)
     with exit_on_interrupt(folder):
         print_plain(f"Running {script} with ddp, to see which settings suit this cluster.")
-        cell, line = run_study(first, folder, retry=True)[0]
+        new_runs: list[object] = []
+        cell, line = run_study(first, folder, retry=True, on_run=lambda *run: new_runs.append(run))[
+            0
+        ]
         script_study.check_first_run(line)
         choices = script_study.choose_methods(cluster, folder / FOLDERS / cell.key)
         study = make_study(choices)
@@ -57,7 +60,7 @@ def advise_script(
     headings = ["method", "settings", "further models\non the GPU", "on the host"]
     console.print(build_table(headings, rows, text_columns=2))
     console.print()
-    print_study(result)
+    print_study(result, reused=result.reused - len(new_runs))
     collection = collect_runs([folder])
     collection.set_default_target()
     if collection.judge.target is None:

@@ -88,7 +88,7 @@ def study(
         result = studied.study(
             sweep, folder, jobs=jobs, engine=engine, retry=retry, folders=folders
         )
-    print_study(result)
+    print_study(result, result.reused)
 
 
 @contextmanager
@@ -107,14 +107,14 @@ def exit_on_interrupt(folder: Path) -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous_handler)
 
 
-def print_study(result: studied.StudyResult) -> None:
+def print_study(result: studied.StudyResult, reused: int) -> None:
     """Print a study's summary, a script's verdict, and the paths of the files."""
     folder = result.folder
     _print_summary(result)
     for error in result._unwritten.values():  # for a command, the files are the result
         raise error
-    if result.reused:
-        print_plain(f"{result.reused:,} of {len(result.rows):,} runs were reused from {folder}.")
+    if reused:
+        print_plain(f"{reused:,} of {len(result.rows):,} runs were reused from {folder}.")
     if result.study.script is not None:
         collection = collect_runs([folder])
         if len(result.study.settings()) > 1:

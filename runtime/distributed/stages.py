@@ -1,5 +1,6 @@
 """Begins a stage of training: checks the arguments on all ranks, and takes over the model."""
 
+import logging
 import multiprocessing
 from collections.abc import Mapping
 
@@ -10,7 +11,6 @@ from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.core.errors import ConfigError
-from offbeat.core.logs import log
 from offbeat.runtime.distributed.checks.ownership import find_ownerships
 from offbeat.runtime.distributed.comm.groups import (
     borrow_group,
@@ -37,6 +37,8 @@ from offbeat.runtime.distributed.settings import (
 )
 from offbeat.runtime.distributed.state import state_dicts
 from offbeat.topologies.convert import TopologyLike
+
+log = logging.getLogger("offbeat")
 
 SHARED_SETTINGS = ("the world size", "algorithm", "topology", "local_steps", "fragments", "seed")
 

@@ -34,7 +34,7 @@ def apply_launch_options(
         ("topology", launch.topology, topology),
         ("balance", launch.balance, options.balance),
     ):
-        if new:
+        if new and not (new == NO_BALANCE and old is None):
             shown = f"{name}={old!r}" if isinstance(old, str | None) else name
             notes.append(f"--{name} {new} replaces the script's {shown}.")
     topology = launch.topology or topology
