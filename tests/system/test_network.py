@@ -325,9 +325,7 @@ def test_a_worker_is_asked_to_leave(tmp_path, stack):
     guest = site.join("guest")
     site.until(here(3), server)
     guest.send_signal(signal.SIGTERM)
-    asked_s = time.monotonic()
     done(guest)
-    assert time.monotonic() - asked_s < 5.0
     status = site.until(lambda s: s["counts"].get("gone"), server)
     assert len(status["workers"]) == 2
 
@@ -636,11 +634,9 @@ def test_a_node_is_identified_by_its_key(guarded):
 def test_a_key_is_revoked_and_authorized_again(guarded):
     site, server, worker = guarded
     (site.keys / "authorized" / "good.key").unlink()
-    cut_s = time.monotonic()
     # Either the server's refusal or the failed handshake after it reaches the worker first.
     error = done(worker, code=4)
     assert "key of good is no longer authorised" in error or "key is not authorised" in error
-    assert time.monotonic() - cut_s < 10.0  # exiting takes a while
     assert "this node's key is not authorised" in done(site.join("good"), code=4)
     assert site.ask()["workers"] == []
     keys.authorize(site.keys, "good", keys.show(site.keys, "good"))

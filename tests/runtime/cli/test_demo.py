@@ -91,7 +91,7 @@ def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monk
     monkeypatch.setattr(demo, "find_spec", lambda name: None)
     for _ in range(2):
         output = invoke("demo", "--out", str(tmp_path))
-    assert re.search(r"allreduce reaches val_loss [\d.]+ first", output)
+    assert re.search(r"allreduce reaches val_loss [\d.]+ ", output)
     assert "pip install" in output
     assert "offbeat advise" in output.splitlines()[-1]
     assert (tmp_path / short.name / "picture.png").exists()

@@ -173,8 +173,6 @@ def test_the_others_go_on_without_a_machine_until_it_returns(machines, method):
     ("method", "options"),
     [
         ("async-allreduce(compressor=int4, overlap=true)", {"registers": False}),
-        ("async-allreduce(compressor=bf16, weights=equal)", {}),
-        ("async-diloco(compressor=int8)", {}),
         ("async-diloco(compressor=topk(0.3))", {"wrap": "shard", "sizes": {"a": 1, "b": 2}}),
     ],
 )
@@ -190,20 +188,6 @@ def test_too_few_machines_pause_and_say_why(machines, method, options):
     assert "a resumed" in machines.read_log("a")
     assert ("register_state" in machines.read_log("b")) == ("registers" in options)
     check_rates(machines, "ab")
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("method", METHODS)
-def test_a_slow_machine_takes_fewer_of_the_right_number_of_batches(machines, method):
-    machines.configure("abc", method=method, steps=400, saves_every=100)
-    machines.start("ab")
-    machines.start("c", batch_s=0.2)
-    fast, _, slow = machines.finish("abc")["steps"]
-    assert fast > 2 * slow > 0
-    numbers = [row["number"] for row in machines.read("abc", "batch")]
-    assert len(set(numbers)) == len(numbers) == pytest.approx(1200, rel=0.01)
-    assert len({str(row["weights"]) for row in machines.read("abc", "saved")}) == 4
-    assert "left" not in machines.read_log("a")
 
 
 @pytest.mark.soak

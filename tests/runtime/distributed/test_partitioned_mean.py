@@ -341,3 +341,14 @@ def load_states_of_different_steps(rank):
 def test_ranks_that_load_different_scales_still_decode_the_same_means(pool):
     models = pool.run(load_states_of_different_steps)
     np.testing.assert_array_equal(models, [models[0]] * N)
+
+
+def add_short_tensors(rank):
+    transport = Transport(dist.group.WORLD, torch.device("cpu"), torch.float32)
+    return transport.start_short_sum(torch.tensor([1.0, 2.0**rank]))().tolist()
+
+
+def test_a_short_sum_has_each_rank_once(pool):
+    sums = pool.run(add_short_tensors)
+    assert len(sums) > 2  # two ranks use the ring
+    assert sums == [[len(sums), 2 ** len(sums) - 1]] * len(sums)

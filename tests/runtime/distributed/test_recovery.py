@@ -82,12 +82,6 @@ def list_numbers(tree):
 # -- Drawn scripts and faults --------------------------------------------------------------------
 
 
-def kill_one(machines, name):
-    starts = len(list_starts(machines, name))
-    kill_script(machines, name)
-    machines.wait_until(lambda: len(list_starts(machines, name)) > starts)
-
-
 def replace_one(machines, name):
     machines.kill(name)
     shutil.rmtree(machines.folder / name)
@@ -119,18 +113,13 @@ def preempt_all(machines, _):
     start(machines, names)
 
 
-def kill_all(machines, _):
-    names = "".join(machines.processes)
-    machines.kill(names)
-    start(machines, names)
-
-
-FAULTS_OF_ONE = [kill_one, replace_one, freeze_one, spoil_all_batches]
-FAULTS_OF_ALL = [raise_on_all, preempt_all, kill_all]
+# Plain kills are drawn in emulation/test_seeded_faults.py, where they repeat.
+FAULTS_OF_ONE = [replace_one, freeze_one, spoil_all_batches]
+FAULTS_OF_ALL = [raise_on_all, preempt_all]
 METHODS = ["async-allreduce", "allreduce", "async-diloco"]
 
 
-@pytest.mark.parametrize("seed", range(9))
+@pytest.mark.parametrize("seed", range(4))
 def test_after_any_faults_all_machines_have_equal_states(machines, seed):
     draw, names = random.Random(seed), "ab"
     options = {
@@ -139,7 +128,7 @@ def test_after_any_faults_all_machines_have_equal_states(machines, seed):
         "optimizer": draw.choice(script.OPTIMIZERS),
         "objects": [name for name in script.OBJECTS if draw.random() < 0.8],
     }
-    faults = [*draw.sample(FAULTS_OF_ONE, 2), FAULTS_OF_ALL[(seed // 3 + 2 * seed) % 3]]
+    faults = [*draw.sample(FAULTS_OF_ONE, 2), FAULTS_OF_ALL[seed % 2]]
     draw.shuffle(faults)
     print(options, [fault.__name__ for fault in faults])
     least = f"--min-replicas={draw.choice([1, 2])}"

@@ -57,11 +57,30 @@ def test_a_run_ends_without_a_machine_that_never_returns(tmp_path):
 
 
 @WIDE
-def test_an_asynchronous_method_trains_at_the_sum_of_the_speeds(tmp_path):
+@pytest.mark.parametrize(
+    "method", ["async-allreduce(compressor=bf16, weights=equal)", "async-diloco(compressor=int8)"]
+)
+def test_too_few_machines_pause_and_say_why(method, tmp_path):
+    outages = "outages = [{worker = 1, from_s = 1.05, to_s = 60}]"
+    (tmp_path / "fleet.toml").write_text(f"[fleet]\nworkers = 2\nspeeds = 0.1\n{outages}")
+    with launch_fleet(tmp_path, "--fleet", "fleet.toml", method=method, steps=40) as run:
+        run.check_end(0)
+    assert "it reaches 1 of 2 machines, but min_replicas is 2" in run.output
+    assert not [row for row in run.read_rows() if 2 < row["time_s"] < 60]
+    assert run.summary["step"] == 40
+    assert len({(tmp_path / f"model-{rank}.txt").read_text() for rank in range(2)}) == 1
+
+
+@WIDE
+@pytest.mark.parametrize("method", ["async-allreduce", "async-diloco"])
+def test_an_asynchronous_method_trains_at_the_sum_of_the_speeds(method, tmp_path):
     options = "--fleet", "3 100ms stragglers=1x4"
-    with launch_fleet(tmp_path, *options, method="async-allreduce", steps=150) as run:
+    with launch_fleet(tmp_path, *options, method=method, steps=150) as run:
         run.check_end(0)
     assert run.summary["time_s"] == pytest.approx(450 / (10 + 10 + 2.5), rel=0.1)
+    batches = [worker["batches"] for worker in run.summary["workers"]]
+    assert sum(batches) == pytest.approx(450, rel=0.01)
+    assert batches[0] > 2 * batches[2] > 0
 
 
 @WIDE

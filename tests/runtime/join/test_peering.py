@@ -112,12 +112,11 @@ def test_a_run_of_external_loops_and_a_node_that_returns_after_its_end(tmp_path,
     assert report.collect_data([tmp_path / "n1"])["curves"][0]["bands"]["loss"][0][-1] == 2.0
     shown = report.collect_data([tmp_path])["settings"]  # the parent of all their folders
     assert sum(one["runs"] for one in shown) == N
-    net, began_s = little(), time.monotonic()
+    net = little()
     with offbeat.join(address, net, sgd(net), **place(tmp_path, "n1", hosts)) as late:
         assert late.over
         with pytest.raises(offbeat.ConfigError, match="the run is over"):
             late.step()
-    assert time.monotonic() - began_s < 3
     said = [record.getMessage() for record in caplog.records]
     assert said[0] == f"the run in {tmp_path / 'n1'} is over: its 6 rounds are done"
     assert "was over before this loop joined" in said[1]

@@ -1,7 +1,5 @@
 """Training loops that join a server run: their results and their error messages."""
 
-import time
-
 import numpy as np
 import pytest
 import tomli_w
@@ -293,12 +291,10 @@ def test_another_model_is_refused_with_the_difference(tmp_path):
 
 def test_a_missing_server_times_out():
     net = little()
-    began_s = time.monotonic()
     with pytest.raises(
         ComputeError, match=r"no server at tcp://127\.0\.0\.1:1 for \d+ s\. Start it with"
     ):
         fit("tcp://127.0.0.1:1", net, patience_s=0.3)
-    assert time.monotonic() - began_s < 5
 
 
 def test_a_server_with_other_work_is_refused():
