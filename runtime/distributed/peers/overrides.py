@@ -45,7 +45,8 @@ def apply_launch_options(
 
     method: Method = ALGORITHMS.parse(launch.algorithm)
     name, positional, named = parse_call(launch.algorithm, "algorithm")
-    if not has_optimizer and "lr" in method.spec.options and not (positional or "lr" in named):
+    has_own_rate = method.spec is not None and "lr" in method.spec.options
+    if not has_optimizer and has_own_rate and not (positional or "lr" in named):
         raise ConfigError(
             "--algorithm: the script passes no optimiser, so its learning rate would be replaced "
             f'too. Give that rate, as in --algorithm "{name}(lr=0.1)".'

@@ -357,7 +357,11 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         if own is None or not all(report.seconds > 0 for report in reports.values()):
             return steps, self._processes.weight * self._server.n
         rate = sum(report.processes * report.steps / report.seconds for report in reports.values())
-        return steps, rate * own.seconds / own.steps
+        # One lucky batch can make a replica seem very fast. But the rounds count all finished
+        # jobs, so no replica has more than one job's batches that are yet to be counted.
+        uncounted = steps * sum(report.processes for report in reports.values())
+        job_steps = own.steps if self._job is None else self._job.steps
+        return steps, min(rate * own.seconds / own.steps, uncounted / job_steps)
 
     # -- The server's steps ----------------------------------------------------------------------
 

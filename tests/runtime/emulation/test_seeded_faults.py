@@ -13,7 +13,7 @@ import tomli_w
 from fleets import launch_fleet
 
 STEPS, STEP_S = 48, 0.5
-CI_SEEDS, WIDE_SEEDS = range(4), range(4, 24)
+CI_SEEDS, WIDE_SEEDS = range(4), [*range(4, 24), 39]
 METHODS = [
     "motef-pairs",
     "shuffled-auto",

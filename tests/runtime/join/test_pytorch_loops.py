@@ -186,9 +186,9 @@ def spoil(net, optimizer, index):
 
 def test_a_loop_whose_update_ends_the_run_is_told_at_once():
     net = make_net()
-    with serve(net) as (address, ended):
-        with pytest.raises(offbeat.Diverged, match=r"has diverged: .*worker 0's job 0 is not fin"):
-            train(address, net, spoil, patience_s=30.0)
+    message = r"has diverged: .*worker 0's job 0 is not fin"
+    with serve(net) as (address, ended), pytest.raises(offbeat.Diverged, match=message):
+        train(address, net, spoil, patience_s=30.0)
     assert isinstance(ended["error"], offbeat.Diverged)
 
 
