@@ -129,6 +129,9 @@ def check_run(job, fleet, seed, folder):
     steps = {step for end in ends for step in end["steps"]}
     assert len(steps) == 1, "the registered objects differ"
     assert (job["stop_at"] or STEPS) <= steps.pop() <= STEPS
+    if "local_steps" in job["options"]:  # their scripts estimate how far the run has come
+        leads = [row["step"] - row["gradients"] / fleet["workers"] for row in run.read_rows()]
+        assert max(leads) <= 2 * job["options"]["local_steps"], "a schedule has run ahead"
     assert ends[0]["loss"] < 0.1
     assert run.summary["time_s"] < 12 * STEPS * STEP_S  # emulated, so nobody waits for a timeout
     if job["shares_data"]:
