@@ -1,5 +1,8 @@
 """A seed draws a job, a cluster and its faults. The emulator repeats them bit for bit.
 
+That is not guaranteed for the scripts that kill themselves in a copy or an evaluation, since the
+emulator does not time those deaths. To run any range of seeds:
+
 pytest tests/runtime/emulation/test_seeded_faults.py --seeds 0-299 -n 2
 """
 
@@ -110,7 +113,9 @@ def check_batches(folder, ends, count):
     assert [number for number in uses if uses[number] > 1] == [], "batches are used twice"
     numbers = {number for _, number in used}
     if len(ends) == count:  # else an absent machine may still hold some
-        assert set(range(len(numbers) // 2)) <= numbers, "batches are left out"
+        # A machine keeps its reserved batches through a crash, and works through them in order.
+        reached = min(dict(used).get(pid, 0) for pid in survivors)
+        assert set(range(min(reached, len(numbers) // 2))) <= numbers, "batches are left out"
 
 
 def check_run(job, fleet, seed, folder):
