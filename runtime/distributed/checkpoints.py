@@ -14,6 +14,10 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.modules import unwrap_names
 from offbeat.runtime.distributed.comm.groups import open_host_group
 from offbeat.runtime.distributed.comm.ranks import find_difference
+from offbeat.runtime.distributed.model.optimizer_state import (
+    load_optimizer_state,
+    read_optimizer_state,
+)
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.state import state_dicts
@@ -44,7 +48,7 @@ def save_state(
     is_for_accelerate = is_called_by(ACCELERATE_CHECKPOINT)
     is_gathered = replica.uses_node and (is_gathered or is_for_accelerate)
     is_alone = replica.own_parameters is None and not _meet_to_save(replica, is_gathered)
-    plain = optimizer.state_dict()
+    plain = read_optimizer_state(optimizer)
     entry: Entry = {"format": state_dicts.FORMAT, "settings": dict(settings)}
     with replica.connection.lock:
         if replica.uses_node:
@@ -157,7 +161,7 @@ def load_state(
     ranks.run_on_all(lambda: _check_same_round(ranks.gather(state_dicts.count_sent_updates(entry))))
     if (state := entry.get("optimizer")) is not None and "param_groups" in plain:
         plain["state"] = _rename_state(state, plain["param_groups"])
-    ranks.run_on_all(lambda: optimizer.load_state_dict(plain))
+    ranks.run_on_all(lambda: load_optimizer_state(optimizer, plain))
     if "parameters" in entry:
         _restore_model(replica, entry)
     replica.restore(entry)

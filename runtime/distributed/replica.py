@@ -73,7 +73,7 @@ class Replica:
         for tensor in parameters.list_state():
             self.transport.broadcast(tensor)
         self._cleanup = ExitStack()
-        self.optimizers = OptimizerSet(parameters)
+        self.optimizers = OptimizerSet(parameters, writes_weights=not setup.holds_one_model)
         if setup.server_method is not None:
             limits = self._cleanup.enter_context(closing(NormLimits(parameters.module)))
             self.optimizers.on_add = limits.follow_optimizer
@@ -348,7 +348,7 @@ class Replica:
         self._cleanup.close()
         with self.connection.lock:
             self.stepper.close()
-        self.optimizers.in_use.clear()
+        self.optimizers.close()
 
     def _leave(self) -> None:
         """Let the others complete what is in flight, or gloo would hold up the process's exit."""

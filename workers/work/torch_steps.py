@@ -38,6 +38,7 @@ from offbeat.workers.tasks.torch.samples import drawn, generators
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
+from offbeat.workers.work.optimizers.master_weights import is_of_torch, update_masters
 from offbeat.workers.work.optimizers.momentum import StepChanges
 from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
 from offbeat.workers.work.optimizers.step_length import (
@@ -57,6 +58,7 @@ __all__: list[str] = []
 
 log = logging.getLogger("offbeat")
 TRIAL_STEPS = 3
+TRIAL_SHIFT = 0.125  # of all weights, which must change the result of a step
 JOBS_PER_THREAD = 4  # of which a backup of the state is held at a time
 ALIGNMENT = 256  # bytes; beyond this, the rounding of no kernel depends on an address
 
@@ -225,12 +227,16 @@ class TorchSteps(LocalSteps):
             for group, values in zip(optimizer.param_groups, settings, strict=True):
                 group.update(values, lr=group["lr"])
 
-        def step() -> None:
+        def step(shift: float = 0.0) -> None:
             def closure() -> Tensor:
                 _clear_gradients(optimizer, parameters)
                 for parameter in parameters:
                     grad = parameter.detach() + 0.5
                     parameter.grad = grad.to_sparse(1) if self._is_sparse_only else grad
+                    if shift:  # as a method would, but with the gradient of the other trials
+                        parameter.data.add_(shift)
+                if shift:
+                    update_masters(optimizer)
                 squares = [((p.detach() + 0.5) ** 2).sum() for p in parameters]
                 return sum(squares[1:], squares[0]) / 2
 
@@ -251,17 +257,25 @@ class TorchSteps(LocalSteps):
                 shared = SharedOptimizer(optimizer, parameters, layout)
                 tensors, scalars = shared.export_state()
             repeats = []
-            for _ in range(2):
+            may_hide_masters = not (is_of_torch(optimizer) or self.needs_closure)
+            for shift in (0.0, 0.0, TRIAL_SHIFT) if may_hide_masters else (0.0, 0.0):
                 repeats.append(x.clone())
                 with model.loaded(repeats[-1]):
                     shared.attach(tensors.clone(), scalars)
-                    step()
+                    step(shift)
                     _collect_parameters(model, repeats[-1])
         if not torch.allclose(repeats[0], repeats[1], rtol=0, atol=0, equal_nan=True):
             raise ConfigError(
                 f"optimizer: {type(optimizer).__name__} keeps state outside its .state and "
                 '.param_groups, which workers would share. Move it there, or use work="local-steps('
                 'steps=..., fresh=true)".'
+            )
+        if may_hide_masters and torch.equal(repeats[0], repeats[2]):
+            log.warning(
+                "optimizer: %s overwrites the weights from its own state, which undoes a method's "
+                'averaging. Keep its copy in state[parameter]["master_param"], or use '
+                'work="local-steps(steps=..., fresh=true)". "allreduce" and AsGrad are unaffected.',
+                type(optimizer).__name__,
             )
         unused = SharedOptimizer(self._build(model), parameters, layout)
         tensors, self._initial_scalars = unused.export_state()
@@ -355,6 +369,7 @@ class TorchSteps(LocalSteps):
     ) -> Tensor:
         """Take one step, and return the loss before it."""
         loss: Tensor
+        update_masters(optimizer)
         if self.needs_closure:
             loss = optimizer.step(closure)  # type: ignore[arg-type, assignment]
         else:

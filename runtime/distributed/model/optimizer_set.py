@@ -3,14 +3,22 @@
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from statistics import fmean
-from weakref import WeakValueDictionary
+from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.parameter_vector import get_dense, get_local
+from offbeat.runtime.distributed.model.optimizer_state import take_remainders
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
+from offbeat.runtime.distributed.model.weight_copies import WeightCopyCheck
+from offbeat.workers.work.optimizers.master_weights import (
+    is_of_torch,
+    iterate_masters,
+    update_masters,
+)
 
 
 def list_parameter_ids(optimizer: Optimizer) -> set[int]:
@@ -44,6 +52,10 @@ class OptimizerSet:
 
     A step of the model ends when all optimisers in use have stepped, or when one steps again.
 
+    Args:
+        parameters: The model's parameters.
+        writes_weights: Whether the method changes the weights between the optimisers' steps.
+
     Attributes:
         allowed: Those that may step. One of an earlier stage is in use again once it does.
         in_use: Those that a step waits for.
@@ -60,7 +72,9 @@ class OptimizerSet:
         given_weight: The weight that the script has given the current step, which comes first.
     """
 
-    def __init__(self, parameters: LoopParameters) -> None:
+    def __init__(self, parameters: LoopParameters, writes_weights: bool = False) -> None:
+        self._writes_weights = writes_weights
+        self._copy_checks: WeakKeyDictionary[Optimizer, WeightCopyCheck] = WeakKeyDictionary()
         self._trainable = list(parameters.trainable.values())
         self._stepped: set[int] = set()
         self.allowed: WeakValueDictionary[int, Optimizer] = WeakValueDictionary()
@@ -76,6 +90,38 @@ class OptimizerSet:
         self.randomness: StepRandomness | None = None
         self.is_stepping = False
         self.copied_groups: list[set[int]] = []
+
+    def step(
+        self,
+        optimizer: Optimizer,
+        closure: Callable[[], Any] | None = None,
+        is_shortened: bool = False,
+    ) -> Any:
+        """Step an optimiser from the model's current weights, also if it has master weights.
+
+        ``is_shortened`` is whether the caller will shorten the step by writing to the weights.
+        """
+        arguments = () if closure is None else (closure,)
+        if is_of_torch(optimizer):
+            return optimizer.step(*arguments)
+        is_first = optimizer not in self._copy_checks
+        if is_first:
+            self._copy_checks[optimizer] = WeightCopyCheck(
+                self._writes_weights or is_shortened, copies_state=self.randomness is not None
+            )
+        if self._writes_weights or is_first:  # every method starts from the first rank's weights
+            update_masters(optimizer)
+        with self._copy_checks[optimizer].watching(optimizer):
+            return optimizer.step(*arguments)
+
+    def close(self) -> None:
+        """Leave plain optimisers, which continue from the model's final weights."""
+        for optimizer in self._copy_checks:
+            take_remainders(optimizer)
+            if self._writes_weights:
+                for weights, master in iterate_masters(optimizer):
+                    master.copy_(weights)
+        self.in_use.clear()
 
     @contextmanager
     def stepping(self, is_stepping: bool = True) -> Iterator[None]:

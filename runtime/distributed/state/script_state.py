@@ -17,6 +17,10 @@ from torch.optim.lr_scheduler import LRScheduler
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
+from offbeat.runtime.distributed.model.optimizer_state import (
+    load_optimizer_state,
+    read_optimizer_state,
+)
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
@@ -243,7 +247,7 @@ class ScriptState:
         of_step = self.pending and self.pending["of step"]
         return {
             "model": self.model.read(known),
-            "optimizers": [optimizer.state_dict() for optimizer in optimizers],
+            "optimizers": list(map(read_optimizer_state, optimizers)),
             "group names": [
                 [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups]
                 for optimizer in optimizers
@@ -293,7 +297,8 @@ class ScriptState:
         """
         for optimizer in self._list_optimizers():
             StateLayout(
-                optimizer.state_dict(), f"optimizer: {type(optimizer).__name__}.state_dict()"
+                read_optimizer_state(optimizer),
+                f"optimizer: {type(optimizer).__name__}.state_dict()",
             )
         for name, registered in self._position.objects.items():
             StateLayout(registered.state_dict(), f"register_state(): {name}.state_dict()")
@@ -478,7 +483,7 @@ def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any], state_keys: set
         if isinstance(index, int):
             saved["state"][index] = _place_like(state, parameters[index])
     groups = list(optimizer.param_groups)  # the script may hold them
-    optimizer.load_state_dict(saved)
+    load_optimizer_state(optimizer, saved)
     for own, loaded in zip(groups, optimizer.param_groups, strict=True):
         own.update({key: loaded[key] for key in loaded if key in state_keys or key not in own})
     optimizer.param_groups[:] = groups

@@ -142,13 +142,13 @@ class AllReduceStepper(Stepper):
             self._remote.begin_step(is_scaled=hasattr(wrapper, "found_inf"))
         if closure is not None and self._own_step is None:
             with self._optimizers.stepping():
-                return optimizer.step(compute_means)
+                return self._optimizers.step(optimizer, compute_means)
         loss = evaluate_closure(closure)
         if unscale_and_average(wrapper, self._parameters, self._averager):
             self._drop_void_gradient()
             if self._own_step is None:
                 with self._optimizers.stepping():
-                    optimizer.step()
+                    self._optimizers.step(optimizer)
             else:
                 self._own_step.finish_round([self._parameters.read_gradient()])
         elif self._averager.compressed is not None:

@@ -78,7 +78,9 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         assert setup.server_method is not None
         if changes := find_step_changes(setup.server_method, rounds.replicas):
             warns = dist.get_rank() == 0  # all replicas measure the same
-            self.changed_steps = ChangedSteps(changes, setup.parameters, connection.ranks, warns)
+            self.changed_steps = ChangedSteps(
+                changes, optimizers, setup.parameters, connection.ranks, warns
+            )
             self.steps.changed_steps = self.changed_steps
         self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)
         self.arrivals = self._server.arrivals

@@ -153,8 +153,7 @@ class Stepper(ABC):
         """Step on this rank's own gradient, unless GradScaler has rejected it."""
         if not unscale_gradients(wrapper, self._parameters):
             return None
-        optimizer = self._optimizers.in_use[number]
-        return optimizer.step() if closure is None else optimizer.step(closure)
+        return self._optimizers.step(self._optimizers.in_use[number], closure)
 
     def end_step(self) -> None:
         """Communicate if that is due, after the model's last optimiser has stepped."""

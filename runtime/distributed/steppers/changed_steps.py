@@ -22,7 +22,7 @@ from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.ranks import Ranks
-from offbeat.runtime.distributed.model.optimizer_set import is_trained
+from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
 from offbeat.runtime.distributed.steppers.rounded_weights import keeping_remainders
@@ -91,15 +91,22 @@ class ChangedSteps:
 
     Args:
         changes: The method's changes, with the fixed factor.
+        optimizers: The model's optimisers.
         parameters: The model's parameters.
         ranks: Its island has the other shards of the model.
         warns: Whether this rank logs the meters' warnings.
     """
 
     def __init__(
-        self, changes: StepChanges, parameters: LoopParameters, ranks: Ranks, warns: bool
+        self,
+        changes: StepChanges,
+        optimizers: OptimizerSet,
+        parameters: LoopParameters,
+        ranks: Ranks,
+        warns: bool,
     ) -> None:
         self._changes = changes
+        self._optimizers = optimizers
         self._parameters = parameters
         self._tensors = parameters.parameters()
         self._indices = {id(p): index for index, p in enumerate(self._tensors)}
@@ -128,7 +135,7 @@ class ChangedSteps:
             changes.apply_to(optimizer) as factors,
             keeping_remainders(optimizer, factors) if keeps_remainders else nullcontext(),
         ):
-            optimizer.step()
+            self._optimizers.step(optimizer, is_shortened=keeps_remainders)
 
     def _measure(self, optimizer: Optimizer, vectors: Sequence[Array]) -> StepChanges:
         """Return the changes for this step, and start to read the sample for the next one."""

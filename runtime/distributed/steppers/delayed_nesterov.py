@@ -249,12 +249,14 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         optimizer = self._optimizers.in_use[number]
         indices = self._optimizers.find_indices(optimizer)
         if closure is not None:
-            return optimizer.step(partial(self._evaluate_corrected, closure, indices))
+            return self._optimizers.step(
+                optimizer, partial(self._evaluate_corrected, closure, indices)
+            )
         self._finish_share(indices)
         if not unscale_gradients(wrapper, self._parameters):
             return None
         self._drift.correct_gradients(indices)
-        return optimizer.step()
+        return self._optimizers.step(optimizer)
 
     def _evaluate_corrected(self, closure: Closure, indices: set[int]) -> Any:
         assert self._drift is not None

@@ -128,7 +128,9 @@ class GossipStepper(RoundStepper):
         nodes = setup.network_settings.topology.n
         if optimizer is not None and (changes := find_step_changes(setup.method, nodes)):
             ranks = connection.ranks
-            self.changed_steps = ChangedSteps(changes, setup.parameters, ranks, ranks.leads_island)
+            self.changed_steps = ChangedSteps(
+                changes, optimizers, setup.parameters, ranks, ranks.leads_island
+            )
         transport.attach(self)
         self._has_started = transport.can_change  # then each graph starts from the parameters
         if not transport.can_change:
@@ -523,7 +525,9 @@ class GradientGossipStepper(GossipStepper):
         settings = super()._copy_settings()
         if self._optimizer is None:
             return settings
-        self._tracked_step = TrackedStep(self._optimizer, self._parameters, self.changed_steps)
+        self._tracked_step = TrackedStep(
+            self._optimizer, self._optimizers, self._parameters, self.changed_steps
+        )
         return replace(settings, mean_optimizer=self._tracked_step)
 
     def _load_point(self) -> None:

@@ -100,7 +100,7 @@ class MeanSteps:
                 if all(p.grad is None for group in groups for p in group["params"]):
                     continue
                 if self.changed_steps is None:
-                    optimizer.step()
+                    self._optimizers.step(optimizer)
                 else:
                     self.changed_steps.step(optimizer, [mean])
         for (p, _), gradient in zip(pairs, own, strict=True):

@@ -12,6 +12,7 @@ from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import count_memory_users, dtype_of
+from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded
 from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
@@ -32,9 +33,14 @@ class TrackedStep:
     """
 
     def __init__(
-        self, optimizer: Optimizer, parameters: LoopParameters, changed_steps: ChangedSteps | None
+        self,
+        optimizer: Optimizer,
+        optimizers: OptimizerSet,
+        parameters: LoopParameters,
+        changed_steps: ChangedSteps | None,
     ) -> None:
         self._optimizer = optimizer
+        self._optimizers = optimizers
         self._parameters = parameters
         self._changed_steps = changed_steps
         self._unused = parameters.parameters()  # by this rank's last backward pass
@@ -114,7 +120,7 @@ class TrackedStep:
                     get_local(p.grad).copy_(piece)
             drop_zero_gradients(self._unused)
             if self._changed_steps is None:
-                optimizer.step()
+                self._optimizers.step(optimizer)
             else:
                 vectors = [gradient] if momentum is None else [gradient, momentum]
                 self._changed_steps.step(optimizer, vectors)
