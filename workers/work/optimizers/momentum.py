@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from offbeat.core.tensors import is_tensor
 from offbeat.workers.work.optimizers.momentum_probe import (
     MomentumKind,
     find_momentum_kind,
@@ -12,6 +13,7 @@ from offbeat.workers.work.optimizers.momentum_probe import (
 )
 
 if TYPE_CHECKING:
+    from torch import Tensor
     from torch.optim import Optimizer
 
 __all__: list[str] = []
@@ -142,6 +144,21 @@ def find_limit_factor(optimizer: "Optimizer", max_lr: float | None) -> float:
     return max_lr / lr if lr > max_lr else 1.0
 
 
+def _convert_like_rate(optimizer: "Optimizer", lr: object, decay: float) -> "float | Tensor":
+    """Return a weight decay that differs in every step as a tensor, if the rate is one.
+
+    A compiled update, such as torchao's, is compiled again for each new number. The tensor is on
+    the host, so an update that needs a number reads it without waiting for a GPU.
+    """
+    if not is_tensor(lr):
+        return decay
+    import torch
+
+    from offbeat.workers.work.optimizers.master_weights import is_of_torch
+
+    return decay if is_of_torch(optimizer) else torch.as_tensor(decay, dtype=lr.dtype, device="cpu")
+
+
 @contextmanager
 def without_momentum(
     optimizer: "Optimizer",
@@ -159,6 +176,7 @@ def without_momentum(
         For each group, the factor by which the method scales the optimiser's own step.
     """
     has_decoupled_decay = any(name in type(optimizer).__name__ for name in ("AdamW", "Adafactor"))
+    has_decoupled_decay |= bool(getattr(optimizer, "adam_w_mode", False))  # of a FusedAdam
     limit = find_limit_factor(optimizer, max_lr)
     originals, factors = [], []
     for group in optimizer.param_groups:
@@ -172,12 +190,15 @@ def without_momentum(
         if has_rate:  # only a measured factor comes with ``probes_momentum``
             is_tracked = probes_momentum and parts == 1
             factor = rate_factor if takes_measured_factor(optimizer, group, is_tracked) else limit
+        is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)
+        has_own_decay = (is_decoupled or "weight_decay" in changes) and group.get("weight_decay")
         if factor != 1:
             changes["lr"] = factor * changes.get("lr", group["lr"])
-            is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)
-            if (is_decoupled or "weight_decay" in changes) and group.get("weight_decay"):
-                decay = changes.get("weight_decay", group["weight_decay"])
-                changes["weight_decay"] = decay / factor
+        if has_own_decay:
+            decay = changes.get("weight_decay", group["weight_decay"]) / factor
+            if probes_momentum:
+                decay = _convert_like_rate(optimizer, group.get("lr"), decay)
+            changes["weight_decay"] = decay
         factors.append(factor / parts if has_rate else 1.0)
         originals.append((group, {key: group[key] for key in changes}))
         group.update(changes)
