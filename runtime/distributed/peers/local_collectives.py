@@ -20,12 +20,31 @@ WRAPPERS = {
 # Their calls are meant for the processes of one machine.
 LIBRARIES = {"torch", "offbeat", "transformers", "accelerate"}
 LIBRARIES |= {"lightning", "lightning_fabric", "pytorch_lightning"}
+# Through these functions of the libraries, a script asks for a barrier itself.
+BARRIER_FUNCTIONS = {"barrier", "wait_for_everyone"}
+
+GATHER_ADVICE = (
+    "To combine a small value of all ranks, such as a validation loss or a decision to stop, call "
+    "optimizer.all_gather(value) before optimizer.close()."
+)
+BARRIER_ADVICE = (
+    "To wait for all machines, as before loading a file that one of them saves, call "
+    "optimizer.all_gather(None). That works only before optimizer.close(), so save the final model "
+    "inside optimizer.averaged(). If the barrier is meant for this machine alone, pass it a group "
+    "from dist.new_group()."
+)
+
+_given_advice: set[str] = set()
 
 
 @cache
 def watch_default_group() -> None:
-    """Warn once in this process, at the first such call of this thread."""
+    """Warn at this thread's first barrier and its first other collective, also after close()."""
     collectives.observe(_check_call)
+
+
+def _is_in_library(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in LIBRARIES
 
 
 def _check_call(group: dist.ProcessGroup) -> None:
@@ -37,16 +56,17 @@ def _check_call(group: dist.ProcessGroup) -> None:
         if frame.f_globals["__name__"] == dist.distributed_c10d.__name__:
             call = frame.f_code.co_name
         frame = frame.f_back
-    if frame is None or call.endswith("barrier"):  # a barrier mostly guards a machine's own files
+    while frame is not None and _is_in_library(frame) and frame.f_code.co_name in BARRIER_FUNCTIONS:
+        frame = frame.f_back
+    advice = BARRIER_ADVICE if call.endswith("barrier") else GATHER_ADVICE
+    if frame is None or _is_in_library(frame) or advice in _given_advice:
         return
-    if str(frame.f_globals.get("__name__")).partition(".")[0] not in LIBRARIES:
-        collectives.stop_observing(_check_call)
-        log.warning(
-            "%s, line %d: the collective call %s reaches only the processes of this machine, and "
-            "misses the other machines. To combine a small value of all ranks, such as a "
-            "validation loss or a decision to stop, call optimizer.all_gather(value) before "
-            "optimizer.close().",
-            frame.f_code.co_filename,
-            frame.f_lineno,
-            f"dist.{call}()" if call else "on the default group",
-        )
+    _given_advice.add(advice)
+    log.warning(
+        "%s, line %d: the collective call %s reaches only the processes of this machine, and "
+        "misses the other machines. %s",
+        frame.f_code.co_filename,
+        frame.f_lineno,
+        f"dist.{call}()" if call else "on the default group",
+        advice,
+    )
