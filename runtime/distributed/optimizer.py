@@ -337,21 +337,28 @@ class DistributedOptimizer(Optimizer):
     def register_state(self, **objects: Any) -> None:
         """Name the objects that a returning machine copies from a peer, as ``scheduler=scheduler``.
 
-        Each needs ``state_dict`` and ``load_state_dict``. They do not become part of this
-        optimiser's state dict. Only ``offbeat launch`` uses them.
+        Each needs ``state_dict`` and ``load_state_dict``, or is a dict such as ``{"loss": inf}``,
+        whose entries are then replaced in place. They do not become part of this optimiser's state
+        dict. Only ``offbeat launch`` uses them, also to resume a run.
 
         Raises:
             ConfigError: A state holds more than tensors and plain values, or the loop has begun.
         """
         from offbeat.runtime.distributed.state.state_codec import StateLayout
+        from offbeat.runtime.distributed.state.step_end import RegisteredDict
 
         loop = self._get_open_replica("register_state()").loop
         loop.check_not_started("register_state()")
         for name, one in objects.items():
+            # It asks the class, since some dicts return their entries as attributes.
+            if isinstance(one, dict) and not hasattr(type(one), "load_state_dict"):
+                StateLayout(one, f"register_state(): {name}")
+                objects[name] = RegisteredDict(one)
+                continue
             if not (hasattr(one, "state_dict") and hasattr(one, "load_state_dict")):
                 raise ConfigError(
                     f"register_state(): {name} has no state_dict() and load_state_dict(). Put it "
-                    "into an object that has them."
+                    "into a dict, or into an object that has them, and register that."
                 )
             if any(one is own for own in (self, self._inner, self._replica.parameters.module)):
                 raise ConfigError(f"register_state(): {name} is always copied. Leave it out.")

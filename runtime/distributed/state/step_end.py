@@ -25,6 +25,22 @@ MARK_DEPTH = 3  # how deep inside an object ``_iterate_marks`` looks for changes
 MARKED_ITEMS = 4  # how many items of a container it looks at
 
 
+class RegisteredDict:
+    """Gives a script's dict the methods of a registered object."""
+
+    def __init__(self, dictionary: dict[Any, Any]) -> None:
+        self.dictionary = dictionary
+
+    def state_dict(self) -> dict[Any, Any]:
+        """Return the current entries."""
+        return dict(self.dictionary)
+
+    def load_state_dict(self, state: Mapping[Any, Any]) -> None:
+        """Replace the entries, in the dict that the script holds."""
+        self.dictionary.clear()
+        self.dictionary.update(state)
+
+
 def is_trainer_progress(registered: object) -> bool:
     """Return whether an object is a trainer's progress, which has no settings and is small."""
     return getattr(registered, "is_trainer_progress", False)
@@ -63,6 +79,9 @@ def _iterate_marks(value: object, depth: int = MARK_DEPTH) -> Iterator[object]:
     elif isinstance(value, nn.Module):
         members += [*islice(value.parameters(), MARKED_ITEMS), *value.buffers(recurse=False)]
         members += [member for member in vars(value).values() if type(member) in (int, float)]
+    elif isinstance(value, RegisteredDict):
+        yield len(value.dictionary)
+        members += islice(value.dictionary.values(), MAX_COPIED_ITEMS)
     elif depth == MARK_DEPTH:
         members += getattr(value, "__dict__", {}).values()
     if depth:
