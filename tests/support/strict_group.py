@@ -374,7 +374,8 @@ def use_strict_backend(kind):
             return post_each(operations)
         transfers = group.batch = []
         try:
-            post_each(operations)
+            for one in operations:
+                one.op(one.tensor, one.peer, one.group, one.tag)
         finally:
             group.batch = None
         return [group.start_batch(transfers)]

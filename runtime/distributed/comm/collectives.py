@@ -23,6 +23,8 @@ Observer = Callable[[dist.ProcessGroup], None]
 
 # How the methods' names begin, without their underscores, which differ between versions of torch.
 COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitoredbarrier", "reduce", "scatter")
+# These count their collectives. In torch 2.16, "nccl" makes a backend whose name is "nccl2".
+COUNTING_BACKENDS = ("gloo", "nccl", "nccl2")
 
 
 class _ThreadState(threading.local):
@@ -84,7 +86,7 @@ class CollectiveCounter:
         world: Any = dist.group.WORLD
         by_device = get_backends(world) if world.size() > 1 else {}
         backends = [one for kind, one in by_device.items() if kind in ("cpu", device.type)]
-        self._backends = [one for one in backends if one.name() in ("gloo", "nccl")]
+        self._backends = [one for one in backends if one.name() in COUNTING_BACKENDS]
         self._thread = threading.get_ident()
         self._first = self._count()
 
