@@ -7,7 +7,7 @@ import offbeat
 
 
 class MasterAdamW(torch.optim.Optimizer):
-    """Steps a float32 copy of each weight, which ``get_master`` finds, and overwrites the weight."""
+    """Steps a float32 copy of each weight, and overwrites the weight."""
 
     key = "master_param"
 

@@ -14,11 +14,12 @@ from statistics import fmean
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import is_finite, to_numpy
+from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode, can_overlap
 from offbeat.runtime.distributed.model.parameters import LoopModel
 from offbeat.runtime.distributed.peers.graph_calls import GraphCalls
@@ -40,6 +41,7 @@ from offbeat.runtime.distributed.steppers.gossip_transport import (
     estimate_largest_lead,
 )
 from offbeat.runtime.gossip.node.buckets import Layout
+from offbeat.runtime.gossip.node.formulas import load_program_loop
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 from offbeat.topologies.healing import heal_topology, join_rounds
@@ -78,6 +80,26 @@ def choose_sync_rounds(setup: Setup) -> int:
     return max(without_waits, math.ceil(max(MIN_SYNC_STEPS, topology.n) / setup.round_steps))
 
 
+def _load_compiled_loops(setup: Setup) -> None:
+    """Load the loops of a node now, since it is made in the first step, whose time counts."""
+    parameters = setup.parameters
+    if parameters.device.type != "cpu":
+        return
+    dtype = to_numpy(torch.empty(0, dtype=parameters.dtype, device="cpu")).dtype
+    network = Network(replace(setup.network_settings, method=copy(setup.method)))
+    network.method.compressor._prepare(parameters.dim, dtype)
+    if network.is_elementwise:
+        load_program_loop(parameters.dim, dtype)
+
+
+def _are_finite(vectors: Sequence[Tensor]) -> bool:
+    """Return whether all entries are finite. The host waits for a GPU once, if they are."""
+    are_tensors = len(vectors) > 1 and all(map(is_tensor, vectors))
+    if are_tensors and torch.stack([vector.sum() for vector in vectors]).isfinite().all():
+        return True
+    return all(map(is_finite, vectors))  # a sum may have overflowed
+
+
 class MachineGossip(GossipTransport, RoundMethod[CallResult]):
     """The ``GossipTransport`` under ``offbeat launch``, where the graph may change."""
 
@@ -92,6 +114,7 @@ class MachineGossip(GossipTransport, RoundMethod[CallResult]):
         divider: MicroBatchDivider | None,
         open_rounds: Callable[[RoundMethod], PeerRounds],
     ) -> None:
+        _load_compiled_loops(setup)
         self._setup = setup
         self._divider = divider
         self.sync_rounds = choose_sync_rounds(setup)
@@ -151,7 +174,7 @@ class MachineGossip(GossipTransport, RoundMethod[CallResult]):
         return False
 
     def rejects_update(self, vectors: Sequence[Tensor]) -> bool:
-        is_bad = bool(self._rounds.processes.find_maxima(not all(map(is_finite, vectors)))[0])
+        is_bad = bool(self._rounds.processes.find_maxima(not _are_finite(vectors))[0])
         self._bad_updates = self._bad_updates + 1 if is_bad else 0
         if self._bad_updates >= MAX_BAD_UPDATES:
             raise make_divergence_error("this machine's update", f"in {MAX_BAD_UPDATES} steps")

@@ -17,6 +17,7 @@ import offbeat
 WIDE = pytest.mark.wide
 PLAIN = partial(torch.optim.AdamW, weight_decay=0.0)
 MOTEF = "motef-auto(compressor=identity)"
+DILOCO = "diloco(allreduce=ring)"
 WITHOUT_GRAPH = ("shuffled", "delayed", "allreduce", "diloco", "local-sgd", "async")
 
 
@@ -65,7 +66,7 @@ def push_constantly(rank, kind, dtype, method, local_steps):
         for step in range(1, 65):
             model.weight.grad = torch.ones_like(model.weight)
             wrapper.step()
-            if step % local_steps == 0:
+            if step % 8 == 0:
                 wrapper.synchronize()
     return 1 - model.weight.float().mean().item()
 
@@ -76,7 +77,7 @@ def push_constantly(rank, kind, dtype, method, local_steps):
         ("shuffled-auto", 1),
         (MOTEF, 1),
         ("delayed-nesterov-auto", 8),
-        pytest.param("diloco", 8, marks=WIDE),
+        pytest.param(DILOCO, 8, marks=WIDE),
         pytest.param("async-diloco", 8, marks=WIDE),
         pytest.param("async-allreduce", 1, marks=WIDE),
         pytest.param("dsgd", 1, marks=WIDE),
@@ -92,7 +93,7 @@ def test_bfloat16_weights_move_as_far_as_float32_weights(method, local_steps, po
 @pytest.mark.parametrize(
     ("kind", "method", "local_steps"),
     [
-        (kinds.MasterAdamW, "diloco", 3),
+        (kinds.MasterAdamW, DILOCO, 3),
         (kinds.MasterAdamW, MOTEF, 1),
         (kinds.StrictAdamW, MOTEF, 1),
     ],
@@ -114,7 +115,7 @@ def expect_refusal(rank, kind, method):
     [
         (kinds.FlatAdamW, "dsgd", "in optimizer.flat,"),
         (kinds.OtherKeyAdamW, MOTEF, "in optimizer.state[...]['exact'],"),
-        (kinds.NestedAdamW, "diloco", "in optimizer.inner.param_groups"),
+        (kinds.NestedAdamW, DILOCO, "in optimizer.inner.param_groups"),
         (kinds.ScaledAdamW, "dsgd", "not a float32 copy"),
     ],
 )
