@@ -345,6 +345,37 @@ def skip_inherited_destructors() -> None:
         at_exit(_find_c_function("fflush"), None, None)
 
 
+class _LeakReportMuter:
+    """Redirects standard error from its own destruction until the C library's exit handlers."""
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None)  # no module is left when it is destroyed
+        names = "open", "dup", "dup2", "close", "__cxa_atexit"
+        self._functions = [self._libc[name] for name in names]
+        self._null = os.fsencode(os.devnull), os.O_WRONLY
+
+    def __call__(self) -> None:
+        """Do nothing. Being callable lets it be a fork handler, which outlives all modules."""
+
+    def __del__(self) -> None:
+        open_file, dup, dup2, close, at_exit = self._functions
+        original = dup(2)
+        dup2(open_file(*self._null), 2)
+        at_exit(dup, original, None)  # runs second, and takes the lowest free number, which is 2
+        at_exit(close, 2, None)
+
+
+@cache
+def mute_leak_reports() -> None:
+    """Discard what extension modules print once Python has shut down, here and in all forks.
+
+    At that point nanobind, which Triton uses, lists every object that has not been collected. The
+    output of exit handlers and destructors, whether of Python or of C++, still appears.
+    """
+    if _find_c_function("__cxa_atexit"):
+        call_after_fork(_LeakReportMuter())
+
+
 def list_descriptors() -> set[int]:
     """Return the descriptors that this process has open. Not on Windows."""
     listed = map(int, os.listdir("/dev/fd"))  # includes that of the listing, which is closed by now
