@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test rest launchers all rounding smoke gpu oldest soak hard storm lint types generate pictures docs clean
+.PHONY: demo test rest launchers all rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
@@ -80,12 +80,26 @@ OLD_TESTS := tests/oldest.txt
 $(OLD_VENV)/.installed: pyproject.toml tests/oldest-constraints.txt
 	$(PYTHON) -m venv --clear $(OLD_VENV)
 	$(OLD_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv pytest hypothesis
-	$(OLD_VENV)/bin/uv pip install --quiet --native-tls --python $(OLD_VENV) --resolution lowest-direct \
+	$(OLD_VENV)/bin/uv pip install --quiet --system-certs --python $(OLD_VENV) --resolution lowest-direct \
 	    -c tests/oldest-constraints.txt -e '.[ray,transformers,lightning]'
 	touch $@
 
 oldest: $(OLD_VENV)/.installed  ## a sample of the tests, on the lowest versions that pyproject.toml allows
 	$(OLD_VENV)/bin/python -m pytest -q -W ignore -m "trainers or not wide" @$(OLD_TESTS) $(TESTS)
+
+# Without constraints.txt, so these are the versions that a user's `pip install` gives today. On
+# Linux, that torch is a CUDA build of several GB. Each call upgrades them.
+NEW_VENV := build/newest
+
+install-newest:
+	$(PYTHON) -m venv $(NEW_VENV)
+	$(NEW_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
+	$(NEW_VENV)/bin/uv pip install --quiet --system-certs --python $(NEW_VENV) --upgrade -e '.[dev]'
+	@$(NEW_VENV)/bin/python -m pip list --disable-pip-version-check | grep -E '^(torch|ray|numpy) '
+
+newest: install-newest  ## the quick suite and the starter script, on the newest releases
+	$(subst $(BIN),$(NEW_VENV)/bin,$(SUITE)) --suite=quick $(TESTS)
+	$(NEW_VENV)/bin/python -m pytest -q @tests/newest.txt $(TESTS)
 
 $(VENV)/.soaked: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[soak]'
