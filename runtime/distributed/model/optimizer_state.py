@@ -39,8 +39,8 @@ def read_optimizer_state(optimizer: Optimizer) -> dict[str, Any]:
     finally:
         for index, remainder in remainders.items():
             optimizer.state[parameters[index]][REMAINDER] = remainder
-    if not remainders.keys() <= set(saved.get("state", ())):  # only it knows where they belong
-        return optimizer.state_dict()
+    if any(index not in saved.get("state", ()) for index in remainders):
+        return optimizer.state_dict()  # its layout is not torch's, so it must place them itself
     for index, remainder in remainders.items():
         saved["state"][index] = {**saved["state"][index], REMAINDER: remainder}
     return saved

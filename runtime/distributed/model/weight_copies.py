@@ -90,7 +90,7 @@ class WeightCopyCheck:
     @contextmanager
     def watching(self, optimizer: Optimizer) -> Iterator[None]:
         """Watch the block's step, and raise ConfigError once a copy has proved to be in the way."""
-        if not self._steps_left:
+        if not (self._steps_left and any(group["params"] for group in optimizer.param_groups)):
             yield
             return
         self._steps_left -= 1
