@@ -95,6 +95,7 @@ install-newest:
 	$(PYTHON) -m venv $(NEW_VENV)
 	$(NEW_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 	$(NEW_VENV)/bin/uv pip install --quiet --system-certs --python $(NEW_VENV) --upgrade -e '.[dev]'
+	$(NEW_VENV)/bin/python -m compileall -qq -j 0 -x '/tests?/' $(NEW_VENV)/lib || true
 	@$(NEW_VENV)/bin/python -m pip list --disable-pip-version-check | grep -E '^(torch|ray|numpy) '
 
 newest: install-newest  ## the quick suite and the starter script, on the newest releases

@@ -18,6 +18,8 @@ from covering import choose_cover
 from hypothesis import HealthCheck, settings
 from suite_lists import COLLECTED, LISTS, REST, find_suite
 
+from offbeat.core.system import mute_leak_reports
+
 pytest_plugins = ["durations", "progress"]
 
 # One BLAS thread per process. This must happen before NumPy is imported.
@@ -188,6 +190,7 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        mute_leak_reports()
         gc.set_threshold(20_000)
         gc.enable()
 
