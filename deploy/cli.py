@@ -85,14 +85,14 @@ Overrides = Annotated[
 Storage = Annotated[
     str,
     typer.Option(
-        help="The size of the run folder's volume (default: 10Gi; for a script on Kubernetes, "
+        help="The size of the run folder's volume (default: 10Gi; for a script, "
         "enough for --memory).",
         show_default=False,
         callback=_restore_default,
     ),
 ]
 TokenAuth = Annotated[
-    bool, typer.Option("--token-auth", help="Turn on Ray's token authentication (KubeRay 1.6).")
+    bool, typer.Option("--token-auth", help="Turn on Ray's token authentication (KubeRay 1.6); always on from Ray 2.61.")
 ]
 Grace = Annotated[
     int | None, typer.Option(min=1, help="Seconds for a stopped node to save (default: estimated).")
@@ -440,7 +440,8 @@ def _write_recipe(
     if recipe != "ssh":  # which sets no limit
         console.print(f"note: {_describe_memory(deployment)}", soft_wrap=True)
     if deployment.launch_options:
-        volume = "Each volume (--storage)" if recipe == "kubernetes" else "Each run folder"
+        has_volume = recipe in ("kubernetes", "kuberay")
+        volume = "Each volume (--storage)" if has_volume else "Each run folder"
         console.print(
             f"note: a state takes 12 bytes per parameter with float32 AdamW. {volume} needs room "
             "for two, and --grace-s must be long enough to write one.",

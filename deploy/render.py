@@ -33,6 +33,13 @@ __all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write
 CPU_BASE = "python:3.11-slim-bookworm"
 CUDA_BASE = "nvidia/cuda:12.6.3-base-ubuntu24.04"
 CUDA_BUILD = "cu126"  # torch's build for that image
+# From this release on, torch has no such build. Its default build, which every release has, needs
+# a driver for CUDA 13.
+FIRST_CUDA_13_TORCH = (2, 15)
+CUDA_13_BASE = "nvidia/cuda:13.2.1-base-ubuntu24.04"
+FIRST_RAY_WITH_TOKENS = (2, 52)
+FIRST_RAY_REQUIRING_TOKEN = (2, 61)
+RAY_SHUTDOWN_S = 5  # of a pod's grace time, for Ray to end its processes after the drain
 # Slurm jobs choose among PORTS ports from FIRST_PORT on, which lie below the ephemeral ports.
 FIRST_PORT = 20000
 PORTS = 12000
@@ -317,9 +324,6 @@ def kubernetes(
         storage: The size of each run folder's volume. For a script, the default is raised to fit
             two states that fill its memory.
     """
-    if plan.launch_options and storage is DEFAULT_STORAGE:
-        memory_mb = parse_memory_mb(memory, "--memory") if memory else plan.memory_mb
-        storage = f"{request_storage_gb(max(memory_mb, MIN_MEMORY_MB))}Gi"
     values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     hosts = plan.counted_hosts(lambda node: f"{node}.{plan.name}") if plan.peers else None
     document = _render("kubernetes/offbeat.yaml", **values, hosts=hosts, done="/tmp/done")
@@ -343,18 +347,31 @@ def kuberay(
         image: The container image of all pods.
         cpus: CPUs per pod. The default is raised to ``plan.cores``.
         memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
-        storage: The size of the run folder's volume.
-        token_auth: Whether Ray accepts only requests with a token that KubeRay generates.
+        storage: The size of the run folder's volume. For a script, the default is raised to fit
+            two states that fill a worker's memory.
+        token_auth: Whether Ray accepts only requests with a token that KubeRay generates. It is
+            always on from Ray 2.61, which does not start without a token.
     """
     ray = version("ray")
-    if token_auth and tuple(map(int, ray.split(".")[:2])) < (2, 52):
+    if token_auth and _read_release("ray") < FIRST_RAY_WITH_TOKENS:
         raise ConfigError(f"--token-auth needs Ray 2.52 or newer, not {ray}. Upgrade it here.")
     values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     if plan.launch_options:  # KubeRay rounds a pod's CPUs up, and a machine takes them all
         options = "--out", f"/run-folder/{plan.name}", "--grace-s", str(values["grace_s"])
         values["command"] = plan.launch_fleet(math.ceil(float(values["cpus"])), options=options)
-    document = _render("kuberay/rayjob.yaml", **values, ray=ray, token_auth=token_auth)
+    document = _render(
+        "kuberay/rayjob.yaml",
+        **values,
+        ray=ray,
+        token_auth=token_auth or _read_release("ray") >= FIRST_RAY_REQUIRING_TOKEN,
+        drain_s=values["grace_s"] - min(RAY_SHUTDOWN_S, values["grace_s"] // 10),
+    )
     return _render_dockerfile(plan, image) | {"rayjob.yaml": document}
+
+
+def _read_release(package: str) -> tuple[int, ...]:
+    """Return the major and minor version of an installed package, which the recipes pin."""
+    return tuple(map(int, version(package).split(".")[:2]))
 
 
 def _make_container_values(plan: Deployment, image: str) -> dict[str, Any]:
@@ -429,6 +446,7 @@ def _render_common_files(plan: Deployment, program: str = "offbeat") -> Files:
 
 def _render_dockerfile(plan: Deployment, image: str) -> Files:
     torch = version("torch").partition("+")[0]
+    needs_cuda_13 = _read_release("torch") >= FIRST_CUDA_13_TORCH
     on_ray = plan.engine == "ray"
     ray = [f"ray[default]=={version('ray')}"] if on_ray else []
     return {
@@ -439,8 +457,8 @@ def _render_dockerfile(plan: Deployment, image: str) -> Files:
             uid=UID,
             version=version("offbeat"),
             cpu_base=CPU_BASE,
-            cuda_base=CUDA_BASE,
-            cuda_build=CUDA_BUILD,
+            cuda_base=CUDA_13_BASE if needs_cuda_13 else CUDA_BASE,
+            cuda_build="" if needs_cuda_13 else CUDA_BUILD,
             torch=torch,
             ray=on_ray,
         ),
@@ -469,6 +487,9 @@ def _any_cuda(hosts: list[Host]) -> bool:
 
 def _check_resources(plan: Deployment, cpus: float, memory: str, storage: str) -> dict[str, str]:
     """Validate and return a pod's resources. A given ``memory`` applies to the server too."""
+    if plan.launch_options and storage is DEFAULT_STORAGE:
+        memory_mb = parse_memory_mb(memory, "--memory") if memory else plan.memory_mb
+        storage = f"{request_storage_gb(max(memory_mb, MIN_MEMORY_MB))}Gi"
     server_memory = memory or f"{plan.server_mb}Mi"
     memory = memory or f"{plan.memory_mb}Mi"
     if not 0 < cpus <= 1024:

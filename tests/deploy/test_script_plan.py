@@ -1,6 +1,8 @@
 """``deploy`` and ``doctor`` for a script with ``DistributedOptimizer``."""
 
+import re
 import shlex
+import subprocess
 from pathlib import Path
 
 import deploying
@@ -47,7 +49,43 @@ def test_every_machine_launches_the_script_with_the_host_file(recipe):
         assert read_hosts(out / "hosts.toml").hosts[-1].nproc_per_node == 4
 
 
-def test_a_ray_job_launches_the_script_with_one_machine_in_each_pod():
+def pretend_versions(monkeypatch, **versions):
+    installed = render.version
+    monkeypatch.setattr(render, "version", lambda name: versions.get(name) or installed(name))
+
+
+@pytest.mark.parametrize(
+    ("torch", "cuda", "index"),
+    [
+        ("2.9.1+cpu", "12.6", ["--index-url", "https://download.pytorch.org/whl/cu126"]),
+        ("2.14.1", "12.6", ["--index-url", "https://download.pytorch.org/whl/cu126"]),
+        ("2.15.0", "13.2", []),
+    ],
+)
+def test_the_gpu_image_installs_a_build_that_its_torch_has(torch, cuda, index, monkeypatch):
+    pretend_versions(monkeypatch, torch=torch)
+    text = (deploy("kubernetes", "--device", "cuda") / "Dockerfile").read_text()
+    assert f"FROM nvidia/cuda:{cuda}." in text
+    variable = re.findall("ENV (TORCH_INDEX=.*)", text)[-1]
+    arguments = re.findall("RUN pip install --no-cache-dir (.*torch==.*)", text)[-1]
+    expanded = subprocess.check_output(["sh", "-c", f"{variable}; echo {arguments}"], text=True)
+    assert expanded.split() == [*index, f"torch=={torch.removesuffix('+cpu')}"]
+
+
+def test_a_ray_job_has_the_token_the_drain_time_and_the_volume_that_it_needs(monkeypatch):
+    pretend_versions(monkeypatch, ray="2.61.0")
+    out = deploy("kuberay", "--grace-s", "600", "--memory", "64Gi", "--server-memory", "4Gi")
+    _, claim, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    assert claim["spec"]["resources"]["requests"]["storage"] == "130Gi"
+    cluster = job["spec"]["rayClusterSpec"]
+    assert cluster["authOptions"] == {"mode": "token"}
+    for group in cluster["headGroupSpec"], *cluster["workerGroupSpecs"]:
+        variables = group["template"]["spec"]["containers"][0]["env"]
+        assert {"name": "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S", "value": "595"} in variables
+
+
+def test_a_ray_job_launches_the_script_with_one_machine_in_each_pod(monkeypatch):
+    pretend_versions(monkeypatch, ray="2.60.0")
     options = "--device", "cuda", "--nproc-per-node", "2", "--cpus", "3.5", "--set", "timeout_s=20"
     out = deploy("kuberay", *options, "--script-args", "--lr 0.1")
     config, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())

@@ -10,7 +10,10 @@
             containers:
               - name: ray-{{ role }}
                 image: "{{ image }}"
-                env: [{name: HOME, value: /tmp}]
+                env:
+                  - {name: HOME, value: /tmp}
+                  # After SIGTERM, Ray waits this long before it kills the pod's processes.
+                  - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "{{ drain_s }}"}
                 securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
                 resources:
                   requests: {cpu: "{{ cpus }}", memory: {{ size }}}
@@ -75,7 +78,7 @@ spec:
   rayClusterSpec:
     rayVersion: "{{ ray }}"
 {% if token_auth %}
-    authOptions: {mode: token}  # KubeRay keeps the token in a Secret of the cluster's name
+    authOptions: {mode: token}  # needs KubeRay 1.6, which keeps the token in a Secret of the cluster's name
 {% endif %}
     headGroupSpec:
       rayStartParams: {dashboard-host: 0.0.0.0, num-cpus: "0"}  # the head only runs the server

@@ -7,9 +7,14 @@ FROM {{ cpu_base }} AS cpu
 ENV TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
 FROM {{ cuda_base }} AS cuda
-# torch includes the CUDA libraries; the base image has what the driver needs. Keep the CUDA
+# torch includes the CUDA libraries; the base image has what the driver needs. Keep the major CUDA
 # versions of both equal: the image decides which drivers it starts on.
+{% if cuda_build %}
 ENV TORCH_INDEX=https://download.pytorch.org/whl/{{ cuda_build }}
+{% else %}
+# Without an index, pip installs the default CUDA build of this torch release.
+ENV TORCH_INDEX=""
+{% endif %}
 # Triton and torch.compile build their kernels' launchers with a compiler and Python's headers.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends python3 python3-venv python3-dev g++ \
@@ -25,7 +30,7 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends wget \
     && rm -rf /var/lib/apt/lists/*
 {% endif %}
-RUN pip install --no-cache-dir --index-url "$TORCH_INDEX" 'torch=={{ torch }}'
+RUN pip install --no-cache-dir ${TORCH_INDEX:+--index-url "$TORCH_INDEX"} 'torch=={{ torch }}'
 COPY wheels/ /wheels/
 RUN ls /wheels/offbeat-{{ version }}-*.whl \
     || { echo "wheels/ has no wheel of offbeat {{ version }}; see the top of the Dockerfile" >&2; exit 1; }
