@@ -71,6 +71,7 @@ LAYERS = (
     "runtime/cli/",
     "integrations/",
     "deploy/",
+    "runtime/cli/launch.py",
     "runtime/cli/commands.py",
     "runtime/cli/start.py",
     "runtime/compat/",

@@ -19,13 +19,12 @@ from offbeat.runtime.distributed.peers.launch_settings import (
     LaunchSettings,
 )
 from offbeat.runtime.engines.zmq.hosts import read_hosts
-from offbeat.runtime.join.placement import Placement
+from offbeat.runtime.join.placement import ADDRESS, Placement
 from offbeat.runtime.launch.machine_settings import make_launch_settings
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor
 from offbeat.runtime.network.routes.direct import is_direct
 
-ADDRESS = "{address}"  # among a script's arguments, stands for the address
 RUNNER = "offbeat.runtime.launch.script"
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 

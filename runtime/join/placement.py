@@ -4,6 +4,7 @@ import os
 from typing import NamedTuple
 
 PREFIX = "OFFBEAT_JOIN_"
+ADDRESS = "{address}"  # among a script's arguments, stands for the address
 
 
 class Placement(NamedTuple):
