@@ -21,6 +21,7 @@ from offbeat.runtime.distributed.peers.launch_settings import (
 from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.join.placement import ADDRESS, Placement
 from offbeat.runtime.launch.machine_settings import make_launch_settings
+from offbeat.runtime.launch.modules import find_script, name_script
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor
 from offbeat.runtime.network.routes.direct import is_direct
@@ -34,7 +35,7 @@ def _for_host_file(text: str, least: float | None = None) -> Any:
 
 
 def launch(
-    script: Annotated[Path, typer.Option(help="The training script.")],
+    script: Annotated[Path | None, typer.Option(help="The training script.")] = None,
     address: Annotated[
         str | None,
         typer.Argument(
@@ -130,11 +131,12 @@ def launch(
         int | None,
         _for_host_file("The seed of a fleet's speeds, jitter and outages (0).", 0),
     ] = None,
+    module: Annotated[
+        str, typer.Option("--module", "-m", help="In place of --script, a module as for python -m.")
+    ] = "",
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
-    script = script.expanduser()
-    if not script.is_file():
-        raise ConfigError(f"--script: there is no file {script}")
+    script = find_script(script, module)
     paths = [str(one.expanduser().absolute()) if one else "" for one in (folder, hosts, out)]
     options = {
         "min_replicas": min_replicas,
@@ -173,6 +175,7 @@ def launch(
             given_start_method=start_method,
             grace_s=grace_s,
             seed=seed,
+            module=module,
         )
         raise typer.Exit(run_fleet(plan))
     if pace is not None:
@@ -202,7 +205,7 @@ def launch(
         processes, node = settings.processes[settings.index], listed.node(name)
         print(describe_ranks(settings), file=sys.stderr, flush=True)
         _show_gpus(node.device if device == "cpu" else device, processes)
-        words = [str(script), *map(_expand_home, arguments or ())]
+        words = [*name_script(script, module), *map(_expand_home, arguments or ())]
         restarts = MAX_RESTARTS if max_restarts is None else max_restarts
         start_method = choose_start_method(start_method, is_local_fleet=False)
         raise typer.Exit(Supervisor(words, settings, restarts, start_method).run())
@@ -217,7 +220,7 @@ def launch(
     os.environ |= Placement(place, name, *paths).to_environment()
     _show_gpus(device, nproc_per_node)
     words = [_expand_home(word).replace(ADDRESS, place) for word in arguments or ()]
-    command = [sys.executable, "-P", "-m", RUNNER, str(script), *words]
+    command = [sys.executable, "-P", "-m", RUNNER, *name_script(script, module), *words]
     if nproc_per_node > 1:
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
         flags = ["--local-addr=127.0.0.1", f"--nproc-per-node={nproc_per_node}"]

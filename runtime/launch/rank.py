@@ -1,6 +1,6 @@
 """One process of a ``Supervisor``. The first also hosts the store of their process group.
 
-python -m offbeat.runtime.launch.rank SUPERVISOR_PID LISTENING_SOCKET SCRIPT ARGUMENT...
+python -m offbeat.runtime.launch.rank SUPERVISOR_PID LISTENING_SOCKET (SCRIPT | -m MODULE) ARGUMENT...
 """
 
 import os
@@ -16,7 +16,7 @@ from offbeat.runtime.distributed.peers.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.forking.preloading import get_preloaded, preload_modules
 from offbeat.runtime.launch.early_variables import EarlyVariables
-from offbeat.runtime.launch.script import run_script
+from offbeat.runtime.launch.script import find_import_folder, run_script
 
 _stores: list[object] = []  # exit handlers still use it
 
@@ -32,14 +32,14 @@ def _end_forks_with_this_process() -> None:
     system.call_after_fork(watch_parent)
 
 
-def _forget_shadowed_modules(script: Path) -> None:
+def _forget_shadowed_modules(script: Path, import_folder: Path) -> None:
     """Let the script import a module beside it that has the name of a preloaded one."""
-    for found in pkgutil.iter_modules([str(script.parent)]):
+    for found in pkgutil.iter_modules([str(import_folder)]):
         loaded_file = getattr(sys.modules.get(found.name), "__file__", None)
         if loaded_file is None or found.name in ("__main__", script.stem):
             continue
         folder = Path(loaded_file).resolve().parents[1 if found.ispkg else 0]
-        if folder != script.parent:
+        if folder != import_folder:
             for name in [name for name in sys.modules if name.partition(".")[0] == found.name]:
                 del sys.modules[name]
 
@@ -53,7 +53,7 @@ def main() -> None:
     _end_forks_with_this_process()
     rank = int(os.environ["RANK"])
     if get_preloaded() is not None:
-        _forget_shadowed_modules(Path(sys.argv[0]).resolve())
+        _forget_shadowed_modules(Path(sys.argv[0]).resolve(), find_import_folder())
     if rank == 0:
         preload_modules(["torch.distributed"])
         from torch.distributed import TCPStore

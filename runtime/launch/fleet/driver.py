@@ -216,7 +216,7 @@ class FleetDriver:
         return Assignment(
             name=plan.names[index],
             sites=sites,
-            command=[str(plan.script), *plan.arguments],
+            command=plan.command,
             directory=os.getcwd(),
             folder=str(self._folder.states.path / plan.names[index]),
             processes=plan.processes,
@@ -369,7 +369,7 @@ class FleetDriver:
     # -- For people ------------------------------------------------------------------------------
 
     def _announce(self) -> None:
-        plan, folder = self._plan, self._plan.script.resolve().parent
+        plan, folder = self._plan, self._plan.code_folder
         kind = "plain processes" if plan.engine is None else "Ray actors"
         self._display.show_line(
             f"offbeat: starting a fleet of {len(plan.names)} as {kind}. The output of "

@@ -136,7 +136,7 @@ class FleetFolder:
         if needs_emulation(plan.fleet):
             table["clock"] = "emulated"
         table["launch"] = {
-            "script": shlex.join([str(plan.script), *plan.arguments]),
+            "script": shlex.join(plan.command),
             "machines": "processes" if plan.engine is None else "Ray actors",
             "nproc_per_node": plan.processes,
         }

@@ -14,6 +14,7 @@ from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation
 from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS
 from offbeat.runtime.experiment.engines import ENGINES, Ray
 from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.launch.modules import name_script
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.workers.fleet.fleet import Fleet
 
@@ -44,6 +45,7 @@ class FleetPlan:
         grace_s: From SIGTERM to SIGKILL, if the user has set it.
         given_start_method: How the scripts' processes start, if the user has set it.
         seed: Selects the fleet's random draws, if the user has set it.
+        module: The script's name, if it runs as under ``python -m``.
     """
 
     fleet: Fleet
@@ -59,6 +61,7 @@ class FleetPlan:
     given_start_method: StartMethod | None = None
     seed: int | None = None
     grace_s: float | None = None
+    module: str = ""
 
     def __post_init__(self) -> None:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
@@ -79,6 +82,16 @@ class FleetPlan:
             )
         self.names = [f"w{index}" for index in range(self.fleet.workers)]
         self.start_method = choose_start_method(self.given_start_method, self.is_local)
+
+    @property
+    def command(self) -> list[str]:
+        """The script and its arguments, as ``python`` takes them."""
+        return [*name_script(self.script, self.module), *self.arguments]
+
+    @property
+    def code_folder(self) -> Path:
+        """The folder that is copied to machines on other hosts."""
+        return Path.cwd() if self.module else self.script.resolve().parent
 
     @property
     def hang_timeout_s(self) -> float:

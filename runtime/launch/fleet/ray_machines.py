@@ -70,7 +70,7 @@ class RayMachines(Machines):
         assert plan.engine is not None
         self._plan = plan
         self._script = plan.script.resolve()
-        code = {} if plan.is_local else pack_script_folder(self._script)
+        code = {} if plan.is_local else pack_script_folder(self._script, plan.code_folder)
         self._keys = [] if plan.is_local else make_keys(plan.names)
         self._states = [ActorState() for _ in plan.names]
         self._sites = [0] * len(plan.names)  # how many each machine has had
@@ -110,7 +110,8 @@ class RayMachines(Machines):
         if self._plan.is_local:
             self._send(index, "start", assignment)
         else:
-            assignment = assignment._replace(command=[self._script.name, *self._plan.arguments])
+            if not self._plan.module:
+                assignment = assignment._replace(command=[self._script.name, *self._plan.arguments])
             self._send(index, "start_copy", assignment, self._code, self._keys[index])
 
     def call(self, index: int, method: Callable[..., None], *arguments: object) -> None:

@@ -20,9 +20,15 @@ Files = Mapping[str, tuple[bytes | None, int]]
 IsIgnored = Callable[[Path], bool]
 
 
-def pack_script_folder(script: Path) -> Files:
-    """Return the files beside and below a script, or raise ConfigError if they are too large."""
-    folder, sizes, total = script.parent, {script: 0}, 0
+def pack_script_folder(script: Path, folder: Path | None = None) -> Files:
+    """Return the files in and below ``folder``, which by default is that of the script.
+
+    Raises:
+        ConfigError: They are too large, or cannot be read.
+    """
+    folder = folder or script.parent
+    sizes = {script: 0} if script.is_relative_to(folder) else {}  # a module may be installed
+    total = 0
     try:
         for path in _walk_folder(folder, ()):
             sizes[path] = path.stat().st_size if path.is_file() else 0
