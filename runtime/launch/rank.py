@@ -15,6 +15,7 @@ from offbeat.core.errors import FINAL_CODES
 from offbeat.runtime.distributed.peers.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.forking.preloading import get_preloaded, preload_modules
+from offbeat.runtime.launch.debugger import install_breakpoint_hook
 from offbeat.runtime.launch.early_variables import EarlyVariables
 from offbeat.runtime.launch.script import find_import_folder, run_script
 
@@ -65,6 +66,7 @@ def main() -> None:
         _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
     launch = read_launch_settings()
     assert launch is not None
+    install_breakpoint_hook(launch, rank)
     if (preloaded := get_preloaded()) is not None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
     try:

@@ -118,8 +118,11 @@ class MachineAgent:
         cores, free_bytes = system.count_usable_cores(), system.find_free_memory()
         return Site(self._address, self._port, cores, free_bytes)
 
-    def start(self, assignment: Assignment) -> None:
-        """Start the script, which waits for ``allow_start`` before it joins the others."""
+    def start(self, assignment: Assignment, shares_input: bool = False) -> None:
+        """Start the script, which waits for ``allow_start`` before it joins the others.
+
+        If it ``shares_input``, a debugger in it reads the standard input of this process.
+        """
         launch = make_launch_settings(
             _list_hosts(assignment.sites),
             assignment.name,
@@ -133,10 +136,12 @@ class MachineAgent:
         if assignment.has_lost_model:  # its initial weights must not pass for the run's
             write_line(self._scratch / ATTEMPT, Attempt(batches=1))
         restarts = "" if assignment.max_restarts is None else str(assignment.max_restarts)
+        script_input = os.dup(0) if shares_input else os.open(os.devnull, os.O_RDONLY)
+        variables = {**assignment.variables, supervised.INPUT_VARIABLE: str(script_input)}
         program = Program(
             module=supervised.__name__,
             arguments=[assignment.start_method, restarts, *assignment.command],
-            environment={**os.environ, **assignment.variables, **launch.to_environment()},
+            environment={**os.environ, **variables, **launch.to_environment()},
             directory=assignment.directory,
             has_own_session=True,
         )
@@ -145,10 +150,10 @@ class MachineAgent:
         for descriptor in (lifeline, output, errors):
             self._resources.callback(os.close, descriptor)
         try:
-            descriptors = {0: stdin, 1: stdout, 2: stderr}
+            descriptors = {0: stdin, 1: stdout, 2: stderr, script_input: script_input}
             self._supervisor = _start_supervisor(program, descriptors, assignment.fork_server)
         finally:
-            for descriptor in (stdin, stdout, stderr):
+            for descriptor in (stdin, stdout, stderr, script_input):
                 os.close(descriptor)
 
     def set_sites(self, sites: Mapping[str, Site]) -> None:

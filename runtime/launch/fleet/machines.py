@@ -62,7 +62,7 @@ class ProcessMachines(Machines):
         return events
 
     def start(self, index: int, assignment: Assignment) -> None:
-        self._agents[index].start(assignment)
+        self._agents[index].start(assignment, shares_input=index == 0)
         self._running.add(index)
 
     def call(self, index: int, method: Callable[..., None], *arguments: object) -> None:

@@ -20,6 +20,7 @@ from offbeat.runtime.launch.start_method import StartMethod
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor, describe_exit
 
 KILLED = "killed"  # the file exists if the driver has killed the script
+INPUT_VARIABLE = "OFFBEAT_INPUT"  # the descriptor that becomes the script's standard input
 # It is nobody's child, so it also works if Ray kills an actor together with its children.
 GUARD = 'exec 3<&0; (read -r _ <&3; kill -s KILL -- "-$1"; rm -rf "$2") >/dev/null 2>&1 &'
 
@@ -66,7 +67,9 @@ def main() -> None:
     assert launch is not None
     guard = ["/bin/sh", "-c", GUARD, "offbeat-guard", str(os.getpid()), launch.scratch]
     subprocess.run(guard, check=True, process_group=0)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    script_input = int(os.environ.pop(INPUT_VARIABLE))
+    os.dup2(script_input, 0)
+    os.close(script_input)
     start_method, restarts, *command = sys.argv[1:]
     max_restarts = int(restarts) if restarts else None
     code = FleetSupervisor(command, launch, max_restarts, StartMethod(start_method)).run()
