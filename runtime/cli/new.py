@@ -12,6 +12,7 @@ from offbeat.core.errors import ConfigError, StorageError, suggest_name
 
 SCRIPT = """\
 import argparse
+import os
 from contextlib import nullcontext
 
 import torch
@@ -33,7 +34,12 @@ def main():
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
 
-    torch.distributed.init_process_group("gloo")
+    gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    device = f"cuda:{int(os.environ['LOCAL_RANK']) % gpus}" if gpus else "cpu"
+    if gpus:
+        torch.cuda.set_device(device)
+    has_own_gpu = gpus >= int(os.environ["LOCAL_WORLD_SIZE"])  # as NCCL requires
+    torch.distributed.init_process_group("nccl" if has_own_gpu else "gloo")
     torch.manual_seed(args.seed)
     x, y = map(torch.tensor, load("digits"))  # 1,797 images of 8x8 pixels, and their labels
     held_out = torch.arange(len(y)) % 5 == 0
@@ -45,7 +51,7 @@ def main():
     else:
         sampler = offbeat.SharedBatchSampler(data, batch_size=8, seed=args.seed)
         loader = DataLoader(data, batch_sampler=sampler)
-    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)).to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr)
     optimizer = offbeat.DistributedOptimizer(
         model, optimizer, args.algorithm, args.topology, balance=args.balance, seed=args.seed
@@ -53,14 +59,14 @@ def main():
 
     @torch.no_grad()
     def compute_loss(rows):
-        return nn.functional.cross_entropy(model(x[rows]), y[rows])
+        return nn.functional.cross_entropy(model(x[rows].to(device)), y[rows].to(device))
 
     for step in range(optimizer.run_step, args.steps):
         for micro_batches in optimizer.batches(loader, accumulate=4):  # this rank's share
             optimizer.zero_grad()
             for index, (inputs, targets) in enumerate(micro_batches):
                 with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
-                    loss = nn.functional.cross_entropy(model(inputs), targets)
+                    loss = nn.functional.cross_entropy(model(inputs.to(device)), targets.to(device))
                     (loss / 4).backward()
                 optimizer.record(loss=loss)
             optimizer.step()

@@ -1,6 +1,7 @@
 """What a new user's first script, and its first mistakes, lead to."""
 
 import logging
+from pathlib import Path
 
 import pytest
 from fleets import launch_fleet
@@ -173,3 +174,28 @@ def test_the_starters_study_has_four_methods_and_three_seeds(tmp_path):
     tables = [cell.table for cell in Study.read(tmp_path / "my script-study.toml").plan({})[1]]
     assert {table["script"] for table in tables} == {str(tmp_path / "my script.py")}
     assert len({tuple(table["arguments"]) for table in tables}) == 12
+
+
+ON_SIMULATED_GPU = """
+import sys
+sys.path.append({support!r})
+import torch
+from strict_group import simulate_cuda, use_strict_backend
+import starter
+
+with simulate_cuda() as device, use_strict_backend("cuda") as strict:
+    initialize = torch.distributed.init_process_group
+    torch.distributed.init_process_group = lambda name: initialize({{"nccl": strict}}[name])
+    starter.main()
+    assert device.bytes_to_device > 100 * 32 * 64 * 4  # its batches
+"""
+
+
+@pytest.mark.wide
+def test_the_starter_trains_on_a_gpu_if_there_is_one(tmp_path):
+    new("script", str(tmp_path / "starter"))
+    support = str(Path(__file__).parents[2] / "support")
+    (tmp_path / "train.py").write_text(ON_SIMULATED_GPU.format(support=support))
+    with launch_fleet(tmp_path, "--fleet", "2", script="train.py", arguments=[]) as run:
+        run.check_end(0)
+    assert run.summary["val_loss"] < 0.3
