@@ -89,6 +89,7 @@ def ship_script(script: Script, shipment: Shipment) -> Script:
     """Add a script and the files among its arguments, and return it as the machines start it."""
     if not Path(script.path).expanduser().is_file():
         raise ConfigError(f"--script: there is no file {script.path}")
+    shipment.find_configuration(Path(script.path).expanduser().absolute(), script.arguments)
     path = shipment.add(script.path, files.CODE)
     arguments = []
     for argument in script.arguments:

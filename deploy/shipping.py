@@ -14,6 +14,7 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Reads
+from offbeat.deploy.script_files import ScriptFiles, name_entries
 from offbeat.runtime.experiment import code_files, files
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
@@ -54,6 +55,21 @@ class Shipment:
         self.included = [file for path in include for file in _list_included(path)]
         self.sources: dict[str, Path] = {}
         self.code: list[Path] = []
+        self._configuration: list[Path] = []
+        self._notes: list[str] = []
+
+    def find_configuration(self, script: Path, arguments: Sequence[str]) -> None:
+        """Have ``add`` ship a script's configuration files, and the modules that they name."""
+        script = script.parent.resolve() / script.name
+        found = ScriptFiles(script, script.parent, arguments, with_data=False)
+        paths = found.paths - {*imported(script), *self.included}
+        self._configuration = sorted(filter(Path.is_file, paths))
+        self._notes = found.list_notes(besides=self.included)
+        if self._configuration:
+            names = name_entries(self._configuration, script.parent)
+            self._notes.append(f"shipped beside the script: {names}")
+        for path in _list_relative_reads(script, self._configuration):
+            self._notes.append(_describe_relative_read(script, path))
 
     def add(self, given: str, reads: Reads) -> str:
         """Add the files of an option's value, and return that value for the machines."""
@@ -78,9 +94,10 @@ class Shipment:
         return f"{prefix}{Path(self._place, folder, relative)}"
 
     def _find_beside(self, root: Path) -> list[str]:
-        """Return the included files that lie below ``root``, relative to it."""
+        """Return the included and configuration files that lie below ``root``, relative to it."""
         roots = root, root.resolve()
-        pairs = ((file, one) for file in self.included for one in roots if file.is_relative_to(one))
+        further = *self.included, *self._configuration
+        pairs = ((file, one) for file in further for one in roots if file.is_relative_to(one))
         return sorted({file.relative_to(one).as_posix() for file, one in pairs})
 
     def add_experiment(self, table: Mapping[str, Any]) -> dict[str, Any]:
@@ -159,16 +176,8 @@ class Shipment:
 
     def check_script_paths(self, script: Path) -> None:
         """Raise ConfigError if ``script`` would look for included data in the working directory."""
-        nodes = _walk_modules(imported(script))
-        if any(isinstance(node, ast.Name) and node.id == "__file__" for node in nodes):
-            return
-        included = {path for file in self.included for path in (file, *file.parents)}
-        for path in _list_named_neighbours(script):
-            if path.parent.resolve() / path.name in included:
-                raise ConfigError(
-                    f"{script.name} names {path.name} relative to the working directory, which is "
-                    f'another on the machines. Open Path(__file__).parent / "{path.name}" instead.'
-                )
+        if paths := _list_relative_reads(script, self.included):
+            raise ConfigError(_describe_relative_read(script, paths[0]))
 
     def describe_needs(self, is_script: bool) -> tuple[list[str], list[str]]:
         """Return the packages for an image, and notes on what the machines may still lack."""
@@ -180,7 +189,7 @@ class Shipment:
         ]
         if is_script and (left := ", ".join(self.list_unshipped_names(self.code[-1]))):
             notes.append(f"the script names {left}; to ship what it reads, use --include")
-        return requirements, notes
+        return requirements, [*notes, *self._notes]
 
     def list_requirements(self) -> tuple[list[str], list[str]]:
         """Return the installed packages that the shipped code imports.
@@ -211,6 +220,33 @@ def list_tracker_requirements(trackers: Iterable[str]) -> list[str]:
     markers = {f"extra == {quote}{name}{quote}" for name in trackers for quote in "'\""}
     parts = (line.partition(";") for line in distribution("offbeat").requires or ())
     return [package.strip() for package, _, marker in parts if marker.strip() in markers]
+
+
+def _list_relative_reads(script: Path, shipped: Iterable[Path]) -> list[Path]:
+    """Return the ``shipped`` paths that ``script`` seems to look for in the working directory."""
+    nodes = list(_walk_modules(imported(script)))
+    if any(isinstance(node, ast.Name) and node.id == "__file__" for node in nodes):
+        return []
+    found_by_hydra = {  # which searches beside the script
+        str(node.value.value).removeprefix("./").partition("/")[0]
+        for node in nodes
+        if isinstance(node, ast.keyword)
+        and node.arg in ("config_path", "config_name")
+        and isinstance(node.value, ast.Constant)
+    }
+    places = {path for file in shipped for path in (file, *file.parents)}
+    return [
+        path
+        for path in _list_named_neighbours(script)
+        if path.parent.resolve() / path.name in places and path.name not in found_by_hydra
+    ]
+
+
+def _describe_relative_read(script: Path, path: Path) -> str:
+    return (
+        f"{script.name} names {path.name} relative to the working directory, which is another on "
+        f'the machines. Open Path(__file__).parent / "{path.name}" instead.'
+    )
 
 
 def _list_named_neighbours(script: Path) -> list[Path]:
