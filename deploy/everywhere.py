@@ -31,6 +31,7 @@ from offbeat.deploy.doctor import (
     public_keys,
     versions,
 )
+from offbeat.deploy.logins import Login
 from offbeat.deploy.plan import word
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
 from offbeat.runtime.network.routes.mailbox_store import Letters
@@ -118,42 +119,53 @@ def everywhere(
     for option, value in words.items():
         if value is not None:
             word(value, f"--{option}")  # they go into remote shell commands
-    text = hosts.toml()
-    command_prefix = f"cd {folder} && {offbeat} doctor {SENT}"
-    receive = f"mkdir -p {folder} && head -c {len(text.encode())} >{folder}/{SENT}"
     options = {"keys": keys, "experiment": experiment}
     flags = "".join(f" --{name} {path}" for name, path in options.items() if path is not None)
+    logins = {host.name: Login(host.remote, offbeat) for host in hosts.hosts}
+    return check_hosts(hosts, logins, folder, flags)
+
+
+def check_hosts(hosts: Hosts, logins: Mapping[str, Login], folder: str, flags: str) -> list[Finding]:
+    """Like ``everywhere``, with a login for each host. ``folder`` and ``flags`` are shell code."""
+    text = hosts.toml()
+
+    def build_doctor_command(host: Host, options: str, preparation: str = "true") -> list[str]:
+        login = logins[host.name]
+        doctor = f"{login.offbeat} doctor {SENT} --host {host.name} {options}"
+        return login.build_command(f"mkdir -p {folder} && cd {folder} && {preparation} && {doctor}")
+
     notes: list[Finding] = []
     replies: dict[str, HostReport] = {}
     with ExitStack() as stack:
-        listeners = {
-            host.name: _start_listener(
-                host, text, f"{receive} && {command_prefix} --host {host.name} --listen"
+        listeners = {}
+        for host in hosts.hosts:
+            copy = f"{SENT}.{host.name}"  # hosts may share their home folder
+            receive = f"head -c {len(text.encode())} >{copy} && mv -f {copy} {SENT}"
+            listeners[host.name] = _start_listener(
+                build_doctor_command(host, "--listen", receive), text
             )
-            for host in hosts.hosts
-        }
-        for process in listeners.values():
-            stack.callback(_stop_listener, process)
+            stack.callback(_stop_listener, listeners[host.name])
         ready = [
             host for host in hosts.hosts if _wait_for_listener(notes, host, listeners[host.name])
         ]
         for host in ready:
-            reply = _fetch_report(notes, host, f"{command_prefix} --host {host.name} --json{flags}")
+            reply = _fetch_report(notes, host, build_doctor_command(host, f"--json {flags}"))
             if reply is not None:
                 replies[host.name] = reply
                 notes += [Finding(**finding) for finding in reply["findings"]]
-            _check_clock(notes, host)
+            _check_clock(notes, host, logins[host.name])
     compare(notes, replies)
     return notes
 
 
-def _build_ssh_command(host: Host, command: str) -> list[str]:
-    return ["ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10", host.remote, command]
+def _get_last_line(output: str) -> str:
+    """Return a command's reply, without what a login script has printed before it."""
+    return output.strip().rpartition("\n")[2]
 
 
-def _run(host: Host, command: str) -> subprocess.CompletedProcess[str]:
+def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        _build_ssh_command(host, command),
+        command,
         timeout=SSH_S,
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -161,9 +173,10 @@ def _run(host: Host, command: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def _start_listener(host: Host, text: str, command: str) -> subprocess.Popen[bytes]:
+def _start_listener(command: list[str], text: str) -> subprocess.Popen[bytes]:
     process = subprocess.Popen(
-        _build_ssh_command(host, command),
+        command,
+        bufsize=0,  # select does not see buffered lines
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -179,8 +192,11 @@ def _wait_for_listener(notes: list[Finding], host: Host, process: subprocess.Pop
     """Wait until a host listens and return True, or add a finding that says why it does not."""
     assert process.stdout is not None
     assert process.stderr is not None
-    ready, _, _ = select.select([process.stdout], [], [], SSH_S)
-    line = process.stdout.readline() if ready else b""
+    while True:
+        ready, _, _ = select.select([process.stdout], [], [], SSH_S)
+        line = process.stdout.readline() if ready else b""
+        if not line or line.startswith((b"[{", b"[]")):  # a login script may print other lines
+            break
     try:
         notes += [Finding(**finding) for finding in json.loads(line)]
     except (ValueError, TypeError):
@@ -197,10 +213,10 @@ def _stop_listener(process: subprocess.Popen[bytes]) -> None:
     process.communicate()
 
 
-def _fetch_report(notes: list[Finding], host: Host, command: str) -> HostReport | None:
+def _fetch_report(notes: list[Finding], host: Host, command: list[str]) -> HostReport | None:
     try:
-        done = _run(host, command)
-        reply: HostReport = json.loads(done.stdout)
+        done = _run(command)
+        reply: HostReport = json.loads(_get_last_line(done.stdout))
     except subprocess.TimeoutExpired:
         _add_ssh_failure(notes, host, f"no reply in {SSH_S:g} s")
     except ValueError:
@@ -217,13 +233,13 @@ def _add_ssh_failure(notes: list[Finding], host: Host, why: str) -> None:
     notes.append(Finding(host.name, "ssh", "wrong", text, fix))
 
 
-def _check_clock(notes: list[Finding], host: Host) -> None:
+def _check_clock(notes: list[Finding], host: Host, login: Login) -> None:
     """Compare a host's clock with this one's, to within the round-trip time."""
     before = time.time()
-    done = _run(host, "date +%s.%N")
+    done = _run(login.build_command("date +%s.%N"))
     after = time.time()
     try:
-        remote_s = float(done.stdout)
+        remote_s = float(_get_last_line(done.stdout))
     except ValueError:
         return _add_ssh_failure(notes, host, done.stderr)
     skew_s = max(before - remote_s, remote_s - after, 0.0)
