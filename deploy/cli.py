@@ -18,8 +18,8 @@ from offbeat.deploy import render
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
 from offbeat.deploy.script_plan import plan_script
 from offbeat.deploy.scripts import parse_script
-from offbeat.runtime.join.placement import ADDRESS
 from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
+from offbeat.runtime.join.placement import ADDRESS
 
 __all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "systemd"]
 
@@ -92,7 +92,11 @@ Storage = Annotated[
     ),
 ]
 TokenAuth = Annotated[
-    bool, typer.Option("--token-auth", help="Turn on Ray's token authentication (KubeRay 1.6); always on from Ray 2.61.")
+    bool,
+    typer.Option(
+        "--token-auth",
+        help="Turn on Ray's token authentication (KubeRay 1.6); always on from Ray 2.61.",
+    ),
 ]
 Grace = Annotated[
     int | None, typer.Option(min=1, help="Seconds for a stopped node to save (default: estimated).")

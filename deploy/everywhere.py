@@ -125,7 +125,9 @@ def everywhere(
     return check_hosts(hosts, logins, folder, flags)
 
 
-def check_hosts(hosts: Hosts, logins: Mapping[str, Login], folder: str, flags: str) -> list[Finding]:
+def check_hosts(
+    hosts: Hosts, logins: Mapping[str, Login], folder: str, flags: str
+) -> list[Finding]:
     """Like ``everywhere``, with a login for each host. ``folder`` and ``flags`` are shell code."""
     text = hosts.toml()
 

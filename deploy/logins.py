@@ -23,7 +23,7 @@ class Login(NamedTuple):
     Attributes:
         destination: Its name for ssh, such as user@host.
         offbeat: The shell words that start offbeat there.
-        local_home: If the host is this machine and needs no ssh, the folder in which commands start.
+        local_home: If the host is this machine and needs no ssh, where commands start.
     """
 
     destination: str

@@ -6,6 +6,7 @@ secret: the rendered ``keys.sh`` creates the keys where it is run.
 
 import json
 import math
+import re
 import shlex
 import shutil
 from collections.abc import Mapping
@@ -18,6 +19,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.imports import import_optional
 from offbeat.core.registry import Unset
+from offbeat.deploy.logins import SSH, Login
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
 from offbeat.deploy.resources import (
     MIN_MEMORY_MB,
@@ -89,6 +91,7 @@ def _to_yaml_block(text: str) -> str:
 
 _environment.filters |= {"json": json.dumps, "block": _to_yaml_block, "join_words": shlex.join}
 _environment.filters["quote"] = shlex.quote
+_environment.filters["in_double_quotes"] = lambda text: re.sub(r'[\\$`"]', r"\\\g<0>", text)
 
 
 def _escape_for_unit(text: str) -> str:
@@ -401,11 +404,10 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
             offbeat-NAME.
     """
     machines, hosts, nodes_of = _group_by_host(plan)
-    grace_s = _choose_grace_s(plan, SSH_GRACE_S)
-    remotes: dict[str, str] = {}
+    logins: dict[str, Login] = {}
     commands: dict[str, list[str]] = {}
     for host in hosts:
-        remotes |= {node: host.remote for node in nodes_of[host.name]}
+        logins |= {node: Login(host.remote) for node in nodes_of[host.name]}
         for node in host.nodes():
             keys = f"keys/{node.name}"
             if plan.peers:
@@ -421,17 +423,51 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
         commands[SERVER] = plan.serve(port, keys, "run")
         address = plan.through or f"tcp://127.0.0.1:{port}"
         status_arguments = ["status", address, *plan.known(keys)]
-    return _render_common_files(plan) | {
-        "hosts.toml": machines.toml(),
+    return _render_common_files(plan) | render_ssh_launcher(
+        plan,
+        folder or f"offbeat-{plan.name}",
+        logins,
+        {node: f"{plan.offbeat} {shlex.join(words)}" for node, words in commands.items()},
+        live=shlex.join(status_arguments),
+    )
+
+
+def render_ssh_launcher(
+    plan: Deployment,
+    folder: str,
+    logins: Mapping[str, Login],
+    commands: Mapping[str, str],
+    *,
+    live: str = "",
+    code: str = "",
+) -> Files:
+    """Return launch.sh, and the files that it pushes to every host.
+
+    Args:
+        plan: The deployment, with hosts.
+        folder: The run's folder on every host.
+        logins: How each node's host is reached.
+        commands: The shell command of each node.
+        live: The arguments of ``offbeat`` that ask the server for its status.
+        code: For ``offbeat launch --hosts``, the shipped folder of which each node gets a working
+            copy. The launcher then also has the commands that follow a node and fetch its files.
+    """
+    assert plan.hosts is not None
+    grace_s = _choose_grace_s(plan, SSH_GRACE_S)
+    return {
+        "experiment.toml": plan.text,
+        "hosts.toml": plan.hosts.toml(),
         "keep.sh": _render("shared/keep.sh", plan=plan, patience_s=grace_s),
         "launch.sh": _render(
             "ssh/launch.sh",
             plan=plan,
-            dir=folder or f"offbeat-{plan.name}",
-            remotes=remotes,
+            dir=folder,
+            logins=logins,
+            ssh=SSH,
             grace_s=grace_s,
-            commands={node: shlex.join(words) for node, words in commands.items()},
-            live=shlex.join(status_arguments),
+            commands=commands,
+            live=live,
+            code=code,
         ),
     }
 

@@ -9,9 +9,9 @@ from pathlib import Path
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Reads
 from offbeat.deploy.shipping import Shipment
-from offbeat.runtime.join.placement import ADDRESS
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.join.placement import ADDRESS
 from offbeat.workers.work.contract import OwnLoop
 
 __all__ = ["Script"]

@@ -284,13 +284,12 @@ def check_prediction(text, output, folder):
 
 def check_deployment(text, output, folder):
     first, second, *machines = map(float, re.findall(r"final loss ([\d.e-]+)", output))
-    assert machines == 3 * machines[:1]
+    assert machines == 4 * machines[:1]  # the command's own output, and three logs
     assert machines[0] < first == second < 0.3
-    assert re.search(r"paris-1 left at step \d+: its connection was closed", output)
-    assert re.search(r"paris-1 +absent", output)
+    assert re.search(r"localhost-2 left at step \d+: its connection was closed", output)
     # It may have its copy of the model before its first round. The equal losses show that copy.
-    assert re.search(r"paris-1 joined at step [1-9]", output)
-    assert "restarted" not in (folder / "runs" / "paris-1" / "events.jsonl").read_text()
+    assert re.search(r"localhost-2 joined at step [1-9]", output)
+    assert "restarted" not in (folder / "runs" / "a" / "events.jsonl").read_text()
 
 
 def check_real_processes(text, output, folder):

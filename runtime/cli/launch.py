@@ -40,7 +40,7 @@ def launch(
         str | None,
         typer.Argument(
             help="For DistributedOptimizer, the host file. For offbeat.join, the server "
-            "(tcp://host:5555) or a gossip experiment's file. With --fleet, leave it out."
+            "(tcp://host:5555) or a gossip experiment's file. Leave it out to start all machines."
         ),
     ] = None,
     arguments: Annotated[
@@ -66,9 +66,16 @@ def launch(
         str, typer.Option("--name", "--node", help="The name of this node and of its key.")
     ] = "",
     folder: Keys = None,
-    hosts: Annotated[Path | None, typer.Option(help="For gossip, the host file.")] = None,
+    hosts: Annotated[
+        str | None,
+        typer.Option(
+            help="Start the script on all these machines over ssh: gpu1,gpu2 or a host file. With "
+            "a gossip experiment, its host file."
+        ),
+    ] = None,
     out: Annotated[
-        Path | None, typer.Option(help="The run folder of this machine, gossip node or fleet.")
+        Path | None,
+        typer.Option(help="The run folder of this machine or node, or of all machines."),
     ] = None,
     nproc_per_node: Annotated[
         int, typer.Option(min=1, help="Start this many processes, one per GPU, as one node.")
@@ -104,7 +111,7 @@ def launch(
     ] = None,
     grace_s: Annotated[
         float | None,
-        _for_host_file("With --fleet, the time that scripts have to save after SIGTERM (90).", 0),
+        _for_host_file("With --fleet or --hosts, the time to save after SIGTERM (90).", 0),
     ] = None,
     start_method: Annotated[
         StartMethod | None,
@@ -137,7 +144,7 @@ def launch(
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
     script = find_script(script, module)
-    paths = [str(one.expanduser().absolute()) if one else "" for one in (folder, hosts, out)]
+    paths = [str(Path(one).expanduser().absolute()) if one else "" for one in (folder, hosts, out)]
     options = {
         "min_replicas": min_replicas,
         "run": run,
@@ -148,18 +155,45 @@ def launch(
         "metrics": metrics,
     }
     given = {key: value for key, value in options.items() if value is not None}
+    release_torch_threads()
+    # Without an address, the parser takes the script's first argument for one.
+    words = [] if address is None else [address, *(arguments or ())]
+    has_keys = folder is not None and folder != Path(os.environ.get("OFFBEAT_KEYS", ""))
+    supervision = {"max_restarts": max_restarts, "start_method": start_method}
+    if hosts is not None and fleet is None and not _names_experiment(words, name):
+        from offbeat.deploy.remote.driver import run_on_hosts
+        from offbeat.deploy.remote.request import HostsRequest
+
+        _check_hosts_options(
+            words,
+            name=name or None,
+            keys=folder if has_keys else None,
+            device=None if device == "cpu" else device,
+            bind=bind,
+            engine=engine,
+            pace=pace,
+            seed=seed,
+        )
+        request = HostsRequest(
+            hosts=str(hosts),
+            script=script,
+            module=module,
+            arguments=words,
+            out=out.expanduser() if out else choose_run_folder(script.stem),
+            processes=nproc_per_node,
+            grace_s=grace_s,
+            # Each machine's own offbeat launch gets these options.
+            forwarded={**options, **supervision, "continue": continues},
+        )
+        raise typer.Exit(run_on_hosts(request))
     if continues:
         _check_can_continue(address, fleet)
         given["continues"] = True
-    release_torch_threads()
     if fleet is not None:
         from offbeat.runtime.emulation.fleets import parse_fleet
         from offbeat.runtime.launch.fleet.driver import run_fleet
         from offbeat.runtime.launch.fleet.plan import FleetPlan, parse_engine
 
-        # Without an address, the parser takes the script's first argument for one.
-        words = [] if address is None else [address, *(arguments or ())]
-        has_keys = folder is not None and folder != Path(os.environ.get("OFFBEAT_KEYS", ""))
         _check_fleet_options(words, device, name=name, keys=has_keys, hosts=hosts, bind=bind)
         plan = FleetPlan(
             fleet=parse_fleet(fleet),
@@ -187,7 +221,7 @@ def launch(
         )
     if grace_s is not None:
         raise ConfigError(
-            "--grace-s is for --fleet. A single machine waits for its script, so leave it out."
+            "--grace-s is for --fleet and --hosts. One machine waits for its script; leave it out."
         )
     if engine is not None:
         raise ConfigError(
@@ -195,8 +229,8 @@ def launch(
         )
     if address is None:
         raise ConfigError(
-            "say where the script runs: pass --fleet 4 to start four machines here, or give a host "
-            "file or a server's address."
+            "say where the script runs: pass --fleet 4 to start four machines here or --hosts "
+            "gpu1,gpu2 to start them over ssh, or give a host file or a server's address."
         )
     if is_host_file(address):
         listed = read_hosts(Path(address).expanduser())
@@ -209,7 +243,6 @@ def launch(
         restarts = MAX_RESTARTS if max_restarts is None else max_restarts
         start_method = choose_start_method(start_method, is_local_fleet=False)
         raise typer.Exit(Supervisor(words, settings, restarts, start_method).run())
-    supervision = {"max_restarts": max_restarts, "start_method": start_method}
     if unused := [*given, *(key for key, value in supervision.items() if value is not None)]:
         option = unused[0].replace("_", "-")
         raise ConfigError(
@@ -242,10 +275,36 @@ def _check_can_continue(address: str | None, fleet: str | None) -> None:
         )
 
 
+def _has_address(words: list[str]) -> bool:
+    """Return whether the first of the positional ``words`` stands before any --."""
+    after_dashes = sys.argv[sys.argv.index("--") + 1 :] if "--" in sys.argv else []
+    return len(words) > len(after_dashes)
+
+
+def _names_experiment(words: list[str], name: str) -> bool:
+    """Return whether a command with --hosts starts one node of a run of ``offbeat.join``."""
+    if not words or not (name or _has_address(words)):
+        return False
+    return "/" in words[0] or words[0].endswith(".toml") or os.path.isfile(words[0])
+
+
+def _check_hosts_options(words: list[str], **unused: object) -> None:
+    """Raise ConfigError for what has no meaning when --hosts starts all machines."""
+    if _has_address(words):
+        raise ConfigError(
+            f'--hosts takes one word, so "{words[0]}" has no use. Join the hosts by commas without '
+            "spaces, as in gpu1,gpu2, and put the script's arguments after --."
+        )
+    if given := [option for option, value in unused.items() if value is not None]:
+        raise ConfigError(
+            f"--{given[0]} cannot be combined with --hosts, which starts real machines and chooses "
+            "their names, keys and GPUs. Leave it out, or put it after -- if it is the script's."
+        )
+
+
 def _check_fleet_options(words: list[str], device: str, **unused: object) -> None:
     """Raise ConfigError for what only a single machine takes. The ``words`` are positional."""
-    after_dashes = sys.argv[sys.argv.index("--") + 1 :] if "--" in sys.argv else []
-    if len(words) > len(after_dashes):
+    if _has_address(words):
         raise ConfigError(
             f'--fleet takes the place of a host file or an address, so "{words[0]}" has no use. '
             "Remove it, or put it after -- if it is an argument of the script."

@@ -11,6 +11,7 @@ CHECKPOINT_FORMAT = 6
 RUN_FORMAT = 2
 STUDY_FORMAT = 2
 LAUNCH_STATE_FORMAT = 3
+HOSTS_LAUNCH_FORMAT = 1  # of ssh/launch.toml, by which offbeat launch --hosts attaches
 FORMAT_KEY = "format"  # of experiment.toml and study.toml; a file without it has format 1
 
 

@@ -1,6 +1,6 @@
 """One process of a ``Supervisor``. The first also hosts the store of their process group.
 
-python -m offbeat.runtime.launch.rank SUPERVISOR_PID LISTENING_SOCKET (SCRIPT | -m MODULE) ARGUMENT...
+python -m offbeat.runtime.launch.rank SUPERVISOR_PID LISTENER (SCRIPT | -m MODULE) ARGUMENT...
 """
 
 import os

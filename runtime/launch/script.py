@@ -18,8 +18,8 @@ from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 
 from offbeat.core.errors import ConfigError, OffbeatError
-from offbeat.runtime.launch.modules import MODULE_FLAG
 from offbeat.runtime.engines.zmq.replacement import allow_replacement
+from offbeat.runtime.launch.modules import MODULE_FLAG
 
 INTERRUPTED = 130
 

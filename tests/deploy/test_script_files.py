@@ -58,5 +58,6 @@ def test_named_data_are_copied_up_to_a_limit(monkeypatch):
     Path("large.bin").write_bytes(bytes(101))
     root, arguments = Path.cwd(), ["--data=large.bin", "--save", "outputs/model.pt"]
     found = ScriptFiles(root / "train.py", root, arguments, with_data=True)
-    assert found.paths == {root / name for name in [*NEEDED, "rows.csv", "settings", "outputs"]}
+    assert set(filter(Path.is_file, found.paths)) == {root / name for name in [*NEEDED, "rows.csv"]}
+    assert root / "outputs" in found.paths
     assert "large.bin is not copied, because it has more than" in str(found.list_notes())

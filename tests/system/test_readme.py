@@ -4,7 +4,6 @@ import re
 from pathlib import Path
 
 import pytest
-from processes import free_port
 from test_docs import blocks
 
 from offbeat.runtime.cli.new import new
@@ -12,15 +11,11 @@ from offbeat.runtime.report.report import collect_data
 
 README = Path(__file__).parents[2] / "README.md"
 MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
-FIXED_PORTS = r"559%s\n' $i $i"
 
 
 def run_marked_blocks(folder, word, method="delayed-nesterov-auto"):
     """Return what the marked blocks with this ``word`` print, beside the starter script."""
     text = README.read_text().replace("delayed-nesterov-auto --steps", f"{method} --steps")
-    ports = " ".join(str(free_port()) for _ in range(3))  # cases may run at the same time
-    assert FIXED_PORTS in text
-    text = text.replace(FIXED_PORTS, rf"%s\n' $i $(echo {ports} | cut -d ' ' -f $i)")
     new("script", str(folder / "train"))
     marked = re.findall(f"{MARK}(```sh\n.*?```\n)", text, re.DOTALL)
     page = folder / "page.md"
@@ -59,9 +54,9 @@ def test_the_core_methods_learn_on_emulated_ray_actors(tmp_path):
         pytest.param("motef-auto --topology ring", marks=pytest.mark.soak),
     ],
 )
-def test_two_machines_finish_with_one_model_after_the_third_is_killed(method, tmp_path):
-    output = run_marked_blocks(tmp_path, "hosts.toml", method)
-    assert re.search(r"m3 left at step \d+: its connection was closed", output), output
+def test_three_machines_finish_with_one_model(method, tmp_path):
+    output = run_marked_blocks(tmp_path, "--hosts", method)
     assert re.search(r"offbeat: step [\d,]+ after [\d.]+ s, loss ", output)
-    first, second = read_losses(output)
-    assert first == second < 0.05
+    logs = "".join(path.read_text() for path in tmp_path.glob("runs/a/logs/*.log"))
+    assert read_losses(logs) == 3 * read_losses(output)
+    assert read_losses(output)[0] < 0.05

@@ -22,6 +22,8 @@ stop() {
     kill -KILL "$child" 2>/dev/null
 }
 trap stop TERM INT
+# If KEEP_EXIT_FILE is set, that file gets the exit code.
+trap 'echo $? >"${KEEP_EXIT_FILE:-/dev/null}"' EXIT
 
 while [ -z "$stopping" ]; do
     began_s=$SECONDS
@@ -56,3 +58,5 @@ while [ -z "$stopping" ]; do
     wait $!
     pause_s=$((pause_s < 32 ? pause_s * 2 : 32))
 done
+jobs -p | xargs -r kill 2>/dev/null  # the pause
+exit 130

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # launch.sh COMMAND [NODE...]: {{ plan.name }}, {{ plan.about }}, over ssh.
-{% if plan.keyed %}
+{% if plan.keyed and not code %}
 #   keys     create the keys in the local folder keys/
 {% endif %}
 #   push     copy each node's files{{ " and its own keys" if plan.keyed }} to its machine, into {{ dir }}/
@@ -22,26 +22,38 @@ lines=20
 stop_s={{ grace_s + 10 }}  # keep.sh kills after {{ grace_s }}
 
 nodes=({{ plan.nodes|join(" ") }})
-declare -A remote=(
+
+host_of() {  # not an associative array, which the bash of macOS lacks
+    case $1 in
 {% for node in plan.nodes %}
-    [{{ node }}]={{ remotes[node]|quote }}
+        {{ node }}) echo {{ logins[node].destination|quote }} ;;
 {% endfor %}
-)
+    esac
+}
 
 # The command that a node runs on its host, in $dir.
 command_of() {
     case $1 in
 {% for node in plan.nodes %}
-        {{ node }}) echo "{{ plan.offbeat }} {{ commands[node] }}" ;;
+        {{ node }}) printf '%s\n' "{{ commands[node]|in_double_quotes }}" ;;
 {% endfor %}
     esac
 }
 
-there() {  # there NODE: runs the script on standard input on its machine
-    ssh -o BatchMode=yes -o ConnectTimeout=10 "${remote[$1]}" bash -s
+on_host() {  # on_host NODE COMMAND
+    case $1 in
+{% for node in plan.nodes if logins[node].local_home %}
+        {{ node }}) (mkdir -p local && cd local && bash -c "$2") ;;
+{% endfor %}
+        *) {{ ssh|join_words }} "$(host_of "$1")" "$2" ;;
+    esac
 }
 
-{% if plan.keyed %}
+there() {  # there NODE: runs the script on standard input on its machine
+    on_host "$1" "bash -s"
+}
+
+{% if plan.keyed and not code %}
 keys() {
     ./keys.sh
 }
@@ -55,8 +67,8 @@ push() {
         return 2
     fi
 {% endif %}
-    tar -cf - experiment.toml {{ "hosts.toml " if plan.peers }}{{ "files " if plan.files }}keep.sh{{ ' "keys/$node"' if plan.keyed }} |
-        ssh -o BatchMode=yes -o ConnectTimeout=10 "${remote[$node]}" \
+    COPYFILE_DISABLE=1 tar -cf - experiment.toml {{ "hosts.toml " if plan.peers }}{{ "files " if plan.files or code }}keep.sh{{ ' "keys/$node"' if plan.keyed }} |
+        on_host "$node" \
             "bash -c '
                 set -eu
                 umask 077
@@ -73,14 +85,17 @@ push() {
                 mv -f .new-$node/keys/$node/*.* keys/$node/
 {% endif %}
                 mv -f .new-$node/*.* .
-{% if plan.files %}
+{% if plan.files or code %}
                 mkdir -p files
                 # Rename each data folder into place atomically; another node may have done so already.
                 mv -n .new-$node/files/* files/ 2>/dev/null || true
 {% endif %}
                 rm -rf .new-$node
             '"
-    echo "$node: pushed to ${remote[$node]}"
+{% if code %}
+    update_working_copy "$node"
+{% endif %}
+    echo "$node: pushed to $(host_of "$node")"
 }
 
 # Sets $pid on the host: that of the node's keep.sh, or of a process that a killed one left.
@@ -90,10 +105,12 @@ find_it='
     own="{{ "--node" if plan.peers else "--name" }} $node "
     [ "$node" != server ] || own=" serve "
     for process in /proc/[0-9]*; do
-        [ "$process/cwd" -ef . ] || continue
+        [ "$process/cwd" -ef . ] || {{ '[ "$process/cwd" -ef "work-$node" ] || ' if code }}continue
         { words=$(tr "\\0" " " <"$process/cmdline"); } 2>/dev/null || continue
-        case $words in
+        case "${words%% -- *} " in  # without the arguments of a script
+{% if not plan.peers %}
             *" status "*) ;;  # a status query is not a node
+{% endif %}
             *"keep.sh "*"$own"*) pid=${process#/proc/}; break ;;
             *"$own"*) pid=${process#/proc/} ;;
 {% if plan.script %}
@@ -114,7 +131,12 @@ if [ -n "\$pid" ]; then
     echo "$1: is already running, as \$pid"
     exit 0
 fi
-command -v {{ plan.offbeat }} >/dev/null || { echo "$1: ${remote[$1]} has no {{ plan.offbeat }}; install offbeat there, or deploy with --offbeat PATH" >&2; exit 2; }
+{% if code %}
+rm -f "$1.exit"
+export KEEP_EXIT_FILE=$1.exit
+{% else %}
+command -v {{ plan.offbeat }} >/dev/null || { echo "$1: $(host_of "$1") has no {{ plan.offbeat }}; install offbeat there, or deploy with --offbeat PATH" >&2; exit 2; }
+{% endif %}
 nohup ./keep.sh $(command_of "$1") </dev/null >>"$1.log" 2>&1 &
 echo "$1: started, as \$!"
 END
@@ -132,7 +154,7 @@ if [ -z "\$pid" ]; then
 fi
 kill -TERM "\$pid"
 for ((left = $stop_s * 10; left > 0; left--)); do
-    if ! kill -0 "\$pid" 2>/dev/null; then
+    if [ ! -e "/proc/\$pid/cwd" ]; then  # a zombie has none
         echo "$1: stopped"
         exit 0
     fi
@@ -152,9 +174,9 @@ cd $dir 2>/dev/null && {
 $find_it
 }
 if [ -n "\$pid" ]; then
-    echo "$1: runs on ${remote[$1]}, as \$pid"
+    echo "$1: runs on $(host_of "$1"), as \$pid"
 else
-    echo "$1: does not run on ${remote[$1]}"
+    echo "$1: does not run on $(host_of "$1")"
     exit 1
 fi
 END
@@ -178,6 +200,10 @@ END
 }
 
 {% endif %}
+{% if code %}
+{% include "ssh/driven.sh" %}
+
+{% endif %}
 each() {  # each FUNCTION NODE...: in parallel batches; fails if one call does
     local act=$1 failed=0 node pid pids
     shift
@@ -198,14 +224,16 @@ each() {  # each FUNCTION NODE...: in parallel batches; fails if one call does
 command=${1:-help}
 [ $# -eq 0 ] || shift
 for node in "$@"; do
-    if [ -z "${remote[$node]:-}" ]; then
+    if [ -z "$(host_of "$node")" ]; then
         echo "launch.sh: no node is called $node; known: ${nodes[*]}" >&2
         exit 2
     fi
 done
 [ $# -gt 0 ] || set -- "${nodes[@]}"
 case $command in
-{% if plan.keyed %}
+{% if code %}
+    state | follow | records | outputs) "$command" "$1" ;;
+{% elif plan.keyed %}
     keys) "$command" ;;
 {% endif %}
 {% if not plan.peers %}
@@ -219,8 +247,8 @@ case $command in
             if [ "$node" = server ]; then last+=(server); else others+=("$node"); fi
         done
         failed=0
-        each stop "${others[@]}" || failed=1
-        each stop "${last[@]}" || failed=1
+        each stop ${others[@]+"${others[@]}"} || failed=1
+        each stop ${last[@]+"${last[@]}"} || failed=1
         exit "$failed"
         ;;
     *)

@@ -22,7 +22,8 @@ class Batch(NamedTuple):
 
 if __name__ == "__main__":
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        print(pool.apply_async(Batch, [3]).get(60), sys.argv[1:], sys.path[0], __package__, __file__)
+        print(pool.apply_async(Batch, [3]).get(60), sys.argv[1:])
+    print(sys.path[0], __package__, __file__)
 """
 
 

@@ -1,0 +1,315 @@
+"""Prepares the hosts and starts a run, or attaches to the run that ``--out`` already has."""
+
+import hashlib
+import math
+import re
+import secrets
+import shlex
+import shutil
+from collections.abc import Mapping
+from contextlib import closing
+from functools import partial
+
+import msgspec
+
+from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.toml_files import load_toml
+from offbeat.deploy import render
+from offbeat.deploy.doctor import Finding
+from offbeat.deploy.everywhere import check_hosts
+from offbeat.deploy.plan import Deployment
+from offbeat.deploy.remote.following import RECIPE, RunFollower, show_line
+from offbeat.deploy.remote.host_lists import read_host_list
+from offbeat.deploy.remote.launcher import (
+    CLOSED,
+    MISSING,
+    RUNNING,
+    UNREACHABLE,
+    Launcher,
+    State,
+    map_nodes,
+)
+from offbeat.deploy.remote.placement import list_logins, propose_host_files, share_hosts
+from offbeat.deploy.remote.probing import HostFacts, make_host_error, probe_hosts
+from offbeat.deploy.remote.request import HostsRequest
+from offbeat.deploy.script_files import ScriptFiles, name_entries
+from offbeat.deploy.shipping import DIGEST_LENGTH, SHIPPED
+from offbeat.runtime.engines.zmq.hosts import Hosts
+from offbeat.runtime.experiment.files import hash_file
+from offbeat.runtime.formats.versions import HOSTS_LAUNCH_FORMAT, read_format
+from offbeat.runtime.gossip.quorum.rounds import count_majority
+from offbeat.runtime.launch.fleet.grace import GRACE_S
+from offbeat.runtime.launch.fleet.records import METRICS
+from offbeat.runtime.launch.fleet.shipping import make_keys, unpack_files
+from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.run.checkpoint import write_atomically
+from offbeat.runtime.run.lock import RunLock
+from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
+
+RECORD = "launch.toml"
+HOST_FOLDER = "offbeat-runs"  # in the home folder of each host
+
+
+class LaunchRecord(msgspec.Struct):
+    """What a later command needs to know about the last start.
+
+    Attributes:
+        name: That of the run's folder on the hosts.
+        nodes: Those that were started; none before the first start.
+        min_replicas: How many of them the run needs.
+        hosts: The host list, in a form that does not depend on its spelling.
+        words: The options, the script and its arguments.
+        code: The shipped folder, which is named after its contents.
+        is_open: Whether nodes may be running, or have results that were not fetched.
+        format: The version of this layout.
+    """
+
+    name: str
+    nodes: list[str] = []
+    min_replicas: int = 1
+    hosts: str = ""
+    words: list[str] = []
+    code: str = ""
+    is_open: bool = False
+    format: int = HOSTS_LAUNCH_FORMAT
+
+
+def run_on_hosts(request: HostsRequest) -> int:
+    """Run a script on all hosts, and return the exit code of the command."""
+    driver, out = HostsDriver(request), request.out
+    found = [name for name in (*FILES_OF_OTHER_RUNS, "machine.txt") if (out / name).exists()]
+    if found and not (out / RECIPE / RECORD).exists():
+        raise ConfigError(
+            f"--out: {out} holds a run that --hosts has not started (it has {found[0]}). Use "
+            "another folder, or remove this one."
+        )
+    try:
+        driver.local_home.mkdir(parents=True, exist_ok=True)
+        with closing(RunLock(out, "driver")), closing(driver.launcher):
+            return driver.run()
+    except OSError as error:
+        raise StorageError(f"{error.filename or out}: {error.strerror}") from error
+
+
+class HostsDriver:
+    """Runs a ``request``. It keeps the ssh recipe of the run in the run folder."""
+
+    _record: LaunchRecord
+    _files: ScriptFiles
+    _code: str
+
+    def __init__(self, request: HostsRequest) -> None:
+        self._request = request
+        self._recipe = request.out / RECIPE
+        self.local_home = self._recipe.absolute() / "local"  # launch.sh knows that name
+        self.launcher = Launcher(self._recipe)
+        self._listed = read_host_list(request.hosts, request.processes)
+        self._logins = list_logins(self._listed, self.local_home)
+
+    def run(self) -> int:
+        """Return the exit code, once the run has ended and its files are fetched."""
+        record = self._record = self._read_record()
+        self._collect_files()
+        states = map_nodes(self.launcher.read_state, record.nodes)
+        if self._should_attach(states):
+            show_line(f"attaching to the run in {self._request.out}.")
+            if record.code != self._code:
+                show_line(
+                    "files have changed here, but the run has those that it was started with. To "
+                    "apply the changes, run the command again after Ctrl-C or the run's end."
+                )
+            stopped = [node for node, state in states.items() if isinstance(state, int)]
+            to_start = [] if 0 in states.values() or CLOSED in states.values() else stopped
+        else:
+            self._prepare_hosts(states)
+            states, to_start = dict.fromkeys(record.nodes, RUNNING), record.nodes
+        follower = RunFollower(self.launcher, self._request.out, states, record.min_replicas)
+        code = follower.run(to_start)
+        record.is_open = not follower.has_fetched_all
+        self._write_record()
+        if any(not login.local_home for login in self._logins.values()):
+            show_line(f"each host keeps its state in ~/{self._folder}, until you remove that.")
+        return code
+
+    @property
+    def _folder(self) -> str:
+        return f"{HOST_FOLDER}/{self._record.name}"
+
+    def _read_record(self) -> LaunchRecord:
+        path = self._recipe / RECORD
+        if not path.exists():
+            stem = re.sub(r"[^a-z0-9]+", "-", self._request.out.name.lower())[:30]
+            return LaunchRecord(f"{stem}-{secrets.token_hex(4)}".lstrip("-"))
+        table = load_toml(path)
+        read_format(path, table, "launch", HOSTS_LAUNCH_FORMAT)
+        try:
+            return msgspec.convert(table, LaunchRecord)
+        except msgspec.ValidationError as error:
+            raise StorageError(f"{path}: is damaged ({error}). Use another --out.") from None
+
+    def _write_record(self) -> None:
+        write_atomically(self._recipe / RECORD, msgspec.toml.encode(self._record))
+
+    def _describe_hosts(self) -> str:
+        if isinstance(self._listed, Hosts):
+            return self._listed.toml()
+        return ",".join(f"{host} slots={count}" for host, count in self._listed.items())
+
+    def _should_attach(self, states: Mapping[str, State]) -> bool:
+        """Return whether to follow the last start, or raise ConfigError if it is in the way."""
+        record = self._record
+        running = [node for node, state in states.items() if state in (RUNNING, CLOSED)]
+        has_same_hosts = record.hosts == self._describe_hosts()
+        if has_same_hosts and record.words == self._request.list_launch_words():
+            return bool(running) or (record.is_open and 0 in states.values())
+        if running:
+            other = shlex.join(record.words) if has_same_hosts else "other --hosts"
+            raise ConfigError(
+                f"--out: the run in {self._request.out} is still going on {', '.join(running)}, "
+                f"with {other}. Repeat its command to attach, use another --out, or stop it: "
+                f"{shlex.quote(str(self.launcher.path))} stop"
+            )
+        return False
+
+    def _collect_files(self) -> None:
+        request, root = self._request, self._request.root
+        names = [*request.arguments, f"{request.module}.__main__"]
+        self._files = ScriptFiles(request.script.resolve(), root, names, with_data=True)
+        listing = [
+            (str(path.relative_to(root)), path.is_file() and hash_file(path))
+            for path in sorted(self._files.paths)
+        ]
+        digest = hashlib.blake2b(repr(listing).encode()).hexdigest()
+        self._code = f"{SHIPPED}/{digest[:DIGEST_LENGTH]}"
+
+    # -- Before a start ----------------------------------------------------------------------------
+
+    def _prepare_hosts(self, states: Mapping[str, State]) -> None:
+        """Check the hosts, and give them the files and new keys. No node is running."""
+        request, record = self._request, self._record
+        show_line(f"checking {', '.join(self._logins)}.")
+        facts = probe_hosts(self._logins)
+        candidates = propose_host_files(self._listed, facts, request.processes)
+        nodes = [node.name for node in candidates[0].nodes()]
+        given = request.forwarded.get("min_replicas")
+        record.min_replicas = given if isinstance(given, int) else count_majority(len(nodes))
+        check_machines(len(nodes), record.min_replicas, has_mailbox=False)
+        self._check_can_continue(nodes, states)
+        self._describe_copy()
+        record.is_open = False
+        record.nodes = [node for node in record.nodes if node in nodes]
+        self._write_record()  # so that another try uses the same folder on the hosts
+        problems: list[str] = []
+        for hosts in candidates:
+            self._push_recipe(hosts, facts)
+            findings = self._run_doctor(hosts, facts)
+            if not (wrong := list(filter(_prevents_start, findings))):
+                break
+            problems += map(_describe_finding, wrong)
+        else:
+            raise make_host_error(list(dict.fromkeys(problems)))
+        for finding in findings:
+            if finding.state == "note" and finding.check == "versions":
+                show_line(_describe_finding(finding))
+        for note in share_hosts(hosts, facts, request.processes)[1]:
+            show_line(note)
+        record.nodes, record.code, record.is_open = nodes, self._code, True
+        record.hosts, record.words = self._describe_hosts(), request.list_launch_words()
+        self._write_record()
+
+    def _check_can_continue(self, nodes: list[str], states: Mapping[str, State]) -> None:
+        """Raise ConfigError if the run would silently begin at step 0, or start twice."""
+        unknown = [node for node in nodes if states.get(node) == UNREACHABLE]
+        if unknown and self._record.is_open and self._record.hosts == self._describe_hosts():
+            problem = f"{unknown[0]} has not replied, and may still be running. Try again."
+            raise make_host_error([problem])
+        may_have_trained = self._record.is_open or (self._request.out / METRICS).exists()
+        if may_have_trained and all(states.get(node, MISSING) == MISSING for node in nodes):
+            raise ConfigError(
+                f"--out: {self._request.out} has a run of {', '.join(states)}, but none of these "
+                f"machines has its state in {self._folder}. List a host of that run with the same "
+                "slots, or use another --out to begin at step 0."
+            )
+
+    def _describe_copy(self) -> None:
+        request, root = self._request, self._request.root
+        if self._files.paths:
+            show_line(f"copying {name_entries(self._files.paths, root)} from {root}.")
+        package = request.module.partition(".")[0]
+        if package and not request.script.with_suffix("").is_relative_to(root / package):
+            show_line(f"{package} is not in {root}, so each host runs its own installation of it.")
+        for note in self._files.list_notes():
+            show_line(note)
+
+    def _push_recipe(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> None:
+        request = self._request
+        shares, _ = share_hosts(hosts, facts, request.processes)
+        plan = Deployment(
+            name=self._record.name,
+            text="# The settings of this run are in its script.\n",
+            peers=True,
+            engine="zmq",
+            participants=tuple(shares),
+            hosts=hosts,
+            launch_options={"min_replicas": str(self._record.min_replicas)},
+            grace_s=max(math.ceil(GRACE_S if request.grace_s is None else request.grace_s), 1),
+        )
+        files = render.render_ssh_launcher(
+            plan,
+            self._folder,
+            logins={node: share.login for node, share in shares.items()},
+            commands={node: request.build_node_command(node, shares[node]) for node in shares},
+            code=self._code,
+        )
+        render.write(files, self._recipe, overwrite=True)
+        self._remove_staged_files()  # those of a command that was killed
+        try:
+            self._stage_files(list(shares))
+            map_nodes(partial(self.launcher.call, "push"), shares)
+        finally:  # this machine may be one of the hosts, and must not keep the others' secrets
+            self._remove_staged_files()
+
+    def _stage_files(self, nodes: list[str]) -> None:
+        (self._recipe / self._code).mkdir(parents=True)
+        for path in self._files.paths:
+            copy = self._recipe / self._code / path.relative_to(self._request.root)
+            (copy if path.is_dir() else copy.parent).mkdir(parents=True, exist_ok=True)
+            if path.is_file():
+                shutil.copy(path, copy)
+        (self._recipe / "keys").mkdir(mode=0o700)
+        for node, keys in zip(nodes, make_keys(nodes), strict=True):
+            unpack_files(keys, self._recipe / "keys" / node)
+
+    def _remove_staged_files(self) -> None:
+        for folder in self._recipe / "keys", self._recipe / SHIPPED:
+            if folder.exists():
+                shutil.rmtree(folder)
+
+    def _run_doctor(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> list[Finding]:
+        logins = {name: host.login for name, host in facts.items()}
+        if all(login.local_home for login in logins.values()):
+            return []
+        request, flags = self._request, ["--keys", "keys"]
+        if not request.module and request.script.suffix == ".py":
+            script = request.script.resolve().relative_to(request.root)
+            flags += ["--experiment", f"{self._code}/{script}"]
+        return check_hosts(hosts, logins, self._folder, shlex.join(flags))
+
+
+def _is_port_taken(finding: Finding) -> bool:
+    return finding.check == "bind" and finding.said.endswith("is in use")
+
+
+def _prevents_start(finding: Finding) -> bool:
+    """All doctors listen and no node runs, so a closed or taken port is a problem too."""
+    is_closed = finding.check == "reach" and finding.state == "note"
+    return finding.state == "wrong" or is_closed or _is_port_taken(finding)
+
+
+def _describe_finding(finding: Finding) -> str:
+    fix = finding.mend
+    if _is_port_taken(finding):
+        fix = "stop the run that uses it, or pass a hosts.toml with another port"
+    elif finding.check == "reach":
+        fix = "open that port between the hosts, or pass a hosts.toml with other addresses or ports"
+    return f"on {finding.host}, {finding.said}. Fix: {fix}."

@@ -1,0 +1,293 @@
+"""Follows the nodes of a run to its end, stops them on Ctrl-C, and fetches their files."""
+
+import codecs
+import queue
+import shlex
+import shutil
+import signal
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from types import FrameType
+
+from offbeat.core.errors import OffbeatError, StorageError
+from offbeat.deploy.remote.launcher import (
+    CLOSED,
+    DEAD,
+    MISSING,
+    RUNNING,
+    UNREACHABLE,
+    HostError,
+    Launcher,
+    LogPart,
+    State,
+    map_nodes,
+)
+from offbeat.runtime.launch.fleet.folder import LOGS, SUMMARY
+from offbeat.runtime.launch.fleet.plan import FILES
+from offbeat.runtime.launch.fleet.records import METRICS
+from offbeat.runtime.launch.supervisor import INTERRUPTED, MAX_RESTARTS
+from offbeat.runtime.run.loop_folder import read_machines
+from offbeat.runtime.run.records import read_lines
+
+RECIPE = "ssh"  # in the run folder: launch.sh, and each node's records
+RECONNECT_S = 3.0
+TICK_S = 0.2
+MAX_QUEUED_PARTS = 64
+ERROR_BYTES = 4000  # of a failed node's last output
+TERMINATED = 128 + signal.SIGTERM  # the exit code of a node that is stopped while it starts
+KILLED = 137  # and of one that has outlasted its grace time
+STOPPED = (INTERRUPTED, TERMINATED)
+
+
+def show_line(text: str) -> None:
+    """Print a message of the command itself."""
+    sys.stderr.write(f"offbeat: {text}\n")
+    sys.stderr.flush()
+
+
+class RunFollower:
+    """Shows the output of one node, and keeps that of all in the run folder ``out``.
+
+    One thread for each node reads its log. Only the main thread changes the ``states``.
+
+    Attributes:
+        has_fetched_all: Whether every node has ended, and its files have arrived.
+    """
+
+    def __init__(
+        self, launcher: Launcher, out: Path, states: Mapping[str, State], min_replicas: int
+    ) -> None:
+        self.has_fetched_all = False
+        self._launcher = launcher
+        self._out = out
+        self._min_replicas = min_replicas
+        self._states: dict[str, State] = dict.fromkeys(states, RUNNING)  # until a node reports
+        self._is_training_over = 0 in states.values() or CLOSED in states.values()
+        self._shown = next((node for node in states if states[node] in (RUNNING, CLOSED, 0)), "")
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        self._parts: queue.Queue[tuple[str, LogPart]] = queue.Queue(MAX_QUEUED_PARTS)
+        self._restarts = dict.fromkeys(states, 0)
+        self._absent: set[str] = set()  # from the run when it ended
+        self._stopping: set[str] = set()
+        self._is_interrupted = False
+        self._ended = threading.Event()
+
+    def run(self, to_start: Sequence[str]) -> int:
+        """Start these nodes, and return the command's exit code once the run has ended."""
+        (self._out / LOGS).mkdir(exist_ok=True)
+        handler = signal.signal(signal.SIGINT, self._interrupt)
+        try:
+            map_nodes(partial(self._call, "start"), to_start)
+            show_line(
+                f"the output of {self._shown} follows, and {self._out / LOGS} has that of all. "
+                "Ctrl-C stops the run. If this command ends in another way, the run goes on; "
+                f"repeat it with --out {shlex.quote(str(self._out))} to attach."
+            )
+            for node in self._states:
+                self._start_reader(node)
+            while not self._should_stop():
+                self._read_next_part()
+            self._stop_nodes()
+        except KeyboardInterrupt:
+            command = f"{shlex.quote(str(self._launcher.path))} stop"
+            show_line(f"machines may still be running or saving. To wait for them, run: {command}")
+            return INTERRUPTED
+        finally:
+            signal.signal(signal.SIGINT, handler)
+            self._ended.set()
+            self._launcher.close()
+        return self._conclude()
+
+    def _interrupt(self, number: int, frame: FrameType | None) -> None:
+        self._is_interrupted = True
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    def _call(self, command: str, node: str) -> None:
+        try:
+            self._launcher.call(command, node)
+        except HostError as error:  # the node's state then shows what has become of it
+            show_line(f"{error}.")
+
+    def _list_nodes(self, *states: State) -> list[str]:
+        return [node for node, state in self._states.items() if state in states]
+
+    # -- Logs and states ---------------------------------------------------------------------------
+
+    def _get_log(self, node: str) -> Path:
+        return self._out / LOGS / f"{node}.log"
+
+    def _start_reader(self, node: str) -> None:
+        self._get_log(node).touch()
+        offset = self._get_log(node).stat().st_size
+        threading.Thread(target=self._read_log, args=(node, offset), daemon=True).start()
+
+    def _read_log(self, node: str, offset: int) -> None:
+        """Queue the parts of a node's log until the node ends, and reconnect as often as needed."""
+        while not self._ended.is_set():
+            state: State = RUNNING
+            with suppress(HostError):  # reported as UNREACHABLE
+                for part in self._launcher.follow(node, offset):
+                    state, offset = part.state, part.offset + len(part.data)
+                    self._parts.put((node, part))
+            if state not in (RUNNING, CLOSED):
+                return
+            self._parts.put((node, LogPart(UNREACHABLE)))
+            self._ended.wait(RECONNECT_S)
+
+    def _read_next_part(self) -> None:
+        try:
+            node, part = self._parts.get(timeout=TICK_S)
+        except queue.Empty:
+            return
+        if part.data:
+            with self._get_log(node).open("ab") as log:
+                log.truncate(part.offset)
+                log.write(part.data)
+            if node == self._shown:
+                print(self._decoder.decode(part.data), end="", flush=True)
+        before, self._states[node] = self._states[node], part.state
+        if part.state != before and not self._stopping:
+            self._note_change(node, before, part.state)
+
+    def _note_change(self, node: str, before: State, state: State) -> None:
+        has_run_to_join = not (self._is_training_over or before == CLOSED)
+        if before == UNREACHABLE:
+            show_line(f"{node} can be reached again.")
+        if state == UNREACHABLE:
+            show_line(f"{node} cannot be reached by ssh. It may still be training; trying again.")
+        elif state == MISSING:
+            show_line(f"{node} has lost the run's folder. It rejoins after Ctrl-C and a new start.")
+        elif state == 0:
+            self._is_training_over = True
+            self._note_absent_nodes(node)
+        elif state == DEAD and has_run_to_join and self._restarts[node] < MAX_RESTARTS:
+            show_line(f"{node} is not running, and is started again.")
+            self._restarts[node] += 1
+            self._call("start", node)
+            self._states[node] = RUNNING
+            self._start_reader(node)
+        elif state in STOPPED:
+            show_line(f"{node} was stopped on its host.")
+        elif state not in (RUNNING, CLOSED):
+            self._show_failure(node)
+        running = self._list_nodes(RUNNING, CLOSED)
+        if running and self._shown not in (*running, *self._list_nodes(0)):
+            self._shown = running[0]
+            show_line(f"the output of {self._shown} follows.")
+
+    def _show_failure(self, node: str) -> None:
+        path, state = self._get_log(node), self._states[node]
+        if node != self._shown:
+            with path.open("rb") as log:
+                log.seek(max(path.stat().st_size - ERROR_BYTES, 0))
+                for line in log.read().decode(errors="replace").splitlines():
+                    print(f"[{node}] {line}", file=sys.stderr)
+        how = "was killed" if state == DEAD else f"has ended with exit code {state}"
+        show_line(f"{node} {how}. Its output is in {path}.")
+
+    def _note_absent_nodes(self, finished: str) -> None:
+        """Find the nodes that were on their way back, and now have nobody to join."""
+        if self._fetch("records", finished):
+            machines = read_machines(self._get_records(finished))
+            self._absent = {
+                node for node in machines if machines[node].state in ("left", "not started")
+            }
+
+    # -- The end -----------------------------------------------------------------------------------
+
+    def _should_stop(self) -> bool:
+        if self._is_interrupted:
+            return True
+        if self._list_nodes(CLOSED):
+            return False
+        if self._is_training_over:
+            return self._absent.issuperset(self._list_nodes(RUNNING))
+        return len(self._list_nodes(RUNNING, UNREACHABLE)) < self._min_replicas
+
+    def _stop_nodes(self) -> None:
+        """Send all nodes SIGTERM at once, and follow them while they save."""
+        self._stopping = set(self._list_nodes(RUNNING, CLOSED))
+        if self._stopping:
+            show_line(f"stopping {', '.join(sorted(self._stopping))}, which save their state.")
+        calls: dict[str, threading.Thread] = {}
+        while running := self._list_nodes(RUNNING, CLOSED):
+            for node in running:  # again, if a login has failed
+                if node not in calls or not calls[node].is_alive():
+                    calls[node] = threading.Thread(target=self._stop_node, args=[node], daemon=True)
+                    calls[node].start()
+            self._read_next_part()
+
+    def _stop_node(self, node: str) -> None:
+        try:
+            self._launcher.call("stop", node)
+        except HostError as error:
+            if not self._ended.is_set():
+                show_line(f"{error}.")
+        self._ended.wait(RECONNECT_S)
+
+    def _get_records(self, node: str) -> Path:
+        return self._out / RECIPE / "records" / node
+
+    def _fetch(self, what: str, node: str) -> bool:
+        folder = self._get_records(node) if what == "records" else self._out / FILES / node
+        if what == "records" and folder.exists():
+            shutil.rmtree(folder)
+        try:
+            self._launcher.fetch(what, node, folder)
+        except HostError as error:
+            show_line(f"{error}.")
+            return False
+        return True
+
+    def _fetch_node(self, node: str) -> bool:
+        is_reachable = self._states[node] != UNREACHABLE
+        return is_reachable and self._fetch("records", node) and self._fetch("outputs", node)
+
+    def _publish_records(self, nodes: list[str]) -> None:
+        """Make the records of the node that has seen most those of the run."""
+
+        def measure_coverage(node: str) -> tuple[bool, float, int]:
+            path = self._get_records(node) / METRICS
+            rows = read_lines(path) if path.exists() else []
+            return self._states[node] == 0, rows[-1]["step"] if rows else 0, len(rows)
+
+        best = max(nodes, key=measure_coverage, default="")
+        if not best or not (step := measure_coverage(best)[1]):
+            return
+        (self._out / SUMMARY).unlink(missing_ok=True)
+        shutil.copytree(self._get_records(best), self._out, dirs_exist_ok=True)
+        command = f"offbeat report {shlex.quote(str(self._out))}"
+        show_line(f"the records end at step {step:,}. To see the run, use: {command}")
+
+    def _conclude(self) -> int:
+        has_arrived = map_nodes(self._fetch_node, self._states)
+        self.has_fetched_all = all(has_arrived.values())
+        self._publish_records([node for node in has_arrived if has_arrived[node]])
+        if (self._out / FILES).exists():
+            show_line(f"the files that the scripts have written are in {self._out / FILES}.")
+        if lacking := [node for node in has_arrived if not has_arrived[node]]:
+            show_line(
+                f"the files of {', '.join(lacking)} were not fetched, and the script may still be "
+                "running there. Run the command again once ssh works."
+            )
+        members = [node for node in self._states if node not in self._absent]
+        if absent := sorted(self._absent.difference(self._list_nodes(0))):
+            show_line(f"the run has ended without {', '.join(absent)}.")
+        for node in sorted(self._stopping.intersection(members)):
+            if self._states[node] == KILLED:
+                show_line(f"{node} was killed before it had saved and ended. Raise --grace-s.")
+                self._states[node] = StorageError.exit_code
+            elif self._states[node] not in (0, *STOPPED, UNREACHABLE):
+                self._show_failure(node)
+        states = [self._states[node] for node in members]
+        if failures := [one for one in states if isinstance(one, int) and one not in (0, *STOPPED)]:
+            return failures[0]
+        if any(state in STOPPED for state in states):
+            show_line("the run is stopped. The same command continues it.")
+            return INTERRUPTED
+        is_complete = all(self._states[node] == 0 and has_arrived[node] for node in members)
+        return 0 if is_complete else OffbeatError.exit_code

@@ -1,0 +1,152 @@
+"""Calls the ssh recipe's launch.sh, and reads its replies."""
+
+import os
+import shutil
+import subprocess
+import tarfile
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, NamedTuple, TypeVar
+
+from offbeat.core import system
+from offbeat.core.errors import OffbeatError, StorageError
+from offbeat.deploy.remote.probing import MAX_LOGINS
+
+T = TypeVar("T")
+
+# A node's state is its exit code, or one of these.
+RUNNING = "running"
+CLOSED = "closed"  # its script still runs, but has finished its training
+DEAD = "dead"  # it has ended without an exit code, as after a power cut
+MISSING = "missing"  # its host has lost the run's folder
+UNREACHABLE = "unreachable"
+State = int | str
+CHUNK_BYTES = 2**20
+
+
+class HostError(OffbeatError):
+    """A command of launch.sh has failed on a host."""
+
+
+class LogPart(NamedTuple):
+    """A node's state, and the bytes of its log from ``offset`` on."""
+
+    state: State
+    offset: int = 0
+    data: bytes = b""
+
+
+def map_nodes(function: Callable[[str], T], nodes: Iterable[str]) -> dict[str, T]:
+    """Call a function for several nodes at a time, and return its results by node."""
+    nodes = list(nodes)
+    with ThreadPoolExecutor(MAX_LOGINS) as pool:
+        return dict(zip(nodes, pool.map(function, nodes), strict=True))
+
+
+class Launcher:
+    """The launch.sh in a ``folder``. Several threads may use it at once."""
+
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / "launch.sh"
+        self._calls: set[subprocess.Popen[bytes]] = set()
+
+    @contextmanager
+    def _open(self, command: str, node: str, offset: int = 0) -> Iterator[IO[bytes]]:
+        """Yield the output of a command, and then raise HostError if it has failed."""
+        with (
+            tempfile.TemporaryFile() as errors,
+            subprocess.Popen(
+                ["bash", self.path.absolute(), command, node],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                env=os.environ | {"LOG_OFFSET": str(offset)},
+                start_new_session=True,  # the terminal's signals must not reach a local node
+            ) as process,
+        ):
+            assert process.stdout is not None
+            if command != "start":  # whose process group a local node joins
+                self._calls.add(process)
+            try:
+                yield process.stdout
+                process.communicate()
+            finally:
+                self._calls.discard(process)
+            if process.returncode:
+                errors.seek(0)
+                why = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+                raise HostError(f"{command} has failed on {node} ({why or 'connection lost'})")
+
+    def call(self, command: str, node: str) -> None:
+        """Push, start or stop a node, or raise HostError."""
+        with self._open(command, node) as output:
+            output.read()
+
+    def read_state(self, node: str) -> State:
+        """Return the state of a node."""
+        try:
+            with self._open("state", node) as output:
+                return next(_read_log_parts(output), LogPart(UNREACHABLE)).state
+        except HostError:
+            return UNREACHABLE
+
+    def follow(self, node: str, offset: int) -> Iterator[LogPart]:
+        """Yield a node's log from ``offset`` on until the node ends, or raise HostError."""
+        with self._open("follow", node, offset) as output:
+            yield from _read_log_parts(output)
+
+    def fetch(self, what: str, node: str, folder: Path) -> None:
+        """Copy a node's "records" or "outputs" into ``folder``.
+
+        Raises:
+            HostError: They have not arrived completely.
+            StorageError: They cannot be written.
+        """
+        try:
+            with self._open(what, node) as output:
+                if b"offbeat-archive\n" in output:
+                    _unpack_archive(output, folder)
+        except tarfile.TarError as error:
+            raise HostError(f"the {what} of {node} have not arrived ({error})") from None
+        except OSError as error:
+            raise StorageError(f"--out: {folder} cannot be written ({error.strerror})") from None
+
+    def close(self) -> None:
+        """End the calls that are under way. The nodes go on."""
+        for process in list(self._calls):
+            system.kill_process_group(process.pid)
+
+
+def _read_log_parts(output: IO[bytes]) -> Iterator[LogPart]:
+    for line in output:
+        if not (line.startswith(b"offbeat-state ") and line.endswith(b"\n")):
+            continue
+        _, state, start, count = line.decode().split()
+        offset, end = int(start), int(start) + int(count)
+        while end - offset > CHUNK_BYTES and (data := output.read(CHUNK_BYTES)):
+            yield LogPart(RUNNING, offset, data)
+            offset += len(data)
+        data = output.read(min(end - offset, CHUNK_BYTES))
+        yield LogPart(int(state) if state.isdecimal() else state, offset, data)
+
+
+def _unpack_archive(stream: IO[bytes], folder: Path) -> None:
+    """Write an archive's files. A broken transfer leaves no partial one."""
+    with tarfile.open(fileobj=stream, mode="r|") as archive:
+        for member in archive:
+            name = Path(member.name)
+            if not member.isfile() or name.is_absolute() or ".." in name.parts:
+                raise tarfile.TarError(f"{name} is not a file within the folder")
+            source, target = archive.extractfile(member), folder / name
+            assert source is not None
+            target.parent.mkdir(parents=True, exist_ok=True)
+            partial = target.with_name(".offbeat-partial")
+            try:
+                with partial.open("wb") as file:
+                    shutil.copyfileobj(source, file)
+                system.replace_file(partial, target)
+            finally:
+                partial.unlink(missing_ok=True)
