@@ -367,6 +367,7 @@ def doctor(
     listen: Annotated[
         bool, typer.Option("--listen", help="Accept checks from other hosts.", hidden=True)
     ] = False,
+    bandwidth: Annotated[bool, typer.Option(help="With --json, measure it.", hidden=True)] = True,
 ) -> None:
     """Check hosts, ports, keys and versions before a run; exit with 2 on a problem."""
     from offbeat.deploy import doctor as checks
@@ -390,7 +391,7 @@ def doctor(
                 raise ConfigError("this machine matches no host, or several; pass --host NAME")
             if listen:
                 return everywhere.listen(hosts, here)
-            return print(everywhere.report(hosts, here, keys, experiment))
+            return print(everywhere.report(hosts, here, keys, experiment, bandwidth=bandwidth))
         notes = checks.look(hosts, here, keys=keys, experiment=experiment)
     table = Table(box=None, header_style="bold", pad_edge=False)
     for title in ("from", "check", "", "found", "fix"):

@@ -137,6 +137,7 @@ def look(
     keys: Path | None = None,
     experiment: Path | None = None,
     bind: bool = True,
+    bandwidth: bool = True,
 ) -> list[Finding]:
     """Run all checks that are possible from this machine, and return their findings.
 
@@ -146,6 +147,7 @@ def look(
         keys: The key folder of its node, or a folder with one such folder per node.
         experiment: The experiment file or the training script, to check that it can be read.
         bind: Also check that this machine's own ports can be bound.
+        bandwidth: Also measure the bandwidth to each listening doctor.
     """
     notes = Found(here.name if here else "here")
     if here is None:
@@ -177,7 +179,7 @@ def look(
     with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
         replies = list(pool.map(_connect, others))
     for reply in replies:
-        _report_connection(notes, reply, keys is not None)
+        _report_connection(notes, reply, keys is not None, bandwidth)
     return notes.all
 
 
@@ -514,7 +516,7 @@ def _read_greeting(one: socket.socket) -> bytes:
     return greeting
 
 
-def _report_connection(notes: Found, reached: Reached, keys: bool) -> None:
+def _report_connection(notes: Found, reached: Reached, keys: bool, bandwidth: bool = True) -> None:
     where = endpoint(*reached.ear)
     error = reached.error
     ms = 1000 * reached.latency_s
@@ -530,7 +532,9 @@ def _report_connection(notes: Found, reached: Reached, keys: bool) -> None:
         return notes.wrong("reach", text, "is it up, and is there a route to it?")
     greeting = reached.greeting
     if greeting.startswith(DOCTOR):
-        text = f"{where} in {ms:.1f} ms, {_measure_bandwidth(reached.ear) / 1e6:,.0f} MB/s"
+        text = f"{where} in {ms:.1f} ms"
+        if bandwidth:
+            text += f", {_measure_bandwidth(reached.ear) / 1e6:,.0f} MB/s"
         return notes.good("reach", text)
     if not greeting:
         text = f"{where} accepts connections, but sends nothing in {CONNECT_S:g} s"

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, TypedDict
@@ -31,7 +32,7 @@ from offbeat.deploy.doctor import (
     public_keys,
     versions,
 )
-from offbeat.deploy.logins import Login
+from offbeat.deploy.logins import MAX_LOGINS, Login
 from offbeat.deploy.plan import word
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
 from offbeat.runtime.network.routes.mailbox_store import Letters
@@ -90,9 +91,11 @@ def _serve_greetings(server: socket.socket) -> None:
                 continue
 
 
-def report(hosts: Hosts, here: Host, keys: Path | None, experiment: Path | None) -> str:
+def report(
+    hosts: Hosts, here: Host, keys: Path | None, experiment: Path | None, *, bandwidth: bool = True
+) -> str:
     """Return this host's findings, versions, public keys and settings as JSON."""
-    findings = look(hosts, here, keys=keys, experiment=experiment, bind=False)
+    findings = look(hosts, here, keys=keys, experiment=experiment, bind=False, bandwidth=bandwidth)
     broken = any(one.check == "experiment" and one.state == "wrong" for one in findings)
     facts = {
         "findings": [finding._asdict() for finding in findings],
@@ -126,15 +129,27 @@ def everywhere(
 
 
 def check_hosts(
-    hosts: Hosts, logins: Mapping[str, Login], folder: str, flags: str
+    hosts: Hosts, logins: Mapping[str, Login], folder: str, flags: str, bandwidth: bool = True
 ) -> list[Finding]:
-    """Like ``everywhere``, with a login for each host. ``folder`` and ``flags`` are shell code."""
+    """Like ``everywhere``, with a login for each host. ``folder`` and ``flags`` are shell code.
+
+    To measure the ``bandwidth``, the hosts take turns. Otherwise several are checked at once.
+    """
+    flags += "" if bandwidth else " --no-bandwidth"
     text = hosts.toml()
 
     def build_doctor_command(host: Host, options: str, preparation: str = "true") -> list[str]:
         login = logins[host.name]
         doctor = f"{login.offbeat} doctor {SENT} --host {host.name} {options}"
         return login.build_command(f"mkdir -p {folder} && cd {folder} && {preparation} && {doctor}")
+
+    def check_host(host: Host) -> tuple[HostReport | None, list[Finding]]:
+        findings: list[Finding] = []
+        reply = _fetch_report(findings, host, build_doctor_command(host, f"--json {flags}"))
+        if reply is not None:
+            findings += [Finding(**finding) for finding in reply["findings"]]
+        _check_clock(findings, host, logins[host.name])
+        return reply, findings
 
     notes: list[Finding] = []
     replies: dict[str, HostReport] = {}
@@ -150,12 +165,11 @@ def check_hosts(
         ready = [
             host for host in hosts.hosts if _wait_for_listener(notes, host, listeners[host.name])
         ]
-        for host in ready:
-            reply = _fetch_report(notes, host, build_doctor_command(host, f"--json {flags}"))
-            if reply is not None:
-                replies[host.name] = reply
-                notes += [Finding(**finding) for finding in reply["findings"]]
-            _check_clock(notes, host, logins[host.name])
+        with ThreadPoolExecutor(1 if bandwidth else MAX_LOGINS) as pool:
+            for host, (reply, findings) in zip(ready, pool.map(check_host, ready), strict=True):
+                notes += findings
+                if reply is not None:
+                    replies[host.name] = reply
     compare(notes, replies)
     return notes
 

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 __all__: list[str] = []
 
+MAX_LOGINS = 8  # at a time; by default, sshd drops connections beyond ten
 # Everything else comes from the user's ssh configuration.
 SSH_OPTIONS = (
     "BatchMode=yes",

@@ -293,7 +293,7 @@ class HostsDriver:
         if not request.module and request.script.suffix == ".py":
             script = request.script.resolve().relative_to(request.root)
             flags += ["--experiment", f"{self._code}/{script}"]
-        return check_hosts(hosts, logins, self._folder, shlex.join(flags))
+        return check_hosts(hosts, logins, self._folder, shlex.join(flags), bandwidth=False)
 
 
 def _is_port_taken(finding: Finding) -> bool:

@@ -48,7 +48,10 @@ def read_host_list(text: str, processes: int = 1) -> Hosts | Slots:
     slots: Counter[str] = Counter()
     for number, line in enumerate(text.splitlines(), 1):
         try:
-            for destination, count in _parse_line(line):
+            entries = _parse_line(line)
+            if is_file and len({_is_address(host) for host, _ in entries}) > 1:
+                raise ConfigError("a name and an address may be one host. Put one host on a line.")
+            for destination, count in entries:
                 slots[destination] += count or processes
         except ConfigError as error:
             place = f"{path}, line {number}: " if is_file else ""
@@ -75,6 +78,8 @@ def _parse_line(line: str) -> list[tuple[str, int]]:
             raise ConfigError(f'"{word}" is not expected here. {EXAMPLE}')
         elif not re.fullmatch(r"0*[1-9][0-9]{0,8}", value):
             raise ConfigError(f'"{word}" needs a whole number from 1, as in slots=4.')
+        elif not all(options for _, options in entries[:-1]):
+            raise ConfigError(f'"{word}" follows several hosts. Give each its own slots.')
         else:
             entries[-1][1][key] = int(value)
     return [
@@ -124,6 +129,10 @@ def _parse_destination(word: str) -> str:
     if not is_valid or (at and not re.fullmatch(USER, user)):
         raise ConfigError(f"{word!a} is not a host name or an address. {EXAMPLE}")
     return LOCALHOST if not at and is_loopback(host) else f"{user}{at}{host}"
+
+
+def _is_address(destination: str) -> bool:
+    return bool(re.fullmatch(r"[\d.]+|.*:.*", destination.rpartition("@")[2]))
 
 
 def is_loopback(address: str) -> bool:

@@ -13,7 +13,7 @@ from typing import IO, NamedTuple, TypeVar
 
 from offbeat.core import system
 from offbeat.core.errors import OffbeatError, StorageError
-from offbeat.deploy.remote.probing import MAX_LOGINS
+from offbeat.deploy.logins import MAX_LOGINS
 
 T = TypeVar("T")
 

@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from offbeat.core.errors import ConfigError
-from offbeat.deploy.logins import SSH, Login
+from offbeat.deploy.logins import MAX_LOGINS, SSH, Login
 
-MAX_LOGINS = 8  # at a time; by default, sshd drops connections beyond ten
 PROBE_S = 90.0
 DESCRIBE_HOST = """
 echo

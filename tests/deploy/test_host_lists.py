@@ -69,6 +69,8 @@ def test_users_addresses_and_our_host_file_are_understood():
         ("gpu1 4", "'4' is not a host"),
         ("gpu1 slots=0", "whole number from 1"),
         ("gpu1 slots=2 slots=4", "not expected"),
+        ("gpu1,gpu2 slots=4", "follows several hosts"),
+        ("etc-hosts", "line 2: a name and an address may be one host"),
         ("gpu1 gpus=4", "not expected"),
         ("gpu[3-1]", "rising ranges"),
         ("gpu[1-999][1-999]", "at most 4096"),
@@ -78,6 +80,7 @@ def test_users_addresses_and_our_host_file_are_understood():
     ],
 )
 def test_an_ambiguous_or_wrong_list_is_refused_with_its_cause(text, message):
+    Path("etc-hosts").write_text("# the lab\n10.0.0.1 gpu1\n")
     with pytest.raises(ConfigError, match=message):
         read_host_list(text)
 

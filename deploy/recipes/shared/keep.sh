@@ -10,6 +10,7 @@ most_tries=20  # in a row; a try that lasts a minute resets the count
 ulimit -Sn "$(ulimit -Hn)"  # each connection needs a file descriptor
 child='' stopping='' pause_s=1 tries=0
 
+# shellcheck disable=SC2317,SC2329  # the trap calls it
 stop() {
     [ -z "$stopping" ] || return 0
     stopping=yes
