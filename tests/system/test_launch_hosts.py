@@ -96,7 +96,7 @@ def check_one_model(run, names):
         assert all(torch.equal(first[key], other[key]) for key in ("weight", "bias"))
     assert os.listdir(run.out / "files" / names[0]) == ["model.pt"]
     assert run.summary["reason"] == "finished"
-    assert collect_data([run.out])["answer"]
+    assert collect_data([run.out])["curves"]
 
 
 def test_a_run_outlives_a_machine_and_the_command(hosts, launch, project, tmp_path):
