@@ -194,7 +194,9 @@ class RunFollower:
         if self._fetch("records", finished):
             machines = read_machines(self._get_records(finished))
             self._absent = {
-                node for node in machines if machines[node].state in ("left", "not started")
+                node
+                for node in self._states
+                if node in machines and machines[node].state in ("left", "not started")
             }
 
     # -- The end -----------------------------------------------------------------------------------
@@ -212,7 +214,7 @@ class RunFollower:
         """Send all nodes SIGTERM at once, and follow them while they save."""
         self._stopping = set(self._list_nodes(RUNNING, CLOSED))
         if self._stopping:
-            show_line(f"stopping {', '.join(sorted(self._stopping))}, which save their state.")
+            show_line(f"stopping {', '.join(sorted(self._stopping))}; each saves its state first.")
         calls: dict[str, threading.Thread] = {}
         while running := self._list_nodes(RUNNING, CLOSED):
             for node in running:  # again, if a login has failed

@@ -136,7 +136,7 @@ def test_a_run_ends_without_a_machine_and_continues_with_another(hosts, launch, 
 
     run = launch("localhost,gpu2,gpu3", "--continue")
     run.check_end(0)
-    assert int(re.search(r"begins at step (\d+)", run.output)[1]) >= last_step - 1
+    assert int(re.search(r"begins at step (\d+) with", run.output)[1]) >= last_step - 1
     check_one_model(run, ["localhost", "gpu2", "gpu3"])
     assert [path.stem for path in project.rglob("*.key_secret")] == ["localhost"]
 
