@@ -18,8 +18,8 @@ from offbeat.deploy import render
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
 from offbeat.deploy.script_plan import plan_script
 from offbeat.deploy.scripts import parse_script
-from offbeat.runtime.cli.launch import ADDRESS
 from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
+from offbeat.runtime.join.placement import ADDRESS
 
 __all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "systemd"]
 
@@ -85,14 +85,18 @@ Overrides = Annotated[
 Storage = Annotated[
     str,
     typer.Option(
-        help="The size of the run folder's volume (default: 10Gi; for a script on Kubernetes, "
+        help="The size of the run folder's volume (default: 10Gi; for a script, "
         "enough for --memory).",
         show_default=False,
         callback=_restore_default,
     ),
 ]
 TokenAuth = Annotated[
-    bool, typer.Option("--token-auth", help="Turn on Ray's token authentication (KubeRay 1.6).")
+    bool,
+    typer.Option(
+        "--token-auth",
+        help="Turn on Ray's token authentication (KubeRay 1.6); always on from Ray 2.61.",
+    ),
 ]
 Grace = Annotated[
     int | None, typer.Option(min=1, help="Seconds for a stopped node to save (default: estimated).")
@@ -363,6 +367,7 @@ def doctor(
     listen: Annotated[
         bool, typer.Option("--listen", help="Accept checks from other hosts.", hidden=True)
     ] = False,
+    bandwidth: Annotated[bool, typer.Option(help="With --json, measure it.", hidden=True)] = True,
 ) -> None:
     """Check hosts, ports, keys and versions before a run; exit with 2 on a problem."""
     from offbeat.deploy import doctor as checks
@@ -386,7 +391,7 @@ def doctor(
                 raise ConfigError("this machine matches no host, or several; pass --host NAME")
             if listen:
                 return everywhere.listen(hosts, here)
-            return print(everywhere.report(hosts, here, keys, experiment))
+            return print(everywhere.report(hosts, here, keys, experiment, bandwidth=bandwidth))
         notes = checks.look(hosts, here, keys=keys, experiment=experiment)
     table = Table(box=None, header_style="bold", pad_edge=False)
     for title in ("from", "check", "", "found", "fix"):
@@ -440,7 +445,8 @@ def _write_recipe(
     if recipe != "ssh":  # which sets no limit
         console.print(f"note: {_describe_memory(deployment)}", soft_wrap=True)
     if deployment.launch_options:
-        volume = "Each volume (--storage)" if recipe == "kubernetes" else "Each run folder"
+        has_volume = recipe in ("kubernetes", "kuberay")
+        volume = "Each volume (--storage)" if has_volume else "Each run folder"
         console.print(
             f"note: a state takes 12 bytes per parameter with float32 AdamW. {volume} needs room "
             "for two, and --grace-s must be long enough to write one.",

@@ -9,9 +9,9 @@ from pathlib import Path
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Reads
 from offbeat.deploy.shipping import Shipment
-from offbeat.runtime.cli.launch import ADDRESS
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.join.placement import ADDRESS
 from offbeat.workers.work.contract import OwnLoop
 
 __all__ = ["Script"]
@@ -89,6 +89,7 @@ def ship_script(script: Script, shipment: Shipment) -> Script:
     """Add a script and the files among its arguments, and return it as the machines start it."""
     if not Path(script.path).expanduser().is_file():
         raise ConfigError(f"--script: there is no file {script.path}")
+    shipment.find_configuration(Path(script.path).expanduser().absolute(), script.arguments)
     path = shipment.add(script.path, files.CODE)
     arguments = []
     for argument in script.arguments:

@@ -10,6 +10,7 @@ most_tries=20  # in a row; a try that lasts a minute resets the count
 ulimit -Sn "$(ulimit -Hn)"  # each connection needs a file descriptor
 child='' stopping='' pause_s=1 tries=0
 
+# shellcheck disable=SC2317,SC2329  # the trap calls it
 stop() {
     [ -z "$stopping" ] || return 0
     stopping=yes
@@ -22,6 +23,8 @@ stop() {
     kill -KILL "$child" 2>/dev/null
 }
 trap stop TERM INT
+# If KEEP_EXIT_FILE is set, that file gets the exit code.
+trap 'echo $? >"${KEEP_EXIT_FILE:-/dev/null}"' EXIT
 
 while [ -z "$stopping" ]; do
     began_s=$SECONDS
@@ -56,3 +59,5 @@ while [ -z "$stopping" ]; do
     wait $!
     pause_s=$((pause_s < 32 ? pause_s * 2 : 32))
 done
+jobs -p | xargs -r kill 2>/dev/null  # the pause
+exit 130
