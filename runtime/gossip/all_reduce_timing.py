@@ -39,12 +39,12 @@ class AllReduceTiming:
     """Computes when each node has the result of an all-reduce.
 
     Args:
-        schedule: The steps.
+        schedule: Which pieces each node sends to which other in each step.
         fleet: Specifies the links.
         seed: The run's seed, for jitter.
         shared: The state of the links that messages share, if the fleet has any.
-        is_direct: Whether the nodes add by parts, instead of following the steps.
-        nodes: The fleet's node at each place of the schedule; by default all.
+        is_direct: Whether each piece goes straight to its owner, as in a compressed all-reduce.
+        nodes: The fleet's indices of the schedule's nodes; by default all nodes.
     """
 
     def __init__(
@@ -69,8 +69,9 @@ class AllReduceTiming:
         scheme = self.schedule.scheme
         is_unfit = scheme == "halving" and len(nodes).bit_count() != 1
         schedule = AllReduceSchedule("ring" if is_unfit else scheme, len(nodes))
-        links = self._fleet, self._seed, self._shared
-        return AllReduceTiming(schedule, *links, self._is_direct, nodes)
+        return AllReduceTiming(
+            schedule, self._fleet, self._seed, self._shared, self._is_direct, nodes
+        )
 
     def compute_end_times(
         self, start_s: NDArray, nbytes: int, round_: int, is_gathered: bool = False

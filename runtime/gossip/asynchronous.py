@@ -1,9 +1,10 @@
 """Asynchronous gossip under the virtual clock, as a discrete-event simulation.
 
-It runs the same nodes as the real engines (``node.asynchronous``). Missing gradients are
-computed in one batch when the first of them is due. Messages take as long as the fleet's links
-specify. With zero latency they arrive after all other events of that instant, as they would with
-a tiny one. A message to an unavailable node waits until the node rejoins.
+It runs the same nodes as the real engines (``node.asynchronous``). Completing each exchange
+instantly would be simpler, but would hide that compressed mixing at ``gamma = 1`` can diverge.
+Missing gradients are computed in one batch when the first of them is due. Messages take as long as
+the fleet's links specify. With zero latency they arrive after all other events of that instant, as
+they would with a tiny one. A message to an unavailable node waits until the node rejoins.
 
 The *age* of a link is the number of consecutive exchanges that found the other end's value
 unchanged; 0 means that it was new every time.
@@ -96,7 +97,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         for node in self.nodes:
             node.device = self.device
         self.worker_state = self._make_worker_state()  # of all nodes
-        self._lend_buffers()
+        self._share_buffers()
         self._batch_factor = PARALLEL_BATCH_FACTOR if computes_in_threads(experiment.task) else 1
         self.now_s = 0.0
         self.gradients_done = 0  # finished jobs of all nodes
@@ -121,7 +122,7 @@ class AsynchronousLoop(VirtualGossipLoop):
             "back": self._on_rejoined,
         }
 
-    def _lend_buffers(self) -> None:
+    def _share_buffers(self) -> None:
         """Give each node a view of its buffers, which it sends and averages."""
         if BUFFERS in self.worker_state:
             for i, node in enumerate(self.nodes):
@@ -129,7 +130,7 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
-        self._lend_buffers()
+        self._share_buffers()
 
     @property
     def step(self) -> int:
@@ -165,9 +166,8 @@ class AsynchronousLoop(VirtualGossipLoop):
     def _start(self) -> None:
         for i, node in enumerate(self.nodes):
             self._tell_progress(node, 0)
-            self._apply_effects(
-                i, node.start(None if self._initial is None else self._initial[i].copy())
-            )
+            x = None if self._initial is None else self._initial[i].copy()
+            self._apply_effects(i, node.start(x))
 
     def _advance(self) -> bool:
         stop = self.stop
@@ -177,7 +177,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         return self._process_events(until_s, min(until_jobs, self.n * until_step))
 
     def _process_events(self, until_s: float, until_jobs: float) -> bool:
-        """Process events until a mark or the alarm is reached; return False if they run out."""
+        """Process events up to either limit or the wall-clock alarm; False if none are left."""
         heap = self.heap
         handlers = self._handlers
         try:
@@ -192,9 +192,8 @@ class AsynchronousLoop(VirtualGossipLoop):
         except ConfigError:
             if is_finite(self.nodes[i].node.x):
                 raise
-            raise make_divergence_error(
-                f"the model of node {i}", f"at {self.now_s:.6g} s"
-            ) from None
+            when = f"at {self.now_s:.6g} s"
+            raise make_divergence_error(f"the model of node {i}", when) from None
 
     def _schedule(self, time_s: float, kind: str, node: int, *arguments: object) -> None:
         if time_s < math.inf:
@@ -215,9 +214,8 @@ class AsynchronousLoop(VirtualGossipLoop):
         if self.lifecycle.costs is not None:
             self.lifecycle.charge_message(i, send.to, send.nbytes)
         if self._fixed_delay_s is not None:
-            heappush(
-                self.heap, (self.now_s + self._fixed_delay_s, self.order, "mail", send.to, message)
-            )
+            arrival_s = self.now_s + self._fixed_delay_s
+            heappush(self.heap, (arrival_s, self.order, "mail", send.to, message))
             self.order += 1
             return
         uplink = self.uplinks[i]
@@ -383,12 +381,11 @@ class AsynchronousLoop(VirtualGossipLoop):
             results = [self.task.gradient(x, nodes, numbers) for x in points]
         else:
             steps = np.full(len(nodes), self.work.steps)
+            draws = numbers * steps
             with use_progress(self._list_job_starts):
-                results = [
-                    *compute_at_points(
-                        self.work, self.task, points, nodes, numbers * steps, steps, state
-                    )
-                ]
+                results = list(
+                    compute_at_points(self.work, self.task, points, nodes, draws, steps, state)
+                )
         for losses, gradients in results:
             if not (is_finite(losses) and is_finite(gradients)):
                 finite_rows = np.isfinite(to_numpy(losses))

@@ -54,8 +54,8 @@ from offbeat.workers.work.optimizers.step_length import RATE_FACTOR
 
 POLL_S = 0.1  # a wait is interrupted this often, to handle signals and checkpoints
 PAUSE_LIMIT_S = 3.0  # after SIGTERM; then the nodes are halted instead
-SILENT_S = 2.0  # without a report, after which a pause would probably wait for a replacement
-MAX_SAVE_DELAY_S = 120.0  # while a node is missing
+SILENT_S = 2.0  # after this long without a report, a pause would probably wait for a replacement
+MAX_SAVE_DELAY_S = 120.0  # a checkpoint is postponed for at most this long while a node is missing
 REMIND_S = 60.0  # between log messages about a long wait
 
 Snapshot = tuple[float, NDArray, NDArray | None]
@@ -88,15 +88,15 @@ class Slot:
         self.nodes = nodes
         self.status = ProcessStatus.ABSENT
         self.lost = False  # whether it is being replaced
-        self.replaced = 0  # how many times
+        self.replaced = 0  # how often the process has been replaced
         self.limits = 0  # round limits sent to the current process
-        self.report = NodeReport()  # the last one
-        self.reports = 0  # how many have come
+        self.report = NodeReport()  # the latest report
+        self.reports = 0  # the number of reports so far
         self.complete_s = 0.0  # run time up to which all its arrivals have been reported
         self.polled_s = 0.0  # run time of its last report, or of ``Begin``, while it is starting
         self.answers: dict[int, Any] = {}
         self.has_progressed = True  # whether it has finished a job since its last failure
-        self.failures = 0  # in a row, without that
+        self.failures = 0  # in a row, without a finished job between them
 
     @property
     def is_running(self) -> bool:
@@ -138,7 +138,7 @@ class GossipDriver(RecoveringLoop):
         self._forget_processes()
 
     def _forget_processes(self) -> None:
-        """Set everything that follows from the processes to what it is before they start."""
+        """Reset all state that depends on the processes, as before their first start."""
         backend = self._backend
         self._slots = [Slot(process, nodes) for process, nodes in enumerate(backend.nodes)]
         self._watchdog = Watchdog(
@@ -289,7 +289,7 @@ class GossipDriver(RecoveringLoop):
 
     @property
     def _is_node_missing(self) -> bool:
-        """Whether the rounds go on without a node, for which a pause would make all wait."""
+        """Whether the rounds continue without some node, which a pause would have to wait for."""
         if not self.experiment.has_quorum_rounds:
             return False
         is_silent = any(self._watchdog.is_silent(slot.process, SILENT_S) for slot in self._slots)
@@ -363,7 +363,7 @@ class GossipDriver(RecoveringLoop):
         return self._last_buffers if self._evaluating is None else self._evaluating.buffers
 
     def _measure_optimizers(self) -> dict[str, float]:
-        factors = [one for slot in self._slots for one in slot.report.rate_factors.values()]
+        factors = [factor for slot in self._slots for factor in slot.report.rate_factors.values()]
         return {RATE_FACTOR: fmean(factors)} if factors else {}
 
     def _remember_models(self, models: dict[int, Snapshot]) -> NDArray:

@@ -1,4 +1,4 @@
-"""The simulator that feeds a ``GradientRound``, in which a job may last several rounds.
+"""Simulates ``async-allreduce``, in which a slow node's gradient may take several rounds.
 
 A job is computed when it starts, together with the others that start at the same stage of a round.
 Its trace row has the round in which it started and the one in which it was sent.
@@ -38,7 +38,7 @@ class RunningJob(NamedTuple):
 
 
 class GradientRoundsLoop(TransferLoop):
-    """A ``TransferLoop`` that does not wait for late nodes. It takes the same arguments."""
+    """Runs a ``GradientRound`` for all nodes. It takes the arguments of ``VirtualGossipLoop``."""
 
     # These attribute names are checkpoint keys.
     _STATE = (*TransferLoop._STATE, "rounds", "jobs", "running", "next_start", "job_buffers")
@@ -150,7 +150,7 @@ class GradientRoundsLoop(TransferLoop):
         return is_expected * self._backward_share * (job.end_s - job.start_s)
 
     def _find_overlap_s(self, sent_s: NDArray, leads_s: NDArray, arrival_s: NDArray) -> float:
-        """Return how much of the transfer those leads hide. The last bucket always follows."""
+        """Return how much of the transfer overlaps the backward pass. The last bucket cannot."""
         pieces = (self.timer.costs and self.timer.costs.pieces) or 1
         senders = self._transfer.senders
         last_s = sent_s[senders].max()
@@ -191,7 +191,7 @@ class GradientRoundsLoop(TransferLoop):
         return self.round >= (self.next_start[i] if recorded is None else recorded)
 
     def _start_jobs(self, times_s: Mapping[int, float]) -> None:
-        """Start a job at each of these nodes that is free to, at its time."""
+        """Start a job at each of these nodes that may start one, at the given time."""
         fails_s = self.members.fails_s
         if not (nodes := [i for i in times_s if self._may_start(i) and times_s[i] < fails_s[i]]):
             return
@@ -214,7 +214,7 @@ class GradientRoundsLoop(TransferLoop):
             )
 
     def _end_job(self, i: int) -> float:
-        """Give the round the gradient of node ``i``, and return when its job ended."""
+        """Pass the gradient of node ``i`` to the round, and return when its job ended."""
         job = self.running.pop(i)
         has_sent = self.rounds.is_sending
         seconds = max(job.end_s - job.start_s, 0.0)

@@ -103,11 +103,10 @@ class GossipLoop(Loop):
         with use_scope(scope):
             row |= self._run_probes(mean, models)
         counts = self.counts()
-        row |= {"bytes": counts["bytes"]}
-        row |= {"bytes_edge": counts["bytes"] / max(counts["messages"], 1)}
-        row |= self._measure_staleness() | {
-            "busy": self.records.busy(self.time_s, self._in_progress_s())
-        }
+        row["bytes"] = counts["bytes"]
+        row["bytes_edge"] = counts["bytes"] / max(counts["messages"], 1)
+        row |= self._measure_staleness()
+        row["busy"] = self.records.busy(self.time_s, self._in_progress_s())
         row |= self.records.goodput(self.time_s, self.lost_s)
         row |= self._measure_optimizers()
         return self.evaluations.defer_grad_norm(row, mean, scope)

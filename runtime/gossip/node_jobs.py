@@ -1,7 +1,7 @@
 """Begins and ends the jobs of live gossip nodes, on every engine.
 
-With ``balance``, a node sends its neighbours all speeds that it knows, so each hears of the fastest
-node without a driver. They are no input of a node: a replay needs only the resulting batch sizes.
+With ``balance``, a node sends its neighbours all speeds that it knows, so each learns the fastest
+speed without a driver. These messages are not recorded: a replay needs only the batch sizes.
 """
 
 import math
@@ -23,7 +23,7 @@ from offbeat.runtime.run.job_lifecycle import JobLifecycle, TraceRow
 from offbeat.workers.fleet.balance import Balancer, Estimate
 
 SPEEDS = "speeds"  # the kind of a message of speeds
-EARLY_JOBS = 10  # a node sends one after each of these,
+EARLY_JOBS = 10  # a node sends the speeds after each of this many first jobs,
 INTERVAL_S = 0.5  # and later at most this often
 FIELDS = 4  # of a row: the node, and its ``Estimate``
 
@@ -59,12 +59,7 @@ class NodeJobs(JobLifecycle):
             node.set_batch(*self._balancer.start_job(node.i, number, start_s))
 
     def end_job(
-        self,
-        node: GossipNode,
-        number: int,
-        result: JobResult,
-        start_s: float,
-        end_s: float,
+        self, node: GossipNode, number: int, result: JobResult, start_s: float, end_s: float
     ) -> tuple[TraceRow, list[Effect]]:
         """Give a node its losses and gradient. Return the trace row and the node's effects."""
         i = node.i
@@ -83,11 +78,11 @@ class NodeJobs(JobLifecycle):
         return row, effects
 
     def list_speeds(self) -> Speeds:
-        """Return the speeds that other processes should hear of."""
+        """Return the speed estimates to send to other processes."""
         return {} if self._balancer is None else self._balancer.speeds.list_estimates()
 
     def adopt_speeds(self, speeds: Mapping[int, Estimate]) -> None:
-        """Take what ``list_speeds`` returned in other processes."""
+        """Merge the estimates that ``list_speeds`` returned in other processes."""
         assert self._balancer is not None
         self._balancer.speeds.adopt_estimates(speeds)
 

@@ -52,7 +52,7 @@ MAX_SLEEP_S = 1.0
 # Limits on the work that a delivering thread does, since later deliveries wait behind it.
 MAX_BORROWED_TURNS = 4
 MAX_BORROWED_S = 0.005
-LOCK_WAIT_S = 0.005  # for an event to end, before ``report`` repeats the last totals
+LOCK_WAIT_S = 0.005  # ``report`` waits this long for an event, and then repeats the last totals
 HALT_POLL_S = 0.02
 # A job updates its worker's state in place. A halt can abandon it only if that state was copied
 # before, which is done if the job is likely to be long, or the copy is cheap.
@@ -146,9 +146,9 @@ class NodeLoop:
         self._report_is_urgent = threading.Event()
         self._report_is_wanted = False
         self._sealed: deque[NodeReport] = deque()  # complete, and not collected yet
-        self._totals = NodeReport()  # of the last one that was collected
+        self._totals = NodeReport()  # the totals of the last collected report
         self._events = itertools.count()
-        self._event: int | None = None  # the number of the one that is being handled
+        self._event: int | None = None  # the number of the event that is being handled
 
         self._turn_lock = threading.Lock()
         self._wake = threading.Event()

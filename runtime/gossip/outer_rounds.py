@@ -1,6 +1,6 @@
-"""The simulator that feeds an ``OuterRound``, in which nodes take unequal steps.
+"""Simulates ``async-diloco``, in which nodes take different numbers of local steps per round.
 
-The nodes that it lets take another step compute that step together.
+All nodes that take another step compute it together, as one batch.
 """
 
 from collections import Counter
@@ -30,7 +30,7 @@ SCHEDULE_EVENT = "schedule"  # in a trace: from a "round" on, the ranks expected
 
 
 class OuterRoundsLoop(TransferLoop):
-    """A ``TransferLoop`` whose rounds have several jobs. It takes the same arguments."""
+    """Runs an ``OuterRound`` for all nodes. It takes the arguments of ``VirtualGossipLoop``."""
 
     _STATE = (*TransferLoop._STATE, "pacers", "jobs")
 
@@ -125,13 +125,13 @@ class OuterRoundsLoop(TransferLoop):
             updates = self._compute_jobs(nodes, self.work)
             if self.task.worker_weights is not None:  # they belong to a round's update
                 updates = scale_rows(updates, 1 / self.task.worker_weights[nodes])
-            x[self._select(nodes)] -= updates
+            x[self._select_rows(nodes)] -= updates
 
     def _takes_step(self, i: int) -> bool:
         is_up: bool = self.end_s.item(i) < self.members.fails_s.item(i)
         return is_up and self._round.choose_action(i) is Action.STEP
 
-    def _select(self, nodes: list[int]) -> slice | list[int]:
+    def _select_rows(self, nodes: list[int]) -> slice | list[int]:
         """Return the index of these nodes' rows; a slice if possible, which copies nothing."""
         return slice(nodes[0], nodes[-1] + 1) if nodes[-1] - nodes[0] < len(nodes) else nodes
 
@@ -143,7 +143,7 @@ class OuterRoundsLoop(TransferLoop):
         """Return the updates of one job of each of ``nodes``, and advance their clocks."""
         draws = {i: self.network.find_first_draw(self.jobs[i]) for i in nodes}
         starts = {i: [(draws[i], now)] for i in nodes if (now := self._find_progress(i))}
-        rows = self._select(nodes)
+        rows = self._select_rows(nodes)
         state = {name: values[rows] for name, values in self.worker_state.items()}
         x: Any = self.node.x[rows]
         job = np.array(nodes), np.array([*draws.values()]), np.ones(len(nodes), np.int64), state

@@ -1,4 +1,4 @@
-"""Tells live gossip nodes how far the run has come, for the schedules that follow it.
+"""Sends the run's progress to live gossip nodes, for learning-rate schedules that need it.
 
 Between two commands a node extrapolates from its own rounds, so few are needed.
 """
@@ -17,13 +17,13 @@ TIME_SHARE = 0.02  # of the run between two commands to synchronous nodes
 
 
 class ProgressCommands:
-    """Decides when nodes are told the run's progress, and builds the commands.
+    """Decides when to send the run's progress to the nodes, and builds the commands.
 
     Args:
         experiment: The run's settings.
 
     Attributes:
-        is_needed: False if the nodes' own rounds tell them all that their schedule needs.
+        is_needed: False if the nodes can derive their schedule from their own rounds.
     """
 
     def __init__(self, experiment: Experiment) -> None:
@@ -42,7 +42,7 @@ class ProgressCommands:
             self.is_needed = bool(self._length.ends and is_estimated)
 
     def is_due(self, gradients: int, time_s: float) -> bool:
-        """Return whether the nodes should be told again."""
+        """Return whether the progress should be sent again."""
         has_grown = self._counts_gradients and gradients > self._next_gradients
         return self.is_needed and (has_grown or time_s >= self._next_s)
 

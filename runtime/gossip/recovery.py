@@ -1,4 +1,4 @@
-"""Returns all nodes of a live run to its last checkpoint, if they cannot do without one."""
+"""Rolls a live run back to its last checkpoint when it cannot continue without a failed node."""
 
 import time
 from abc import abstractmethod
@@ -111,9 +111,8 @@ class RecoveringLoop(GossipLoop):
     def _checkpoint(self) -> None:
         began_s = time.monotonic()
         if self._saves_in_memory and not self._interrupted and began_s >= self._keep_again_s:
-            if not (
-                self._waits_for_save and self._recovery_point
-            ):  # the last one would be of no use
+            is_redundant = self._waits_for_save and self._recovery_point  # the run is ending
+            if not is_redundant:
                 self._recovery_point = _copy_mutable_parts(self.state()), len(self.records.metrics)
             self._keep_again_s = began_s + (time.monotonic() - began_s) / MAX_SAVING_SHARE
         super()._checkpoint()

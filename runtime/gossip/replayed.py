@@ -257,9 +257,8 @@ class ReplayLoop(GossipLoop):
     def _measure(self) -> dict[str, float]:
         models = self.models()
         mean = models.mean(axis=0)
-        return self._make_row() | self._measure_models(
-            models, mean, self._scope(mean, self.buffers)
-        )
+        scope = self._scope(mean, self.buffers)
+        return self._make_row() | self._measure_models(models, mean, scope)
 
     def _is_finite(self) -> bool:
         return True

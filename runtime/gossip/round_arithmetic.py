@@ -1,4 +1,4 @@
-"""What the nodes of a simulated synchronous run compute, all at once and regardless of time."""
+"""The arithmetic of a simulated synchronous round, for all nodes at once and without a clock."""
 
 import logging
 import math
@@ -69,7 +69,7 @@ class RoundArithmetic:
         node: All nodes as one, whose vectors are ``[n, d]``.
         separate: Replaces ``node`` if a custom method must be called one node at a time.
         reach: The number of receivers ``[n]`` of each node's messages, if replicas are global.
-        reducer: Has the errors of all nodes, if the all-reduce adds by parts.
+        reducer: The rounding errors of all nodes, if the all-reduce is compressed.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class RoundArithmetic:
     # -- Unavailable nodes ---------------------------------------------------------------------
 
     def set_present(self, present: NDArray | None) -> RoundStart | None:
-        """Name the nodes that take part in a round; None means all, and then nothing is saved."""
+        """Set the mask of the available nodes, and return the state to ``revert`` the others to."""
         if self.separate is not None:
             self.separate.present = present
         if present is None:
@@ -244,7 +244,7 @@ class RoundArithmetic:
     # -- Gradients -----------------------------------------------------------------------------
 
     def prefetch(self, first: int, rounds: int) -> None:
-        """Name the minibatches of ``rounds`` rounds from round ``first`` to the task."""
+        """Let the task prefetch the minibatches of ``rounds`` rounds from round ``first``."""
         prefetch = PREFETCH.find(self.task)
         if getattr(prefetch, "__func__", None) is not Task.prefetch:  # which ignores them
             draws = self.network.find_first_draw(first + 1) + self.work.steps * np.arange(rounds)
@@ -268,14 +268,12 @@ class RoundArithmetic:
 
     def _check_finite(self, number: int, losses: NDArray | None, gradients: NDArray) -> NDArray:
         if losses is not None and not math.isfinite(losses.dot(losses)):
-            finite_rows = np.isfinite(to_numpy(losses)) & np.isfinite(to_numpy(gradients)).all(
-                axis=1
-            )
+            finite_rows = np.isfinite(to_numpy(losses))
+            finite_rows &= np.isfinite(to_numpy(gradients)).all(axis=1)
             if not finite_rows.all():
                 when = f"in round {max(number - 1, 0)} ({self._now_s():.6g} s)"
-                raise make_divergence_error(
-                    f"the gradient or loss of node {int(finite_rows.argmin())}", when
-                )
+                what = f"the gradient or loss of node {int(finite_rows.argmin())}"
+                raise make_divergence_error(what, when)
         return gradients
 
     # -- Checkpoints ---------------------------------------------------------------------------

@@ -54,7 +54,7 @@ class RoundBlocks:
     """Plans and records one block after another. ``find_obstacle`` must have returned None.
 
     Args:
-        arithmetic: The nodes.
+        arithmetic: The state and the computation of all nodes.
         timer: Their clocks.
         records: Receives the jobs of each block.
     """

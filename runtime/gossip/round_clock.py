@@ -90,7 +90,7 @@ class RoundClock(Stateful):
             self.sent.append(sent)
 
     def find_waits(self, graph: RoundGraph, k: int, is_sent: bool = True) -> Waits:
-        """Return when the nodes have the messages of round ``k``, or only look ahead."""
+        """Return when the nodes have round ``k``'s messages. Only ``is_sent`` occupies links."""
         if self.traffic is not None:
             return self._find_waits_on_links(self.traffic, graph, k, is_sent)
         sent_s = [sent * graph.out for sent in self.sent] if self._is_per_message else self.sent

@@ -154,7 +154,7 @@ class SeparateNodes(Stateful):
         """Deliver this round's messages, and return the bytes that each node sends, by part."""
         self.end_start_phase()
         for name, wire in self._wires.items():
-            self._gather(name, wire)
+            self._gather_published(name, wire)
         sent = self._stacked.exchange(graph, parts)
         for name, wire in self._wires.items():
             if wire.value is None:
@@ -194,7 +194,7 @@ class SeparateNodes(Stateful):
             raise ConfigError(UNEQUAL_ALL_REDUCE)
         return np.stack(given) if given else None
 
-    def _gather(self, name: str, wire: StackedChannel) -> None:
+    def _gather_published(self, name: str, wire: StackedChannel) -> None:
         """Put what the nodes have published on ``wire``."""
         lines = [lines[name] for lines in self._lines]
         shapes = {None if line.value is None else np.shape(line.value) for line in lines}
@@ -223,7 +223,7 @@ class SeparateNodes(Stateful):
         wire.value = values
         wire.sizes = np.concatenate([sender.sizes for sender in senders])
         latest = max(sender.count for sender in senders)
-        for sender in senders:  # a node that sat a round out draws as the others do afterwards
+        for sender in senders:  # a node that missed a round continues with the others' streams
             sender.count = latest
 
     # -- The method, for all nodes -------------------------------------------------------------
@@ -235,14 +235,14 @@ class SeparateNodes(Stateful):
         return self._stack_points(dict(enumerate(wanted)), "init")
 
     def begin(self, gradient: Points) -> None:
-        self._hand_out(self._method.begin, gradient)
+        self._call_per_node(self._method.begin, gradient)
 
     def ask(self) -> Points:
         wanted = {i: self._method.ask(self._nodes[i]) for i in self._find_present()}
         return self._stack_points(wanted, "ask")
 
     def tell(self, gradient: Points) -> None:
-        self._hand_out(self._method.tell, gradient)
+        self._call_per_node(self._method.tell, gradient)
         if self.present is None:
             return
         first = self._lines[self._find_present()[0]]
@@ -253,7 +253,7 @@ class SeparateNodes(Stateful):
                     line.is_common = True
 
     def apply_global_mean(self, means: NDArray) -> None:
-        self._hand_out(self._method.apply_global_mean, means)
+        self._call_per_node(self._method.apply_global_mean, means)
 
     def models(self) -> NDArray:
         return stack_vectors([self._method.models(node) for node in self._nodes])
@@ -263,15 +263,15 @@ class SeparateNodes(Stateful):
             return range(len(self._nodes))
         return np.flatnonzero(self.present).tolist()
 
-    def _hand_out(self, call: Callable[[MethodNode, Points], None], gradient: Points) -> None:
+    def _call_per_node(self, call: Callable[[MethodNode, Points], None], gradient: Points) -> None:
         for i in self._find_present():
             own = tuple(g[i] for g in gradient) if isinstance(gradient, tuple) else gradient[i]
             call(self._nodes[i], own)
 
     def _stack_points(self, wanted: Mapping[int, Points], call: str) -> Points:
-        """Return the points of all nodes; a node that is away gets its model as a placeholder."""
+        """Return the points of all nodes. An unavailable node's model is its placeholder."""
         several = isinstance(next(iter(wanted.values())), tuple)
-        points = {i: one if isinstance(one, tuple) else (one,) for i, one in wanted.items()}
+        points = {i: asked if isinstance(asked, tuple) else (asked,) for i, asked in wanted.items()}
         count = max(map(len, points.values()))
         for i, own in points.items():
             shapes = [tuple(np.shape(point)) for point in own]

@@ -1,4 +1,4 @@
-"""Who takes part in the simulator's rounds, if outages kill nodes and the others go on.
+"""Simulates nodes that fail and rejoin during the rounds of a fault-tolerant all-reduce.
 
     member --fails--> down --returns--> copying a member's state --a round ends--> member
 
@@ -23,10 +23,10 @@ ALL_LOST = (
 
 
 class SimulatedMembers(Stateful):
-    """The members of a loop's rounds. Without such outages, they are always all nodes.
+    """Tracks which nodes take part in a simulated round. Without outages, all nodes do.
 
     Args:
-        loop: Has the clocks, the counters and the records.
+        loop: The simulation, whose clocks, counters and records this updates.
         measure_state: Returns the bytes that a returning node copies.
         discard_work: Called with a member that fails.
         heal: Called with a node that joins and the member that it has copied.
@@ -34,7 +34,7 @@ class SimulatedMembers(Stateful):
     Attributes:
         nodes: The members, in order.
         fails_s: When each node fails next, ``[n]``; for one that is down, when it did.
-        lost_gradients: Those that were finished, but that no round has used.
+        lost_gradients: The number of finished gradients that were lost before a round used them.
     """
 
     def __init__(
@@ -61,16 +61,16 @@ class SimulatedMembers(Stateful):
         self.is_paused = self.has_lost_all = False
         self.lost_gradients = self.joined = 0
         self.paused_s = 0.0
-        self.lost_s = 0.0  # of computing
+        self.lost_s = 0.0  # compute time that failures have wasted
         self.discarded_s = 0.0  # the part of it in finished jobs
 
     @property
     def absent(self) -> list[int]:
-        """The nodes that are no members."""
+        """The nodes that are down, or are still copying the state."""
         return [*self.returns_s, *self.copies]
 
     def count_job(self, i: int, sent_in: int, seconds: float) -> None:
-        """Note a finished job, which is lost if its node fails before round ``sent_in`` ends."""
+        """Record a finished job, which is lost if its node fails before round ``sent_in`` ends."""
         if self._can_change:
             self.unused_jobs.append((i, sent_in, seconds))
 
@@ -117,7 +117,7 @@ class SimulatedMembers(Stateful):
             self.fails_s[i] = self._absences[i].next_s(time_s)
             self._start_copy(i, time_s)
         elif self.fails_s[i] <= time_s or (i in self.copies and self.fails_s[i] <= now_s):
-            self._remove(i)
+            self._fail_node(i)
         else:
             source, _ = self.copies.pop(i)
             self.nodes = sorted([*self.nodes, i])
@@ -127,7 +127,7 @@ class SimulatedMembers(Stateful):
             self._loop.records.event({"event": "back", "worker": i}, now_s)
 
     def _start_copy(self, i: int, now_s: float) -> None:
-        """Let node ``i`` ask the member from which the state arrives soonest."""
+        """Start to copy the state to node ``i``, from the member that can deliver it soonest."""
         fleet = self._loop.fleet
         nbytes = self._measure_state()
         route = Route(fleet.latency_s, fleet.bandwidth or math.inf)
@@ -142,8 +142,8 @@ class SimulatedMembers(Stateful):
         self.has_lost_all |= source == i and self._loop.round > 0
         self.copies[i] = source, now_s + durations_s.get(source, 0.0)
 
-    def _remove(self, i: int) -> None:
-        """Let a member fail, or a node that is copying."""
+    def _fail_node(self, i: int) -> None:
+        """Apply the failure of a member, or of a node that is copying the state."""
         time_s = self.fails_s.item(i)
         self.returns_s[i] = self._absences[i].back_s(time_s)
         if self.copies.pop(i, None) is not None:
@@ -179,5 +179,5 @@ class SimulatedMembers(Stateful):
                     arrival_s[nodes] = ends_s
                     return arrival_s
             restart_s = fails_s.min()
-            self._remove(nodes[fails_s.argmin()])
+            self._fail_node(nodes[fails_s.argmin()])
         return np.full_like(sent_s, restart_s)

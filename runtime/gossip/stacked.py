@@ -197,11 +197,8 @@ class Broadcast(StackedChannel):
 
     def exchange(self, graph: RoundGraph) -> NDArray:
         self._graph = graph
-        return (
-            graph.uniform_bytes(self.sizes)
-            if isinstance(self.sizes, int)
-            else self.sizes * graph.out
-        )
+        sizes = self.sizes
+        return graph.uniform_bytes(sizes) if isinstance(sizes, int) else sizes * graph.out
 
     def mix(self) -> NDArray:
         if self.value is None:

@@ -36,14 +36,7 @@ class SynchronousLoop(VirtualGossipLoop):
     """One synchronous gossip run. It takes the arguments of ``VirtualGossipLoop``."""
 
     # These attribute names are checkpoint keys.
-    _STATE = (
-        *VirtualGossipLoop._STATE,
-        *COUNTS,
-        "round",
-        "node",
-        "clock",
-        "worker_state",
-    )
+    _STATE = (*VirtualGossipLoop._STATE, *COUNTS, "round", "node", "clock", "worker_state")
     _KEYS = MappingProxyType({"worker_state": "_kept"})
     arithmetic_class = RoundArithmetic
 

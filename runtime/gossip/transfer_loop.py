@@ -1,4 +1,8 @@
-"""What the simulators of ``OuterRound`` and ``GradientRound`` share: transfers and failures."""
+"""The base class of the simulators of ``async-diloco`` and ``async-allreduce``.
+
+In both, nodes compute at their own speeds, and a round ends with an all-reduce (a ``Transfer``).
+This file simulates that all-reduce and the failures of nodes. The subclasses run the jobs.
+"""
 
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -21,18 +25,18 @@ from offbeat.runtime.gossip.simulated_members import ALL_LOST, SimulatedMembers
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 
-MAX_IDLE_CHANGES = 20_000  # failures and returns in a row, between which no job ends
+MAX_IDLE_CHANGES = 20_000  # a run fails after this many failures and returns without a job
 
 
 class SimulatedTransfer:
-    """The simulator's ``Transfer``: it averages at once, and charges the loop's clock and bytes.
+    """A simulated all-reduce: computes the mean at once, and adds its time and bytes to the run.
 
-    The errors of an all-reduce by parts are those of the loop, which saves them in its checkpoints.
+    The rounding errors of a compressed all-reduce belong to the loop, which checkpoints them.
     """
 
     _result: Result
-    arrival_s: NDArray  # at each node
-    senders: list[int]  # whose reports the result has
+    arrival_s: NDArray  # [n], when the mean reaches each node
+    senders: list[int]  # the nodes whose updates are in the result
 
     def __init__(self, loop: SynchronousLoop, members: SimulatedMembers) -> None:
         self._members = members
@@ -70,13 +74,13 @@ class SimulatedTransfer:
             nbytes = 2 * loop.task.dim + extra_bytes
         else:
             nbytes = update.values[0].nbytes + extra_bytes
-        halves = 1 if is_gathered else 2
-        loop.bytes += halves * (len(nodes) - 1) * nbytes
-        loop.messages += halves * loop.timer.select_all_reduce(nodes).schedule.messages // 2
+        phases = 1 if is_gathered else 2  # an all-reduce is a reduce-scatter and an all-gather
+        loop.bytes += phases * (len(nodes) - 1) * nbytes
+        loop.messages += phases * loop.timer.select_all_reduce(nodes).schedule.messages // 2
         return loop.timer.find_transfer_end(loop.round, start_s, nbytes, is_gathered, nodes)
 
     def is_done(self, node: int) -> bool:
-        """Return whether the node's clock has passed the arrival."""
+        """Return whether the mean has reached ``node`` by the time on that node's clock."""
         return bool(self._loop.end_s[node] >= self.arrival_s[node])
 
     def take_result(self) -> Result:
@@ -86,9 +90,10 @@ class SimulatedTransfer:
 
 
 class TransferLoop(SynchronousLoop):
-    """A ``SynchronousLoop`` whose rounds end with a ``Transfer``. It takes the same arguments.
+    """Simulates rounds that end with an all-reduce. It takes ``VirtualGossipLoop``'s arguments.
 
-    The rows of a node that is down still apply every mean. So it has little to copy when it joins.
+    Each node is a row of the stacked state. A failed node's row still applies every mean, so when
+    the node rejoins, only its own state, such as the optimiser's, has to be replaced.
     """
 
     def __init__(
@@ -100,9 +105,11 @@ class TransferLoop(SynchronousLoop):
         **hooks: Unpack[LoopHooks],
     ) -> None:
         super().__init__(experiment, records, backend, initial, **hooks)
-        self.members = SimulatedMembers(self, self._measure_state, self._discard_work, self._heal)
+        self.members = SimulatedMembers(
+            self, self._count_state_bytes, self._discard_work, self._heal
+        )
         self._transfer = SimulatedTransfer(self, self.members)
-        self._rows: list[tuple[float, ...]] = []  # of the trace, in this round
+        self._trace_rows: list[tuple[float, ...]] = []  # this round's rows of the trace
         self._idle_changes = 0
 
     @abstractmethod
@@ -115,9 +122,9 @@ class TransferLoop(SynchronousLoop):
             return self.members.wait_for_change()
         self._run_round()
         self.timer.add_step(None)
-        if self._rows:
-            self.records.block(np.array(sorted(self._rows), float))
-            self._rows = []
+        if self._trace_rows:
+            self.records.block(np.array(sorted(self._trace_rows), float))
+            self._trace_rows = []
             self._idle_changes = 0
         elif self.members.absent:
             self._count_idle_change()
@@ -133,12 +140,14 @@ class TransferLoop(SynchronousLoop):
                 "or use longer uptimes."
             )
 
-    def _record_job(self, i: int, job: int, read: int, sent_in: int, *span_s: float) -> None:
-        start_s, end_s = span_s
-        self._rows.append((end_s, i, job, read, sent_in, start_s, end_s))
+    def _record_job(
+        self, i: int, job: int, started_in: int, sent_in: int, start_s: float, end_s: float
+    ) -> None:
+        """Record a finished job of node ``i``, with the rounds in which it started and is sent."""
+        self._trace_rows.append((end_s, i, job, started_in, sent_in, start_s, end_s))
         self.members.count_job(i, sent_in, end_s - start_s)
 
-    def _measure_state(self) -> int:
+    def _count_state_bytes(self) -> int:
         names = "x", "u", "previous", "optimizer_state"
         parts = [self.worker_state, *(getattr(self.node, name, None) for name in names)]
         return _count_bytes(parts) // self.n
@@ -147,6 +156,7 @@ class TransferLoop(SynchronousLoop):
         """Forget the jobs of a node that has failed, if they outlast a round."""
 
     def _heal(self, i: int, source: int) -> None:
+        """Give node ``i``, which rejoins, the state of the member ``source``."""
         for rows in self.worker_state.values():
             rows[i] = rows[source]
 

@@ -1,4 +1,4 @@
-"""One live node's part in the mean of compressed vectors, which cannot be summed on their way.
+"""A ring all-gather for one live node, to average compressed vectors that cannot be summed.
 
 Each node's message goes round the ring. The one that has made h hops has the number round * n + h.
 A message may come early, twice or out of order. None is acknowledged: the next node's message for a
@@ -53,9 +53,9 @@ class AllGatherProtocol(Stateful):
         self._i = i
         self._sizes = sizes
         self._dtype = dtype
-        self.round = -1  # the current or the last one
+        self.round = -1  # the current or the last round
         self.is_active = False
-        self.received: dict[int, list[Any]] = {}  # by number; its own has made no hop
+        self.received: dict[int, list[Any]] = {}  # by message number, including this node's own
         self.sent: dict[int, list[Any]] = {}  # not known to have arrived, by number
 
     def _list_numbers(self) -> range:
@@ -63,7 +63,7 @@ class AllGatherProtocol(Stateful):
 
     @property
     def is_complete(self) -> bool:
-        """Whether it has the current round's messages of all nodes."""
+        """Whether the current round's messages of all nodes have arrived."""
         return all(number in self.received for number in self._list_numbers())
 
     def start(self, round_: int, items: Sequence[Item]) -> list[Send]:
@@ -82,7 +82,8 @@ class AllGatherProtocol(Stateful):
         round_, hops = divmod(number, self._n)
         if number < 0 or not hops or sender != (self._i - 1) % self._n:
             raise PeerError(f"node {sender} sends no update with the number {number} to this one")
-        if round_ < self.round + (not self.is_active) or number in self.received:
+        last_finished_round = self.round - 1 if self.is_active else self.round
+        if round_ <= last_finished_round or number in self.received:
             return False
         if len({stored // self._n for stored in self.received} | {round_}) > MAX_EARLY_ROUNDS:
             raise PeerError(f"node {sender} is too far ahead, in round {round_}")

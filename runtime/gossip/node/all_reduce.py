@@ -1,4 +1,4 @@
-"""One live node's part in the all-reduces of a run, as a state machine without sockets.
+"""An uncompressed all-reduce for one live node, as a state machine without sockets.
 
 The model is pipelined in segments, each of which follows the schedule on its own. A message carries
 one step's pieces of one segment, and has the number (round * segments + segment) * steps + step.
@@ -46,11 +46,11 @@ class AllReduceProtocol(Stateful):
     """Averages vectors over all nodes, one all-reduce after another.
 
     Args:
-        schedule: The steps.
+        schedule: Which pieces each node sends to which other in each step.
         i: The node's index.
         sizes: The length of each vector.
         dtype: Their type.
-        segments: The number of segments. A checkpoint has its own.
+        segments: The number of pipelined segments. A restored checkpoint overrides it.
         bfloat16_from: The round from which the model's pieces travel in bfloat16.
     """
 
@@ -86,8 +86,10 @@ class AllReduceProtocol(Stateful):
 
     @property
     def partners(self) -> set[int]:
-        """The nodes that it sends to or receives from."""
-        return {one.other for table in (self._sends, self._receives) for one in table.values()}
+        """The nodes that this node sends to or receives from."""
+        return {
+            transfer.other for table in (self._sends, self._receives) for transfer in table.values()
+        }
 
     @property
     def is_active(self) -> bool:
@@ -121,7 +123,7 @@ class AllReduceProtocol(Stateful):
         rounds = {self._split_number(stored)[0] for stored in self.received}
         if len(rounds | {round_}) > MAX_EARLY_ROUNDS:
             raise PeerError(f"node {sender} is too far ahead, in the all-reduce of round {round_}")
-        sizes = [part.stop - part.start for part in self._locate(segment, transfer)]
+        sizes = [part.stop - part.start for part in self._locate_entries(segment, transfer)]
         pieces = [item.value for item in decode_items(items, sizes, self._dtype)]
         if any(piece is None and size for piece, size in zip(pieces, sizes, strict=True)):
             raise PeerError("a piece of an all-reduce is missing")
@@ -178,7 +180,7 @@ class AllReduceProtocol(Stateful):
         rest, step = divmod(number, self._schedule.steps)
         return *divmod(rest, len(self.step)), step
 
-    def _locate(self, segment: int, transfer: Transfer) -> list[slice]:
+    def _locate_entries(self, segment: int, transfer: Transfer) -> list[slice]:
         """Return the entries of each vector that a transfer of ``segment`` carries."""
         model_size, *other_sizes = self._sizes
         start = segment * model_size // len(self.step)
@@ -198,7 +200,7 @@ class AllReduceProtocol(Stateful):
         if pieces is None:
             return False
         assert self.vectors is not None
-        parts = self._locate(segment, self._receives[step])
+        parts = self._locate_entries(segment, self._receives[step])
         for vector, part, piece in zip(self.vectors, parts, pieces, strict=True):
             target = vector[part]
             if self._schedule.is_adding(step):
@@ -212,10 +214,10 @@ class AllReduceProtocol(Stateful):
         if transfer is None:
             return []
         assert self.vectors is not None
-        parts = list(zip(self.vectors, self._locate(segment, transfer), strict=True))
+        parts = list(zip(self.vectors, self._locate_entries(segment, transfer), strict=True))
         model, part = parts[0]
         if self.round >= self._bfloat16_from and part.start < part.stop:
-            # Its own copy too, so that all nodes end with the same values.
+            # Round this node's copy too, so that all nodes end with the same values.
             model[part] = round_to_bfloat16(model[part])  # type: ignore[assignment]
         number = self._make_number(segment)
         self.sent[number] = [to_numpy(vector[part]) for vector, part in parts]

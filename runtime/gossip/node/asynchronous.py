@@ -136,9 +136,7 @@ class PairChannels(MethodNode):
         # By channel and neighbour: the reference copies or totals sent and received.
         self._out: dict[str, dict[int, Array]] = {name: {} for name in names}
         self._back: dict[str, dict[int, Array]] = {name: {} for name in names}
-        self._cached_content: MessageContent | None = (
-            None  # reused for all neighbours until a value changes
-        )
+        self._cached_content: MessageContent | None = None  # reused until a value changes
 
     def mix(self, channel: str) -> Array:
         self._cached_content = None

@@ -1,4 +1,4 @@
-"""An all-reduce in buckets, so that computing, quantising and the link all work at once."""
+"""Divides an all-reduce into buckets, so that computing, quantising and sending overlap."""
 
 import sys
 from collections.abc import Hashable, Sequence
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from offbeat.algorithms.compression.partition import Partition
 
-BUCKET_BYTES = 2**23  # at least, in a round
+BUCKET_BYTES = 2**23  # the smallest size of a full bucket
 MAX_BUCKETS = 16  # since each costs gloo a round trip, which is long between sites
 
 _size_scale = 1.0
@@ -64,10 +64,10 @@ class Bucket(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The form of a round's values.
+    """The sizes, compression and device of the values that a round transfers.
 
     Attributes:
-        compressor: One that ``can_partition``. None sends exact values.
+        compressor: A compressor that ``can_partition``. None sends exact values.
         sizes: The lengths of the tensors in an update.
         device: Where the values and their mean are, and are quantised. None for the host.
         scales_entries: Whether small entries get finer steps, as an adaptive optimiser needs.
@@ -86,7 +86,7 @@ class Layout(NamedTuple):
 
     @property
     def is_scaled(self) -> bool:
-        """Whether its rounds may have scales, which all nodes must share."""
+        """Whether the rounds may use per-entry scales, which all nodes must share."""
         return self.scales_entries and not (self.compressor is None or is_identity(self.compressor))
 
     def list_buckets(self, itemsize: int) -> list[Bucket]:
@@ -116,7 +116,7 @@ class Layout(NamedTuple):
 
 
 class WeightedSum:
-    """A node's values for a round: some vectors, each times a factor. None of them is modified.
+    """A node's input to a round: a lazy sum of vectors times factors, which modifies none.
 
     It is computed one bucket at a time, while the earlier buckets travel.
     """
@@ -142,15 +142,15 @@ class WeightedSum:
 
 
 def view_on_host(vector: Array) -> Array:
-    """Return a tensor of the host as an array, whose calls are cheaper, and else the ``vector``."""
+    """Return a CPU tensor as a NumPy view, whose calls are cheaper; any other vector unchanged."""
     return vector.numpy() if is_tensor(vector) and vector.is_cpu else vector
 
 
 class MeanMemory:
-    """Provides the vectors for the means of one ``layout``, which have this ``dtype``.
+    """Allocates the vectors that receive the means of rounds with one ``layout``.
 
-    On the host it can hand out the last one again, once nothing refers to it. Otherwise a thread
-    gets fresh pages from the system in every round, which takes as long as decoding them.
+    On the host it can reuse the last vector once nothing refers to it. Otherwise a thread gets
+    fresh pages from the system in every round, which takes as long as decoding into them.
     """
 
     def __init__(self, layout: Layout, dtype: np.dtype) -> None:
@@ -185,7 +185,7 @@ class StagingBuffer:
         self._memory: torch.Tensor | None = None
 
     def reserve(self, nbytes: int, device: "torch.device") -> "torch.Tensor":
-        """Return that many bytes of it. They overlap those of the last call."""
+        """Return a view of the buffer's first ``nbytes``, which the next call reuses."""
         import torch
 
         if self._memory is None or len(self._memory) < nbytes:

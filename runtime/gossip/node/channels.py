@@ -1,8 +1,8 @@
 """The channels of one synchronous node, which has only its own vectors ``[d]`` and its messages.
 
-They compute what one row of ``gossip.stacked`` computes, on arrays or on tensors, and know nothing
-of how messages travel. In each round, ``outbox`` returns the items to send and ``inbox`` takes the
-received ones, before the method reads them.
+They compute one row of what the simulator's ``stacked.py`` computes, on arrays or on tensors. In
+each round, ``outbox`` returns the items to send and ``inbox`` takes the received ones, before the
+method reads them. They do no I/O.
 
 A link may close and reopen. Both ends then discard their copies for it, and the first message
 carries the whole value instead of a difference. On a ``conserved`` channel, each end gives back
@@ -114,7 +114,7 @@ class ChannelEnd(ChannelState):
         return super().state()
 
     def _make_private(self, key: Hashable, vector: Array, like: Array) -> Array:
-        """Return ``vector``, or a copy unless ``key`` says that nothing else refers to it."""
+        """Return ``vector`` for in-place changes. It is copied unless ``key`` is marked private."""
         if key in self._private:
             return vector
         self._private.add(key)
@@ -297,11 +297,12 @@ class PublicCopyChannel(ChannelEnd):
 
 
 class SummedCopyChannel(PublicCopyChannel):
-    """Like its base class, but with one vector for all neighbours. Its links must never close.
+    """Public copies with one summed vector for all neighbours. The links must never close.
 
     ``total`` is the mix, sum_j w_j (h_j - h), to which each message is added with its weight. Its
-    rounding errors stay for good. In the mix of models they are a negligible bias of each step. A
-    conserved channel would add them up again in every round, so its total has float64.
+    rounding errors are permanent. In the mix of models they are a negligible bias of each step. A
+    conserved channel would add them up again in every round, so its total has float64. In float32
+    they move MoTEF's mean(V) by a tenth of a gradient in 100,000 steps.
 
     Args:
         compress: Compresses the differences.
@@ -614,7 +615,7 @@ class NeighbourEnd(ChannelEnd):
 
 
 def _choose_total_dtype(network: Network, i: int, channel: Channel, x: Array) -> np.dtype | None:
-    """Return the type of a sum of the copies of node ``i``, or None if it keeps them apart."""
+    """Return the dtype for a ``SummedCopyChannel`` of node ``i``; None to keep separate copies."""
     if not (network.fixed and network.is_builtin and network.method._may_sum_copies):
         return None
     dtype = np.dtype(np.float64) if channel.conserved else dtype_of(x)
@@ -692,7 +693,7 @@ class NodeChannels(MethodNode):
         super().__init__(x, ends, common)
 
     def postpone_compression(self) -> None:
-        """Leave it to ``outbox``, which must then follow each publication before a checkpoint."""
+        """Compress in ``outbox``, which must then follow each publication before a checkpoint."""
         for end in self._lines.values():
             end._compresses_late = True
 
@@ -739,7 +740,7 @@ class NodeChannels(MethodNode):
                 sizes[index] = len(item)
         decoded = decode_items(items, sizes, dtype_of(self.x))
         pairs = zip(ends, decoded, strict=True)
-        if any(isinstance(end, PushChannel) and one.value is None for end, one in pairs):
+        if any(isinstance(end, PushChannel) and read.value is None for end, read in pairs):
             raise PeerError("a share is missing")
         return decoded
 

@@ -13,24 +13,24 @@ from numpy.typing import NDArray
 
 from offbeat.core.state import Stateful
 
-FIRST_STEPS = 2  # in which all nodes wait for each other, since a first step may compile
-TIMED_STEPS = 32  # of each node, which give the spread
-SPEED_STEPS = 5  # whose median is a node's speed
+FIRST_STEPS = 2  # all nodes wait for each other in these, since a first step may compile
+TIMED_STEPS = 32  # the latest steps of each node, from which the spread is measured
+SPEED_STEPS = 5  # a node's speed is the median of this many steps
 SLOW_STEPS = 3  # a node is a straggler while that many steps in a row are slow
-SLOW_FACTOR = 1.25  # times the typical step; twice the spread comes on top
-NOISE_S = 0.005  # by which the operating system often delays a step
-MIN_SLACK_S = 0.03  # by which it sometimes does
-SLACKS = np.array([1.0, 1.5, 2.0, 3.0, 5.0, 9.0])  # to choose from, in typical steps
-TOLERATED_LOSS = 0.01  # of throughput, for a shorter slack
-REFRESH_ROUNDS = 8  # between two choices
+SLOW_FACTOR = 1.25  # a step is slow above (this + 2 * spread) times the typical step
+NOISE_S = 0.005  # a delay that the operating system often adds to a step
+MIN_SLACK_S = 0.03  # a delay that it sometimes adds
+SLACKS = np.array([1.0, 1.5, 2.0, 3.0, 5.0, 9.0])  # candidate extra waits, in typical steps
+TOLERATED_LOSS = 0.01  # the share of throughput that a shorter slack may cost
+REFRESH_ROUNDS = 8  # the slack is chosen again at this interval
 
 
 class Deadlines(Stateful):
-    """The recent step times of all ``nodes``. Every node has the same.
+    """Derives deadlines from the recent step times of all nodes. Every node has an equal copy.
 
     Attributes:
-        typical_s: The step of the median node; inf until it is known.
-        transfer_s: The last transfer, for the node that waited for nobody.
+        typical_s: The step time of the median node; inf until it is known.
+        transfer_s: The duration of the last transfer, for the node that waited for nobody.
     """
 
     def __init__(self, nodes: int, overlaps: bool) -> None:
@@ -49,7 +49,7 @@ class Deadlines(Stateful):
         transfers_s: Sequence[float],
         members: Sequence[int] | None = None,
     ) -> None:
-        """Add each member's latest step and transfer, or 0. By default all nodes are members."""
+        """Record each member's latest step and transfer times, where 0 means no step."""
         by_node = dict(zip(members or range(len(self.durations_s)), steps_s, strict=True))
         for node, durations_s in enumerate(self.durations_s):
             if node not in by_node:
@@ -58,16 +58,16 @@ class Deadlines(Stateful):
                 durations_s[:] = [*durations_s, step_s][-TIMED_STEPS:]
         self.transfer_s = min(transfers_s)
         self.updates += 1
-        known = [one for one in self.durations_s if one]
+        known = [times_s for times_s in self.durations_s if times_s]
         if self.updates < FIRST_STEPS or not known:
             return
-        self.typical_s = median_low(median_low(one[-SPEED_STEPS:]) for one in known)
+        self.typical_s = median_low(median_low(times_s[-SPEED_STEPS:]) for times_s in known)
         if self.updates % REFRESH_ROUNDS == 0:
             self.spread = median_low(map(_measure_spread, known))
             punctual = [
-                np.array(one) / median_low(one)
-                for node, one in enumerate(self.durations_s)
-                if one and not self.is_straggler(node)
+                np.array(times_s) / median_low(times_s)
+                for node, times_s in enumerate(self.durations_s)
+                if times_s and not self.is_straggler(node)
             ]
             transfer = 0.0 if self._overlaps else self.transfer_s / self.typical_s
             self.slack = _choose_slack(punctual, transfer)
@@ -82,13 +82,13 @@ class Deadlines(Stateful):
 
     @property
     def ready_s(self) -> float:
-        """From the end of a round until the median node has its next gradient."""
+        """The time from the end of a round until the median node has its next gradient."""
         return max(self.typical_s - self._overlaps * self.transfer_s, 0.0)
 
     def find_slack_s(self, node: int) -> float:
         """Return how much longer a round waits for ``node``, unless it is a straggler."""
         slack_s = self.slack * self.typical_s
-        if sum(self.durations_s[node][-1:]) > self.typical_s + slack_s:  # it may have become one
+        if sum(self.durations_s[node][-1:]) > self.typical_s + slack_s:  # it may now be a straggler
             slack_s = min(slack_s, self._slow_s - self.typical_s)
         # A node that misses the round loses the time of a transfer too, unless that overlaps.
         transfer_s = 0.0 if self._overlaps else self.transfer_s

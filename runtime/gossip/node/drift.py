@@ -41,7 +41,7 @@ class DriftDetector:
         return MARGIN * self._size_per_squared_step * step**2
 
     def check(self, step: int, size: float, distance: float) -> str | None:
-        """Take the norm of a node's model and its distance to the others, and maybe warn, once."""
+        """Record a model's norm and its distance to the others. Return a warning at most once."""
         if distance > self.find_limit(step):
             self._has_warned = True
             return self._describe_drift(step, distance)

@@ -186,7 +186,7 @@ def compute(x: Any, target: Array | None = None) -> Any:
 
 def list_vectors(formula: Formula) -> list[Array]:
     """Return the vectors and the pieces that ``formula`` reads."""
-    operands = [x for one in _sort_operations([formula]).values() for x in one.operands]
+    operands = [x for operation in _sort_operations([formula]).values() for x in operation.operands]
     vectors: list[Array] = []
     for x in (formula, *operands):
         if isinstance(x, Formula) and not isinstance(x.source, Operation):
@@ -311,7 +311,9 @@ def _plan_calls(
 
     def reserve_scratch(like: Array, step: int, until: int) -> Scratch:
         free = [
-            one for one, end in busy_until.items() if end <= step and one.like.dtype == like.dtype
+            candidate
+            for candidate, end in busy_until.items()
+            if end <= step and candidate.like.dtype == like.dtype
         ]
         scratch = max(free, key=busy_until.__getitem__) if free else Scratch(like)
         busy_until[scratch] = until

@@ -1,4 +1,4 @@
-"""The live node that feeds a ``GradientRound``: it takes part in rounds while its job computes.
+"""A live node of ``async-allreduce``, which takes part in rounds while it computes a gradient.
 
 Its host computes the jobs on another thread, and calls ``close_round`` at each deadline. That call
 is a recorded input, so a replay has the same gradients in each round without a clock.
@@ -84,7 +84,7 @@ class GradientNode(SynchronousNode):
     # -- Jobs ------------------------------------------------------------------------------------
 
     def set_job_seconds(self, seconds: float) -> list[Effect]:
-        """Take the duration of the current job, before its result. Traces call this by name."""
+        """Record the current job's duration, before its result. Traces call this by name."""
         self._step_s = seconds
         return []
 
@@ -123,12 +123,12 @@ class GradientNode(SynchronousNode):
         return began_s + self.rounds.find_deadline_s(self.i, self._job_began_s - began_s)
 
     def close_round(self) -> list[Effect]:
-        """Send zeros, since its deadline has passed. Traces call this by name."""
+        """Send zeros, since this node's deadline has passed. Traces call this by name."""
         self._send()
         return self._advance()
 
     def limit_gradients(self, gradients: float) -> list[Effect]:
-        """Begin no round once all nodes together have sent so many. Traces call this by name."""
+        """Stop once all nodes together have sent ``gradients``. Traces call this by name."""
         self._max_gradients = gradients
         return []
 
@@ -169,7 +169,7 @@ class GradientNode(SynchronousNode):
     def _step_on_result(self, members: list[int] | None) -> RoundDone:
         dropped = self.rounds.dropped[self.i]  # perhaps by an earlier process
         mean, buffers = self.rounds.receive([max(self.read_clock() - self._sent_s, 0.0)], members)
-        self.mean_buffers = [to_numpy(one).copy() for one in buffers]
+        self.mean_buffers = [to_numpy(buffer).copy() for buffer in buffers]
         if mean is not None:
             total = None if self.followed is None else self.followed[1].total
             self._model.step(mean, self.rounds.finished, total)

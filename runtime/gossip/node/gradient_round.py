@@ -25,25 +25,25 @@ from offbeat.runtime.gossip.node.vectors import stack_vectors
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
 
-EARLY_SHARE = 0.75  # of the punctual nodes' step, after which a late node sends, to delay nobody
-MAX_UNSENT = 2  # gradients that have not arrived, with which even a straggler waits
+EARLY_SHARE = 0.75  # a late node sends after this share of a typical step, to delay nobody
+MAX_UNSENT = 2  # even a straggler waits once this many of its gradients are undelivered
 MAX_BACKOFF = 6  # doublings of the deadline, while rounds have no gradient
 
 
 class Gradient(NamedTuple):
-    """The result of a batch."""
+    """The gradient of one batch, with its age, compute time and weight."""
 
     values: Array  # [d]
     version: int  # the steps that its model had taken
-    seconds: float  # that it took
+    seconds: float  # the compute time
     samples: int = 1  # in any unit that all nodes share; 0 if it must not be used
 
 
 class Report(NamedTuple):
-    """What a node sends along with its sum. The first five are counts."""
+    """The statistics that a node sends with its sum of gradients. The first five are counts."""
 
     finished: float
-    gradients: float  # those of them that are in the sum
+    gradients: float  # the finished gradients that are in the sum
     stale: float
     dropped: float
     samples: float
@@ -52,37 +52,37 @@ class Report(NamedTuple):
 
 
 class Contributor(Stateful):
-    """One node's part in the rounds."""
+    """One node's unsent gradients, and its recent participation in the rounds."""
 
     def __init__(self) -> None:
         # These attribute names are checkpoint keys.
         self.unsent: list[Gradient] = []
         self.was_in_time = True  # for the last round
-        self.last_round = -1  # that had a gradient of it
+        self.last_round = -1  # the last round with a gradient of this node
         self.last_gap = 1  # the rounds between that one and the one before
         self.transfer_s = 0.0
 
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
-        self.unsent = [Gradient(*one) for one in self.unsent]
+        self.unsent = [Gradient(*saved) for saved in self.unsent]
 
 
 class GradientRound(Stateful):
-    """The rounds of one node, or of all nodes of the simulator.
+    """Collects and weighs gradients for each round, for one node or all nodes of the simulator.
 
     Args:
-        method: The arithmetic.
+        method: The update rule and its options.
         size: The number of nodes in the run.
-        nodes: The indices of those that it holds.
-        transfer: Connects them with all others.
+        nodes: The indices of the nodes that this object handles.
+        transfer: Averages their updates with those of all other nodes.
         owns_results: Whether it may overwrite the means that the transfer returns.
 
     Attributes:
-        number: The rounds that have ended.
-        version: Those of them that gave a step.
-        finished: The gradients of all nodes in them, whether or not they were used.
+        number: The number of finished rounds.
+        version: The number of rounds that led to an optimiser step.
+        finished: The number of gradients in all finished rounds, whether or not they were used.
         held: The sum of the rounds since the last step, which did not have enough gradients.
-        dropped: The gradients of each node that were too old.
+        dropped: For each node, the number of its gradients that were too stale to use.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class GradientRound(Stateful):
         self.held_rounds = self.held_gradients = self.held_stale = self.held_samples = 0
 
     def add_gradient(self, node: int, gradient: Gradient, has_sent: bool) -> int:
-        """Take a gradient, and return how many rounds must have ended before the node's next.
+        """Queue a gradient, and return how many rounds must end before the node's next batch.
 
         If the node ``has_sent`` in the current round, the gradient is part of the next. A node that
         was late once waits too. If it went on, it would stay out of phase and always be stale.
@@ -137,7 +137,8 @@ class GradientRound(Stateful):
     def is_expected(self, node: int, started_s: float | None) -> bool:
         """Return whether this round waits for ``node``.
 
-        Its current batch ``started_s`` after the last round ended; None if it has no batch.
+        ``started_s`` is the time from the last round's end to the start of its batch, if it has
+        one.
         """
         if self.deadlines.is_straggler(node):
             return False
@@ -180,7 +181,9 @@ class GradientRound(Stateful):
             if not terms:
                 sums.append(get_namespace(like).zeros_like(like if like.ndim == 1 else like[0]))
                 continue
-            first, *others = (load_vector(one.values, device) * factor for one, factor in terms)
+            first, *others = (
+                load_vector(gradient.values, device) * factor for gradient, factor in terms
+            )
             total: Any = first
             for product in others:
                 total += product
@@ -206,9 +209,11 @@ class GradientRound(Stateful):
         report = Report(
             finished=len(gradients),
             gradients=len(used),
-            stale=sum(self.version - one.version > self._method.usual_delay for one in used),
-            dropped=sum(one.samples > 0 for one in gradients) - len(used),
-            samples=sum(one.samples for one in used),
+            stale=sum(
+                self.version - gradient.version > self._method.usual_delay for gradient in used
+            ),
+            dropped=sum(gradient.samples > 0 for gradient in gradients) - len(used),
+            samples=sum(gradient.samples for gradient in used),
             step_s=gradients[-1].seconds if gradients else 0.0,
             transfer_s=contributor.transfer_s,
         )
@@ -221,8 +226,8 @@ class GradientRound(Stateful):
         """Return the factors of these usable ``gradients`` in what ``node`` sends in this round."""
         factor = 1.0
         if gradients and self._method.weights == "equal":
-            factor = self._find_gap(node) / sum(one.samples for one in gradients)
-        return [factor * one.samples for one in gradients]
+            factor = self._find_gap(node) / sum(gradient.samples for gradient in gradients)
+        return [factor * gradient.samples for gradient in gradients]
 
     def _find_gap(self, node: int) -> int:
         contributor = self.contributors[node]
@@ -232,7 +237,7 @@ class GradientRound(Stateful):
     def receive(
         self, transfers_s: Sequence[float], members: Sequence[int] | None = None
     ) -> tuple[Array | None, Sequence[Array]]:
-        """End the round, whose result has arrived ``transfers_s`` after each of its nodes sent.
+        """Finish the round, whose transfer took ``transfers_s`` for each of the local nodes.
 
         If nodes are missing, the result has the mean and the reports of the ``members`` only.
 

@@ -23,7 +23,10 @@ OPTIMIZER_STATE = "optimizer_state"  # the one field of a node that changes in p
 
 def copy_optimizer_state(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return a node's fields in a form that its later steps do not change."""
-    return {name: deepcopy(one) if name == OPTIMIZER_STATE else one for name, one in fields.items()}
+    return {
+        name: deepcopy(value) if name == OPTIMIZER_STATE else value
+        for name, value in fields.items()
+    }
 
 
 class ChannelState(ABC, Stateful):
@@ -51,7 +54,7 @@ class ChannelState(ABC, Stateful):
         return self.value + self.mix()
 
     def move_to(self, device: "torch.device", moved: MovedArrays) -> None:
-        """Make its vectors tensors on ``device``; see ``move_arrays``."""
+        """Move the channel's vectors to ``device``; see ``move_arrays``."""
         self._device = device
         for name in self._map_keys().values():
             value = getattr(self, name)

@@ -1,4 +1,4 @@
-"""Applies the trial of ``core/trial.py`` to a custom gossip method: may it get all nodes at once?
+"""Tests whether a custom gossip method can compute all nodes at once; see ``core/trial.py``.
 
 The method runs a few rounds on made-up gradients and messages, once on stacked rows ``[k, d]`` and
 once node by node on ``[d]``. No task is computed, and the method itself is left as it was.
@@ -34,7 +34,7 @@ SHAPE_ERRORS = (ValueError, IndexError)
 
 @dataclass(frozen=True)
 class MethodVerdict:
-    """What the trial has found.
+    """How a custom method behaves on stacked nodes, compared with single nodes.
 
     Args:
         agrees: Stacked nodes and single nodes give the same numbers.
@@ -114,7 +114,7 @@ class _Rounds:
         nodes = self._nodes
         wanted = [method.init(node) for node in nodes]
         if wanted[0] is not None:
-            self._answer("begin", wanted)
+            self._pass_gradients("begin", wanted)
         holders = [*nodes, *map(method.get_instance, nodes)]
         counters: list[dict[str, float]] = []
         for k in range(EARLY_ROUNDS + LATE_ROUNDS):
@@ -125,7 +125,7 @@ class _Rounds:
                     advance_counters(holder, before)
             for node in nodes:
                 node._fresh.clear()
-            self._answer("tell", [method.ask(node) for node in nodes])
+            self._pass_gradients("tell", [method.ask(node) for node in nodes])
             for node in nodes:
                 if node._mean is not None:
                     method.apply_global_mean(node, node._mean)
@@ -139,7 +139,7 @@ class _Rounds:
         )
         return self._outputs
 
-    def _answer(self, call: str, wanted: list[Points]) -> None:
+    def _pass_gradients(self, call: str, wanted: list[Points]) -> None:
         several = isinstance(wanted[0], tuple)
         gradients = []
         for points in zip(*wanted, strict=True) if several else [wanted]:

@@ -148,9 +148,9 @@ class LocalView:
         incoming = graph.dst == node
         # Python floats, because NumPy's float64 would promote a float32 model.
         return cls(
-            gives=_pairs(graph.dst, graph.weight, outgoing & arrives),
-            shares=_pairs(graph.dst, graph.weight, outgoing),
-            takes=_pairs(graph.src, graph.weight, incoming & arrives),
+            gives=_map_weights(graph.dst, graph.weight, outgoing & arrives),
+            shares=_map_weights(graph.dst, graph.weight, outgoing),
+            takes=_map_weights(graph.src, graph.weight, incoming & arrives),
             own=float(graph.matrix.diagonal()[node]),
         )
 
@@ -175,12 +175,12 @@ class LocalView:
         return LocalView(gives, shares, takes, own)
 
 
-def _pairs(node: NDArray, weight: NDArray, which: NDArray) -> dict[int, float]:
+def _map_weights(node: NDArray, weight: NDArray, which: NDArray) -> dict[int, float]:
     return dict(zip(node[which].tolist(), weight[which].tolist(), strict=True))
 
 
 class Network:
-    """What all nodes of a gossip run share: the method and the graph of each round.
+    """The gossip method and the graph of each round, which all nodes of a run share.
 
     Args:
         settings: The description of the run.
@@ -194,12 +194,12 @@ class Network:
         mixed_buffers: How many buffer entries a node sends with each message.
         topology: The part of the run's graph that the method uses.
         all_reduce: The schedule of the method's all-reduce, if it has one.
-        reduced_sizes: The lengths of the vectors in it: the model, and any buffers and reports.
-        report_fields: The numbers that each node reports in it.
-        bfloat16_from: The round from which it sends the model in bfloat16; inf for never.
+        reduced_sizes: The lengths of the all-reduced vectors: the model, any buffers and reports.
+        report_fields: The length of each node's report in the all-reduce.
+        bfloat16_from: The round from which the model is all-reduced in bfloat16; inf for never.
         warmup_rounds: The first rounds, which are one step on the mean gradient each.
         parts: The parts of a synchronous round's message.
-        is_builtin: Whether the method is ours. A custom one is given NumPy arrays.
+        is_builtin: Whether the method is built in. A custom one is given NumPy arrays.
         is_elementwise: Whether its ``ask`` and ``tell`` may run on slices of the model.
     """
 
@@ -317,7 +317,7 @@ class Network:
 
     @cached_property
     def partition(self) -> "Partition | None":
-        """How the all-reduce divides and compresses the model, if it adds by parts."""
+        """How a compressed all-reduce divides the model among the nodes; else None."""
         method = self.settings.method
         if not (
             is_all_reduce_sgd(method) or has_outer_rounds(method) or has_gradient_rounds(method)

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     import torch
 
 MAX_OPENINGS = 2**32  # of one link by one incarnation of a node
-SAMPLES = "samples.{}"  # a node's counter of them, in a run with ``balance``
+SAMPLES = "samples.{}"  # the key of a node's count of samples, in a run with ``balance``
 CACHED_VIEWS = 64  # rounds whose graphs a node caches
 HELLO = "open"  # the kind of a handshake message
 
@@ -106,14 +106,14 @@ class Edge:
         return fields
 
     def load(self, fields: Mapping[str, Any]) -> None:
-        """Take the attributes from what ``dump`` returned."""
+        """Restore the attributes from the result of ``dump``."""
         check_keys("a link", fields, self.dump())
         vars(self).update(fields, state=EdgeState(fields["state"]))
         self.needs_whole_value = vars(self).pop("anew")
 
 
 class GossipNode(ABC, Stateful):
-    """What synchronous and asynchronous nodes share: links, jobs and checkpoints.
+    """The base class of synchronous and asynchronous nodes, with links, jobs and checkpoints.
 
     The methods ``down``, ``up``, ``meet``, ``forget``, ``extend``, ``follow``, ``set_batch`` and
     ``again`` are called by name from recorded traces, so their names are part of the trace format.
@@ -217,7 +217,7 @@ class GossipNode(ABC, Stateful):
         return self._on_message(sender, kind, number, items)
 
     def computed(self, number: int, losses: Sequence[float], result: Vectors) -> list[Effect]:
-        """Take the result of job ``number``: a gradient for each of its points.
+        """Receive the result of job ``number``: a gradient for each of its points.
 
         Raises:
             Diverged: A loss, a gradient or the model is not finite.
@@ -244,7 +244,7 @@ class GossipNode(ABC, Stateful):
 
     @abstractmethod
     def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:
-        """Take the gradients of the current job, which the caller has checked to be finite."""
+        """Apply the gradients of the current job, which the caller has checked to be finite."""
 
     def _close_job(self, gradients: tuple[Array, ...]) -> Vectors:
         """Keep the state that the job has left, and return its result as the method takes it."""
@@ -291,7 +291,7 @@ class GossipNode(ABC, Stateful):
         return [] if self.joining else self._advance()
 
     def follow(self, k: int, position: float, rate: float, total: float) -> list[Effect]:
-        """Take the run's ``RunProgress`` at the start of this node's round ``k``."""
+        """Set the run's ``RunProgress`` at the start of this node's round ``k``."""
         self.followed = k, RunProgress(position, rate, total)
         return []
 
@@ -306,7 +306,7 @@ class GossipNode(ABC, Stateful):
     def set_batch(
         self, size: int, micro: int, deadline_s: float = 0.0, mean_size: float = 0.0
     ) -> list[Effect]:
-        """Take the ``BatchPlan`` of the current job, and of later ones."""
+        """Set the ``BatchPlan`` of the current job, and of later ones."""
         write_plans(self.worker_state, slice(None), [BatchPlan(size, micro, deadline_s, mean_size)])
         return []
 
@@ -363,7 +363,7 @@ class GossipNode(ABC, Stateful):
 
     @cached_property
     def neighbours(self) -> frozenset[int]:
-        """All nodes that it has a link with in some round."""
+        """All nodes with which this node has a link in some round."""
         return self._find_neighbours()
 
     def _find_neighbours(self) -> frozenset[int]:
@@ -382,7 +382,7 @@ class GossipNode(ABC, Stateful):
 
     @property
     def buffers(self) -> NDArray | None:
-        """A copy of its buffers; None if the task has none."""
+        """A copy of the model's buffers; None if the task has none."""
         return self.worker_state[BUFFERS][0].copy() if BUFFERS in self.worker_state else None
 
     @property
@@ -393,13 +393,13 @@ class GossipNode(ABC, Stateful):
 
     @property
     def reached(self) -> int:
-        """The number of rounds that it has begun."""
+        """The number of rounds that this node has begun."""
         return self.round
 
     @property
     @abstractmethod
     def is_paused(self) -> bool:
-        """Whether it has stopped at its limit, with no job or exchange in progress."""
+        """Whether the node has stopped at its limit, with no job or exchange in progress."""
 
     # -- Implemented by synchronous and asynchronous nodes ---------------------------------------
 
@@ -486,7 +486,7 @@ class GossipNode(ABC, Stateful):
         self.method.begin(self.node, self._load_gradient(gradient))
 
     def _load_gradient(self, gradient: Vectors) -> Vectors:
-        """Return the gradient, or several, where the node's vectors are."""
+        """Return the gradient, or a tuple of gradients, on the node's device."""
         if isinstance(gradient, tuple):
             return tuple(map(self._load_gradient, gradient))  # type: ignore[arg-type]
         if self.device is not None:
@@ -494,7 +494,7 @@ class GossipNode(ABC, Stateful):
         return gradient if isinstance(gradient, np.ndarray) else to_numpy(gradient)
 
     def _pack_buffers(self) -> list[NDArray]:
-        """Return the item that ends each message where buffers are averaged; else none."""
+        """Return the model's buffers as a message's last item; no item unless they are mixed."""
         if not (floats := self.network.mixed_buffers):
             return []
         return [self.worker_state[BUFFERS][0, :floats].astype(self.network.dtype)]

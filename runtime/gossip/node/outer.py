@@ -1,4 +1,4 @@
-"""The live node that feeds an ``OuterRound``: it keeps taking local steps during its all-reduce.
+"""A live node of ``async-diloco``, which keeps taking local steps during its all-reduce.
 
 A job is one local step, and ``pacing`` decides how many a round has. The mean is applied between
 two jobs, and ends the round. So, as with every all-reduce, nothing travels between two rounds.
@@ -72,7 +72,7 @@ class MessageTransfer:
         return Result.from_means(self.all_gather.take_means(self._node.device), fields)
 
     def state(self) -> dict[str, Any]:
-        """Return what the node does not save itself. Its all-reduce has the errors."""
+        """Return the all-gather's state. The node saves the all-reduce and its rounding errors."""
         return {"all_gather": self.all_gather.state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -114,7 +114,7 @@ class OuterNode(SynchronousNode):
     # -- Jobs ------------------------------------------------------------------------------------
 
     def set_job_seconds(self, seconds: float) -> list[Effect]:
-        """Take the duration of the current job, before its result. Traces call this by name."""
+        """Record the current job's duration, before its result. Traces call this by name."""
         self._step_s = seconds
         return []
 

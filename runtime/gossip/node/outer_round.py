@@ -63,10 +63,10 @@ class Result(NamedTuple):
 
     @classmethod
     def from_means(cls, means: Sequence[Array], report_fields: int) -> "Result":
-        """Return it, given the means of the values and of ``Update.list_extras``."""
+        """Build a result from the means of the values and of ``Update.list_extras``."""
         mean, *buffers, table = means
         shares = to_numpy(table).reshape(-1, report_fields)
-        return cls(mean, buffers, len(shares) * shares)  # a saved one may be of other nodes
+        return cls(mean, buffers, len(shares) * shares)  # a saved result may be of other nodes
 
 
 class Transfer(Protocol):
@@ -96,14 +96,14 @@ def warn_of_large_frames(
 
 
 class OuterRound:
-    """The rounds of one node, or of all nodes of the simulator.
+    """Decides when to step, send and apply, for one node or all nodes of the simulator.
 
     Args:
-        method: The arithmetic.
+        method: The update rule and its options.
         network: The run's size, seed and task.
         local_steps: The steps of the fastest node in a round.
-        nodes: The indices of the nodes that it holds.
-        transfer: Connects them with all others.
+        nodes: The indices of the nodes that this object handles.
+        transfer: Averages their updates with those of all other nodes.
 
     Attributes:
         vectors: The model ``x`` and the method's buffers, each ``[d]`` or ``[nodes, d]``. The round
@@ -155,7 +155,7 @@ class OuterRound:
             if not self.method.gathers_updates:
                 return round_to_bfloat16(values)
             rows = zip(self._nodes, values.reshape(-1, x.shape[-1]), strict=True)
-            decoded = [self._encode(node, row, frames) for node, row in rows]
+            decoded = [self._encode_update(node, row, frames) for node, row in rows]
             return decoded[0] if x.ndim == 1 else stack_vectors(decoded)
 
         weights = np.array(self._list_weights()) * weight
@@ -202,7 +202,7 @@ class OuterRound:
     def _apply_mean(self, mean: Any, factor: float) -> None:
         self.method.apply_global_mean(self.vectors, mean if factor == 1 else factor * mean)
 
-    def _encode(self, node: int, update: Array, frames: list[bytes]) -> Array:
+    def _encode_update(self, node: int, update: Array, frames: list[bytes]) -> Array:
         """Append an update's frame to ``frames``, and return the update as it is decoded."""
         compressor, k = self._choose_compressor(), self.number
         try:

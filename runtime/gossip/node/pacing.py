@@ -1,4 +1,4 @@
-"""Decides when a node of ``OuterRounds`` sends its update, and when it must wait for the mean.
+"""Decides when a DiLoCo node sends its update, and when it must wait for the mean.
 
     | steps before sending | steps during the transfer | steps before sending | ...
                          send                        apply: the round ends
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 REPORT_FIELDS = 3  # a node's steps in its update, its seconds per step, and its ``lead_s``
 FIRST_ROUND_STEPS = 2  # no speed is known yet, and a first step has start-up costs
 TIMED_STEPS = 24  # the latest steps, whose mean is a node's speed
-OUTLIER_FACTOR = 8  # a step of more times their median is left out, such as one that compiles
-RECENT_STEPS = 3  # those whose median predicts its next step
+OUTLIER_FACTOR = 8  # a step above this many times the median is ignored; it may have compiled
+RECENT_STEPS = 3  # the median of this many steps predicts the next one
 MAX_ROUND_FACTOR = 2  # a node that has become faster sends after so many times the local steps
 ALIGNMENT_GAIN = 0.3  # the share of its distance from the others' deadline that a node makes up
 
@@ -42,8 +42,8 @@ class RoundPacer(Stateful):
         node: The node's index.
 
     Attributes:
-        steps: Its steps that no update contains yet.
-        sent_steps: Those of the update that is travelling; None if none is.
+        steps: The number of local steps that are in no update yet.
+        sent_steps: The number of steps in the update that is being sent; None if there is none.
         run_steps: The steps of all nodes in the updates that have been applied.
     """
 
@@ -80,7 +80,7 @@ class RoundPacer(Stateful):
 
     @property
     def is_sending(self) -> bool:
-        """Whether it has sent an update, and has not applied the mean."""
+        """Whether the node has sent an update, and has not yet applied the mean."""
         return self.sent_steps is not None
 
     @property
@@ -97,7 +97,7 @@ class RoundPacer(Stateful):
 
     @property
     def must_wait(self) -> bool:
-        """Whether it may take no further step before the mean has arrived."""
+        """Whether the node may take no further step before the mean has arrived."""
         counts = self._get_counts()
         return self.steps >= (counts[1] if counts else self._method.max_delay * self._local_steps)
 
@@ -113,7 +113,7 @@ class RoundPacer(Stateful):
 
     @property
     def weight(self) -> float:
-        """The factor of the update that it would send now."""
+        """The factor of the update that the node would send now."""
         return self._method.compute_weight(self.steps, self.carried_steps, self._local_steps)
 
     def count_step(self, seconds: float) -> None:

@@ -1,7 +1,8 @@
-"""One live node's part in the all-reduce of ``compression.partition``, without sockets.
+"""A compressed all-reduce for one live node, as a state machine without sockets.
 
-In round k it sends every other node that node's part, with the number 2 k, and then the mean of its
-own part, with the number 2 k + 1. Only the first vector is compressed.
+Each vector is divided into one part per node (``compression.partition``), and only the first
+vector, the model, is compressed. Round k has two phases. In messages number 2 k, each node sends
+part j to node j. In messages number 2 k + 1, each node sends the mean of its own part to all.
 
 A message may come early, twice or out of order. None is acknowledged: a node's mean shows that it
 has all parts, and its next part shows that it has all means.
@@ -24,11 +25,11 @@ from offbeat.runtime.gossip.node.network import Network
 if TYPE_CHECKING:
     from offbeat.algorithms.compression.partition import PartReducer
 
-Messages = dict[int, dict[int, list[bytes]]]  # by number and the other node, with all vectors
+Messages = dict[int, dict[int, list[bytes]]]  # message number -> other node -> bytes per vector
 
 
 class PartitionedProtocol(Stateful):
-    """Takes the place of node ``i``'s ``AllReduceProtocol``, whose methods it has."""
+    """Node ``i``'s side of the compressed all-reduce, with ``AllReduceProtocol``'s interface."""
 
     # These attribute names are checkpoint keys.
     _STATE = ("round", "is_active", "received", "sent", "errors")
@@ -40,28 +41,28 @@ class PartitionedProtocol(Stateful):
         self._network = network
         self._n = n = network.topology.n
         self._i = i
-        self._exact = [
+        self._exact_reducers = [
             PartReducer(Partition(None, [size], network.dtype, n), i)
             for size in network.reduced_sizes
         ]
         self.partners = set(range(n)) - {i}
-        self.errors = PartReducer(network.partition, i)
-        self.round = -1  # the current or the last one
+        self.errors = PartReducer(network.partition, i)  # compresses the model, with error feedback
+        self.round = -1  # the current or the last round
         self.is_active = False
-        self.received: Messages = {}  # with its own
-        self.sent: Messages = {}  # not known to have arrived
+        self.received: Messages = {}  # including this node's messages to itself
+        self.sent: Messages = {}  # kept for retransmission
 
     def _list_reducers(self, round_: int) -> list["PartReducer"]:
         is_compressed = self._network.is_partitioned(round_)
-        return [self.errors, *self._exact[1:]] if is_compressed else self._exact
+        return [self.errors, *self._exact_reducers[1:]] if is_compressed else self._exact_reducers
 
-    def _has_all(self, number: int) -> bool:
+    def _has_all_messages(self, number: int) -> bool:
         return len(self.received.get(number, ())) == self._n
 
     @property
     def is_complete(self) -> bool:
-        """Whether it has the means of all parts."""
-        return not self.is_active or self._has_all(2 * self.round + 1)
+        """Whether the means of all parts have arrived."""
+        return not self.is_active or self._has_all_messages(2 * self.round + 1)
 
     def start(self, round_: int, vectors: Sequence[Array]) -> list[Send]:
         """Begin the all-reduce that ends round ``round_``, and return the messages to send."""
@@ -78,20 +79,19 @@ class PartitionedProtocol(Stateful):
         """Store a message, and return whether it is new.
 
         Raises:
-            PeerError: It is too early, or its items are invalid.
+            PeerError: The sender is too many rounds ahead, or the items are invalid.
         """
         round_, is_mean = divmod(number, 2)
         if number < 0 or sender not in self.partners:
             raise PeerError(f"node {sender} sends no part with the number {number} to this one")
-        is_used = round_ < self.round + (not self.is_active) or (
-            not is_mean and number + 1 in self.sent
-        )
-        if is_used or sender in self.received.get(number, ()):
+        last_finished_round = self.round - 1 if self.is_active else self.round
+        is_averaged = not is_mean and number + 1 in self.sent
+        if round_ <= last_finished_round or is_averaged or sender in self.received.get(number, ()):
             return False
         if len({stored // 2 for stored in self.received} | {round_}) > MAX_EARLY_ROUNDS:
             raise PeerError(f"node {sender} is too far ahead, in the all-reduce of round {round_}")
         owner = sender if is_mean else self._i
-        sizes = [one.partition.part_bytes[owner] for one in self._list_reducers(round_)]
+        sizes = [reducer.partition.part_bytes[owner] for reducer in self._list_reducers(round_)]
         parts = [item or b"" for item in items if not isinstance(item, np.ndarray)]
         if len(parts) != len(items) or [*map(len, parts)] != sizes:
             raise PeerError(f"the parts of an all-reduce from node {sender} are not {sizes} bytes")
@@ -99,22 +99,25 @@ class PartitionedProtocol(Stateful):
         return True
 
     def advance(self) -> list[Send]:
-        """Average its own part if all nodes have sent it, and return the messages to send."""
+        """Average this node's part once all nodes have sent it, and return the messages to send."""
         number = 2 * self.round
-        if not self._has_all(number):
+        if not self._has_all_messages(number):
             return []
-        means = [to_numpy(one.average_part(data)).tobytes() for one, data in self._take(number)]
+        means = [
+            to_numpy(reducer.average_part(data)).tobytes()
+            for reducer, data in self._take_messages(number)
+        ]
         return self._send(number + 1, dict.fromkeys(range(self._n), means))
 
     def take_means(self) -> list[Array]:
         """End the complete all-reduce, and return the means. The first is on the nodes' device."""
         self.is_active = False
-        (first, model), *others = self._take(2 * self.round + 1)
+        (first, model), *others = self._take_messages(2 * self.round + 1)
         mean = first.decode(load_vector(model, self._network.device))
         return [mean, *(reducer.decode(data) for reducer, data in others)]
 
-    def _take(self, number: int) -> list[tuple["PartReducer", Array]]:
-        """Remove all nodes' messages ``number``, and return each vector's bytes in their order."""
+    def _take_messages(self, number: int) -> list[tuple["PartReducer", Array]]:
+        """Remove all messages with ``number``. Return each vector's reducer and joined bytes."""
         by_sender = self.received.pop(number)
         self.sent = {key: messages for key, messages in self.sent.items() if key >= number}
         by_vector = zip(*(by_sender[j] for j in range(self._n)), strict=True)

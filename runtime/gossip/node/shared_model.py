@@ -36,8 +36,8 @@ class SharedModel:
         """Step on the ``mean [d]``.
 
         Args:
-            mean: What the round has returned.
-            gradients: All that the nodes have sent so far.
+            mean: The round's mean gradient.
+            gradients: The number of gradients that all nodes have sent so far.
             total: The position at which the schedule ends; None if there is no schedule.
         """
         network, node = self._network, self._node

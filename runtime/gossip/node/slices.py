@@ -27,7 +27,7 @@ from offbeat.runtime.gossip.node.vectors import Vectors
 
 
 class RecordingNode:
-    """Shows a method the vectors of ``node`` as formulas, and notes what it does with them."""
+    """A proxy that gives a method the vectors of ``node`` as formulas, and records its calls."""
 
     def __init__(self, node: MethodNode) -> None:
         self._node = node
@@ -58,11 +58,11 @@ class RecordingNode:
         return defer(self._node._get_published(channel)) + self.mix(channel)
 
     def publish(self, channel: str, value: Formula) -> None:
-        """Note ``value``, which is published once it is computed."""
+        """Record ``value``, which is published once it is computed."""
         self._published[channel] = value
 
     def all_reduce(self, value: Formula) -> None:
-        """Note the contribution to an all-reduce."""
+        """Record the contribution to an all-reduce."""
         self._contributions.append(value)
 
     push = publish
@@ -92,7 +92,7 @@ class PendingStep(Formula):
 
     @property
     def source(self) -> Any:
-        """The result of the step, which reading it takes."""
+        """The model after the step. Reading it triggers the step."""
         return self.finish()
 
 
@@ -183,7 +183,7 @@ def _list_results(record: RecordingNode, returned: Any) -> list[Formula]:
     return [result for result in results if isinstance(result, Formula)]
 
 
-def _fits(new: Formula, old: Any) -> bool:
+def _can_overwrite(new: Formula, old: Any) -> bool:
     return (new.make_empty().dtype, new.size) == (old.dtype, len(old))
 
 
@@ -194,10 +194,12 @@ def _finish_steps(record: RecordingNode, results: list[Formula], unshared: list[
         if not isinstance(step, PendingStep) or not step.operands:
             continue
         x, *others = step.operands
-        readers = [one for one in (*others, *results) if isinstance(one, Formula)]
-        read = [vector for one in readers if one is not step for vector in list_vectors(one)]
-        is_needed = any(one is old or one is x for one in (*read, *others, *results))
-        if _fits(x, old) and not is_needed:
+        readers = [operand for operand in (*others, *results) if isinstance(operand, Formula)]
+        read = [
+            vector for reader in readers if reader is not step for vector in list_vectors(reader)
+        ]
+        is_needed = any(operand is old or operand is x for operand in (*read, *others, *results))
+        if _can_overwrite(x, old) and not is_needed:
             step.finish(old)
 
 
@@ -209,5 +211,5 @@ def _choose_targets(record: RecordingNode, results: list[Formula], unshared: lis
         new = record._assigned.get(field)
         is_passed_on = any(result.source is old for result in targets)
         if isinstance(new, Formula) and not is_passed_on:
-            targets[new] = old if _fits(new, old) else None
+            targets[new] = old if _can_overwrite(new, old) else None
     return targets

@@ -353,13 +353,14 @@ class SynchronousNode(GossipNode):
             return self._drop_message("closed")
         part = self._parts[kind]
         receipt: list[Effect] = [] if self._is_two_way else [Send(sender, GOT, number)]
-        if number < self.round or (number == self.round and self.full and self.current is not None):
+        is_mixed_in = number == self.round and self.full and self.current is not None
+        if number < self.round or is_mixed_in:
             return receipt + self._drop_message("stale")
         message = self.inbox.get(number, {}).get(sender)
         is_new = not self._has_part(message, part)
         if is_new:
             message = self._store_part(sender, number, part, items)
-        if not all(self._has_part(message, one) for one in self.network.parts):
+        if not all(self._has_part(message, expected) for expected in self.network.parts):
             receipt = []  # it is for the whole message
         return receipt + (self._advance() if is_new else self._drop_message("doubled"))
 
@@ -368,8 +369,8 @@ class SynchronousNode(GossipNode):
     ) -> list[DecodedItem | None]:
         """Validate and store a part of a message, and return the message so far."""
         held = sum(sender in by_sender for k, by_sender in self.inbox.items() if k != number)
-        most = MAX_EARLY + (EARLY in self._parts) if self._is_two_way else MAX_EARLY_ONE_WAY
-        if held >= most:
+        max_held = MAX_EARLY + (EARLY in self._parts) if self._is_two_way else MAX_EARLY_ONE_WAY
+        if held >= max_held:
             raise PeerError(f"node {sender} is in round {number} and this one in {self.round}")
         items, buffers = self._unpack_buffers(items) if part.has_buffers else (items, None)
         reads = self.node.read(items) + ([] if buffers is None else [DecodedItem(buffers, True)])

@@ -28,7 +28,7 @@ from offbeat.runtime.gossip.quorum.attempt import (
 
 
 class AddressedTransfer(ValueTransfer):
-    """The ``ValueTransfer`` of such rounds.
+    """The ``ValueTransfer`` that sends a separate message to each receiver, without averaging.
 
     Attributes:
         received: The current round's messages by sender, from all its attempts.
@@ -49,7 +49,7 @@ class AddressedTransfer(ValueTransfer):
 
 
 class AddressedAttempt:
-    """Its ``RoundAttempt``. The receivers leave out the messages of a rejected member."""
+    """One attempt at an addressed round. Receivers discard the messages of a rejected member."""
 
     has_rejected_values = False
 

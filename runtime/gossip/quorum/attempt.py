@@ -1,7 +1,7 @@
-"""What one attempt at a round agrees on, however its values travel.
+"""The interfaces and the metadata of one attempt at a round, however its values are sent.
 
-Every member sends its label to all others. A ``ValueTransfer`` may put that into a message with
-values. ``mean`` has the transfer of an all-reduce, and ``addressed`` that of gossip.
+Every member sends its ``Label`` to all others, possibly in a message with values. ``mean.py``
+implements the transfer of an all-reduce, and ``addressed.py`` that of separate messages.
 """
 
 # ruff: noqa: B027 (a transfer without rounding errors needs only some of the hooks)
@@ -26,7 +26,7 @@ NO_BUCKET = -1  # of a message that has only a label
 
 
 class InvalidMessage(PeerError):
-    """A message of this ``node`` cannot be used. The rounds go on once its link is down."""
+    """``node`` has sent an invalid message. The rounds continue once its link is closed."""
 
     def __init__(self, node: int, error: PeerError) -> None:
         super().__init__(str(error))
@@ -43,7 +43,7 @@ def blaming(node: int) -> Iterator[None]:
 
 
 def view_bytes(item: Any, nbytes: int) -> NDArray:
-    """Return a peer's ``item`` as an array of that many bytes, or raise PeerError."""
+    """Return a peer's ``item`` as a byte array. Raise PeerError unless it has ``nbytes``."""
     data = np.frombuffer(b"" if item is None else item, np.uint8)
     if len(data) != nbytes:
         raise PeerError(f"a part of an update has {len(data)} bytes, not {nbytes}")
@@ -51,7 +51,7 @@ def view_bytes(item: Any, nbytes: int) -> NDArray:
 
 
 class Label(msgspec.Struct, frozen=True, array_like=True):
-    """What all members get of an update."""
+    """The metadata of an update, which every member receives."""
 
     identifier: int
     has_values: bool
@@ -92,18 +92,18 @@ def order_receivers(receivers: Collection[int], sender: int) -> list[int]:
 
 
 class RoundNotes:
-    """The members of one attempt, and their labels.
+    """Collects the labels of all members during one attempt at a round.
 
     Args:
-        members: Those of the view.
-        me: This one.
+        members: The nodes of the current view.
+        me: This node's index.
         judge: Checks the notes.
-        take: Has the messages, also those that this member has sent to itself.
-        send: Takes the receiver, the kind, the head and the data of a message.
+        take: Removes a message from the inbox, which includes this node's messages to itself.
+        send: Sends a message, given its receiver, kind, head and data.
 
     Attributes:
         receivers: The members, in the order in which this one sends to them.
-        labels: Those that have arrived.
+        labels: The labels that have arrived, by sender.
         begun: The members whose first message has been read.
     """
 
@@ -125,7 +125,7 @@ class RoundNotes:
         self.begun: set[int] = set()
 
     def add_label(self, node: int, label: Label | None) -> None:
-        """Take the label of a member's message, if it has one, or raise PeerError."""
+        """Validate and store the label of a member's message, if any, or raise PeerError."""
         self.begun.add(node)
         if label is not None:
             if node != self.me:
@@ -142,18 +142,18 @@ class RoundNotes:
 
 
 class Delivery(NamedTuple):
-    """The values that a round has brought."""
+    """The mean or the messages that a node has received in a round."""
 
     mean: Array | None
-    pieces: list[NDArray]  # its bytes, for a member that has missed them
+    pieces: list[NDArray]  # the encoded mean, kept for a member that has missed it
     messages: Mapping[int, NDArray] = {}  # by sender
 
 
 class RoundAttempt(Protocol):
-    """One member's transfer of a round's values in one view. Only ``commit`` leaves a trace.
+    """One member's transfer of a round's values in one view. Only ``commit`` changes state.
 
     Attributes:
-        ready: The buckets of its values that can be sent.
+        ready: The number of buckets that are ready to be sent.
     """
 
     notes: RoundNotes
@@ -161,52 +161,52 @@ class RoundAttempt(Protocol):
 
     @property
     def values(self) -> RoundValues:
-        """This member's."""
+        """The values that this member contributes."""
 
     def complete_update(self, label: Label) -> None:
-        """Note that all buckets can be sent, with this ``label``."""
+        """Mark all buckets as ready to be sent, with this ``label``."""
 
     def advance(self) -> bool:
         """Do the most urgent piece of work, and return whether there was any."""
 
     @property
     def is_finished(self) -> bool:
-        """Whether it has all labels, and all values that are meant for this member."""
+        """Whether all labels and all values for this member have arrived."""
 
     @property
     def has_rejected_values(self) -> bool:
-        """Whether the labels, which have all arrived, reject values that it has used."""
+        """Whether the mean contains values that a late label has caused to be rejected."""
 
     def list_awaited(self) -> list[int]:
-        """Return the members whose messages it needs next."""
+        """Return the members whose messages are needed next."""
 
     def commit(self) -> Delivery:
-        """Continue from this attempt, whose round has ended."""
+        """Keep the state changes of this finished attempt, and return what it has received."""
 
 
 class ValueTransfer(ABC):
-    """How the values of one layout travel, with what one node keeps between two such rounds."""
+    """Transfers the values of rounds with one layout, and keeps a node's state between them."""
 
     bucket_count = 1  # the pieces in which an update is sent
 
     def set_members(self, members: Sequence[int], me: int) -> None:
-        """Prepare for the rounds of other ``members`` than before."""
+        """Prepare for rounds among a new set of ``members``."""
 
     @abstractmethod
     def begin_attempt(self, notes: RoundNotes, values: RoundValues) -> RoundAttempt:
-        """Return an attempt to which this node brings these ``values``."""
+        """Start an attempt in which this node contributes ``values``."""
 
     @abstractmethod
     def adopt_result(self, values: RoundValues, data: Item) -> Delivery:
-        """End a round that has had these ``values`` by another member's bytes of its result."""
+        """Finish a round that included this node's ``values``, from a peer's encoded result."""
 
     def clear_errors(self) -> None:
-        """Forget what this node has yet to send."""
+        """Discard the rounding errors that error feedback would add to the next update."""
 
     def dump_shared(self) -> list[bytes]:
-        """Return the part of its state that is equal on all members."""
+        """Return the part of the transfer's state that is equal on all members."""
         return []
 
     @abstractmethod
     def copy_with_shared(self, shared: Sequence[bytes]) -> "ValueTransfer":
-        """Return a transfer that has only another member's state, or raise PeerError."""
+        """Return a new transfer with the result of a peer's ``dump_shared``, or raise PeerError."""

@@ -1,4 +1,4 @@
-"""The arithmetic of a round's buckets, which counts only once the round has ended.
+"""Encodes, averages and decodes a round's buckets, so that a failed attempt can be undone.
 
 A view may end in the middle of a round. The next view sends the round again, so the rounding errors
 and the scales of the first attempt must leave no trace. But if another member has finished the
@@ -33,11 +33,11 @@ class AveragedPart(NamedTuple):
 
 
 class LayoutCodec:
-    """One node's state for the rounds that have this ``layout``, between two of them.
+    """A node's compression state and buffers, which persist between the rounds of one layout.
 
     Attributes:
-        buckets: Those of the layout.
-        reducers: The rounding errors and the scales of each.
+        buckets: The layout's buckets.
+        reducers: The rounding errors and the scales of each bucket.
         place: The number of the part that this node owns.
         averaged: By bucket, what the latest attempt at the current round has averaged.
     """
@@ -49,7 +49,7 @@ class LayoutCodec:
         self.dtype = dtype
         self.buckets = layout.list_buckets(dtype.itemsize)
         self.reducers = [
-            PartReducer(layout.make_partition(one.sizes, dtype, 1), 0) for one in self.buckets
+            PartReducer(layout.make_partition(bucket.sizes, dtype, 1), 0) for bucket in self.buckets
         ]
         self.place = 0
         self.averaged: dict[int, AveragedPart] = {}
@@ -58,36 +58,38 @@ class LayoutCodec:
         self.incoming = [StagingBuffer() for _ in self.buckets]
 
     def divide_parts(self, members: int, place: int) -> None:
-        """Make this node the owner of part number ``place``, among so many ``members``."""
+        """Divide each bucket into ``members`` parts, of which this node owns number ``place``."""
         self.reducers = [
-            reducer.change_nodes(self.layout.make_partition(one.sizes, self.dtype, members), place)
-            for reducer, one in zip(self.reducers, self.buckets, strict=True)
+            reducer.change_nodes(
+                self.layout.make_partition(bucket.sizes, self.dtype, members), place
+            )
+            for reducer, bucket in zip(self.reducers, self.buckets, strict=True)
         ]
         self.place, self.averaged = place, {}
 
     def copy_empty(self) -> "LayoutCodec":
-        """Return one with the same buffers, but without errors and scales."""
+        """Return a codec with the same buffers, but without rounding errors and scales."""
         from offbeat.algorithms.compression.partition import PartReducer
 
         other = copy.copy(self)
-        other.reducers = [PartReducer(one.partition, 0) for one in self.reducers]
+        other.reducers = [PartReducer(reducer.partition, 0) for reducer in self.reducers]
         other.place, other.averaged = 0, {}
         return other
 
     def clear_errors(self) -> None:
-        """Forget what this node has yet to send."""
+        """Discard the rounding errors that error feedback would add to the next update."""
         for reducer in self.reducers:
             reducer.clear_errors()
         self.averaged = {}
 
 
 class RoundCodec:
-    """One attempt at a round. It changes the reducers of the ``codec`` only in ``commit``.
+    """The arithmetic of one attempt. It works on copies of the reducers until ``commit``.
 
     Attributes:
-        partitions: Those of the buckets.
+        partitions: How each bucket is divided among the members.
         mean: The buckets that have been decoded, in a vector that belongs to the caller.
-        pieces: Their bytes, which stay as they are.
+        pieces: The encoded bytes of those buckets, which are never modified.
     """
 
     def __init__(self, codec: LayoutCodec) -> None:
@@ -144,5 +146,5 @@ class RoundCodec:
             reducer.decode(np.concatenate(pieces), out)
 
     def commit(self) -> None:
-        """Continue from this attempt, whose round has ended."""
+        """Keep the rounding errors and scales of this attempt, whose round has ended."""
         self._codec.reducers, self._codec.averaged = self._reducers, {}

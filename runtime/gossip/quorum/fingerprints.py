@@ -25,30 +25,29 @@ class Fingerprint(msgspec.Struct, frozen=True, array_like=True):
 def make_fingerprint(
     sums: Sequence[float], norm: float, version: int, is_half: bool = False
 ) -> Fingerprint:
-    """Return that of a model with this ``norm``, given the ``sums`` of its parts."""
+    """Return a model's fingerprint, from its ``norm`` and the ``sums`` of its parts."""
     rounding = (HALF_TOLERANCE if is_half else TOLERANCE) * norm
     return Fingerprint(version, sum(sums), rounding + SUM_ERROR * sum(map(abs, sums)))
 
 
 def take_fingerprint(x: Any, version: int, is_new_copy: bool) -> Fingerprint:
-    """Return that of a model ``[d]``. If the model is not finite, it equals no other."""
+    """Return the fingerprint of a model ``[d]``. That of a non-finite model matches no other."""
     with np.errstate(over="ignore", invalid="ignore"):
         total, norm = float(x.sum()), float(get_namespace(x).linalg.norm(x))
-    return msgspec.structs.replace(
-        make_fingerprint([total], norm, version), is_new_copy=is_new_copy
-    )
+    fingerprint = make_fingerprint([total], norm, version)
+    return msgspec.structs.replace(fingerprint, is_new_copy=is_new_copy)
 
 
 def count_votes(fingerprints: Iterable[Fingerprint]) -> int:
     """Return how many of these models are independent of each other."""
-    return sum(not one.is_new_copy for one in fingerprints)
+    return sum(not fingerprint.is_new_copy for fingerprint in fingerprints)
 
 
 def find_winning_group(fingerprints: Mapping[int, Fingerprint]) -> set[int]:
     """Return the nodes whose model has most votes; in a tie, the larger group, then the first."""
     groups = [
-        {node for node, other in fingerprints.items() if _is_close(one, other)}
-        for _, one in sorted(fingerprints.items())
+        {node for node, other in fingerprints.items() if _is_close(fingerprint, other)}
+        for _, fingerprint in sorted(fingerprints.items())
     ]
     return max(
         groups,

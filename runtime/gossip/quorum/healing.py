@@ -1,7 +1,7 @@
-"""How a node without a model gets one, while the rounds go on.
+"""Lets a joining node copy a peer's model and catch up, while the rounds continue.
 
-It stores the results of the rounds from some position on, and asks a member for a snapshot. Once
-one of that history has arrived, it drops the results that the snapshot has, and applies the others.
+The node queues the results of new rounds, and asks a member for a snapshot. When that arrives, it
+drops the results that the snapshot already includes, and applies the others.
 
 A node that loses its links during the transfer misses some rounds. So the sender keeps the results
 since its snapshot as a *backlog*, and sends those afterwards.
@@ -18,7 +18,7 @@ from offbeat.runtime.gossip.quorum.views import Position
 
 
 class StoredResult(Protocol):
-    """What a node keeps of a round until its model has it."""
+    """A round's result, queued until it is applied to the node's model."""
 
     @property
     def position(self) -> Position:
@@ -26,14 +26,14 @@ class StoredResult(Protocol):
 
     @property
     def mean(self) -> Any:
-        """Its values; None if it has none."""
+        """The round's mean; None if the round had no values."""
 
 
 Stored = TypeVar("Stored", bound=StoredResult)
 
 
 class OpenRequest(NamedTuple):
-    """The ``request`` of a ``node``. It gets these ``results``, or a model if they are None."""
+    """A peer's unanswered request. The reply is these ``results``, or a model if they are None."""
 
     node: int
     request: SnapshotRequest
@@ -41,12 +41,12 @@ class OpenRequest(NamedTuple):
 
 
 class Healer(Generic[Stored]):
-    """One node's model, as a place in the history and the ``results`` that it still lacks.
+    """Queues the ``results`` that a node's model lacks, and requests and serves snapshots.
 
     Its backlog has at most ``max_backlog`` means. With 0, a node that misses a round asks again.
 
     Attributes:
-        applied: The position before those results.
+        applied: The model's position in the run's history, before the queued results.
         has_model: False while the node needs a snapshot.
         is_new_copy: Whether its model is a snapshot that no round has compared with the others.
         snapshots: The messages of its own request, and of those of other nodes.
@@ -67,15 +67,15 @@ class Healer(Generic[Stored]):
         self._max_backlog = max_backlog
         self._backlog: deque[tuple[bytes, Stored]] = deque()  # each with the digest before it
         self._backlog_means = 0
-        self._request = SnapshotRequest(0)  # its latest
+        self._request = SnapshotRequest(0)  # this node's latest request
 
     @property
     def latest(self) -> Position:
-        """The position after the results."""
+        """The position after all queued results."""
         return self.results[-1].position if self.results else self.applied
 
     def take_result(self) -> Stored:
-        """Return the oldest result, which the model has from now on."""
+        """Remove and return the oldest result, which the caller must apply to the model."""
         result = self.results.popleft()
         if self.snapshots.served and self._max_backlog:
             self._backlog.append((self.applied.digest, result))
@@ -89,7 +89,7 @@ class Healer(Generic[Stored]):
 
     @property
     def has_backlog(self) -> bool:
-        """Whether it still holds the last result that was taken, for a node that may need it."""
+        """Whether the last applied result is still kept, for a peer that may need it."""
         return bool(self._backlog)
 
     def clear_backlog(self) -> None:
@@ -117,7 +117,7 @@ class Healer(Generic[Stored]):
     def ask_for_snapshot(
         self, sources: Iterable[int], request: SnapshotRequest | None = None
     ) -> bool:
-        """Ask the first of the ``sources`` that it has not asked, unless a node is sending one."""
+        """Ask the next of the ``sources`` unless one is sending, and return whether it did."""
         snapshots = self.snapshots
         source = next((node for node in sources if node not in snapshots.asked), None)
         if source is None or snapshots.sender is not None:
@@ -140,7 +140,7 @@ class Healer(Generic[Stored]):
             snapshots.ask(snapshots.sender, request)
             return None
         snapshots.cancel()
-        history = [self.applied.digest, *(one.position.digest for one in self.results)]
+        history = [self.applied.digest, *(result.position.digest for result in self.results)]
         if position.digest not in history:
             return None
         for _ in range(history.index(position.digest)):
@@ -152,7 +152,7 @@ class Healer(Generic[Stored]):
     # -- Serving ---------------------------------------------------------------------------------
 
     def list_requests(self) -> list[OpenRequest]:
-        """Return those of other nodes for which this one's model is new enough."""
+        """Return the peers' requests for which this node's model is recent enough."""
         return [
             OpenRequest(node, request, self._find_backlog(request.since))
             for node, request in self.snapshots.wanted.items()
@@ -166,12 +166,12 @@ class Healer(Generic[Stored]):
         return [result for _, result in self._backlog][digests.index(since) :]
 
     def offer(self, wanted: OpenRequest, position: Position, data: Any) -> None:
-        """Send the ``data`` for a request, which lead to ``position``, unless it was withdrawn."""
+        """Reply to a request with the state at ``position``, unless it was withdrawn."""
         if self.snapshots.wanted.get(wanted.node) is wanted.request:
             since = b"" if wanted.results is None else wanted.request.since
             self.snapshots.offer(wanted.node, Snapshot(position, data, since))
 
     def refuse(self, wanted: OpenRequest, why: str) -> None:
-        """Tell the node of a request why it gets nothing, unless it has withdrawn that."""
+        """Reply to a request with the reason why it has failed, unless it was withdrawn."""
         if self.snapshots.wanted.get(wanted.node) is wanted.request:
             self.snapshots.refuse(wanted.node, why)

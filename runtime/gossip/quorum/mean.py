@@ -76,7 +76,7 @@ class MeanTransfer(ValueTransfer):
 
 
 class MeanAttempt:
-    """Its ``RoundAttempt``, whose arithmetic is that of the ``codec``."""
+    """One attempt at an all-reduce: sends parts, averages its own, and decodes the means."""
 
     def __init__(self, codec: RoundCodec, notes: RoundNotes, values: WeightedSum | None) -> None:
         self.codec = codec
@@ -85,7 +85,7 @@ class MeanAttempt:
         self._members = members = notes.members
         self._place = members.index(notes.me)
         self._count = len(codec.partitions)
-        self._label: Label | None = None  # its own, until that has been sent
+        self._label: Label | None = None  # this node's label, until it has been sent
         self._sent = self._averaged = self._decoded = 0  # buckets
         self._parts: dict[int, NDArray | None] = {}  # of the next bucket to average, by sender
         self._means: dict[int, NDArray] = {}  # of the next one to decode, by owner
@@ -103,10 +103,8 @@ class MeanAttempt:
 
     @property
     def is_finished(self) -> bool:
-        has_mean = self._averaged == self._count and (
-            self._decoded == self._count or not self._used
-        )
-        return has_mean and not self.notes.list_missing()
+        is_decoded = self._decoded == self._count or not self._used
+        return self._averaged == self._count and is_decoded and not self.notes.list_missing()
 
     @property
     def has_rejected_values(self) -> bool:

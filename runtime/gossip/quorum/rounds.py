@@ -1,4 +1,4 @@
-"""Rounds that continue with whichever nodes are there.
+"""The protocol of rounds that continue with whichever nodes are connected.
 
 In a round, each member of the view sends a note to each other member (``attempt``), and a
 ``ValueTransfer`` carries the values of its update. No further message confirms the result.
@@ -67,16 +67,16 @@ MAX_UNREAD = 8  # messages of one node for each bucket; a correct one is at most
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """A result without its values."""
+    """A round's result without its values."""
 
-    position: Position  # after it
+    position: Position  # after the round
     labels: dict[int, Label]
 
 
 class RoundResult(NamedTuple):
-    """The same on all members. It always has this node's pending update."""
+    """A finished round, with this node's update. Only ``messages`` differs between members."""
 
-    position: Position  # after it
+    position: Position  # after the round
     notes: dict[int, bytes]  # by member, in ascending order
     mean: Array | None  # over the members, with zeros for empty and rejected updates
     messages: Mapping[int, NDArray] = {}  # those for this node, by sender
@@ -86,34 +86,34 @@ class SharedHead(msgspec.Struct, frozen=True, array_like=True):
     """The first item of a STATE."""
 
     position: Position
-    transfers: list[list[bytes]]  # the shared state of each
+    transfers: list[list[bytes]]  # the shared state of each ``ValueTransfer``
 
 
 class Participant(NoteJudge, Protocol):
-    """What uses the rounds. Its *shared state* is small, and depends only on the results."""
+    """The user of ``QuorumRounds``. Its *shared state* is small, and follows from the results."""
 
     @property
     def has_model(self) -> bool:
-        """Whether it has a model, and all results that the model lacks."""
+        """Whether the node has a model, and every result that is still to be applied to it."""
 
     @property
     def spare(self) -> Position | None:
-        """Without a model, the position of its earlier one, if that is still intact."""
+        """While the node waits for a snapshot, the position of its old model if that is intact."""
 
     def restore_spare(self) -> Position:
-        """Continue from that model, and return a new position for it."""
+        """Roll back to the spare model, and return a new position for it."""
 
     def count_work(self) -> int:
-        """Return the batches or the like in all results. The history with the most prevails."""
+        """Return the work so far, such as batches. The history with the most work prevails."""
 
     def apply_result(self, result: RoundResult) -> None:
-        """End a round."""
+        """Receive the result of a finished round."""
 
     def dump_shared_state(self) -> Item:
         """Return the shared state."""
 
     def load_shared_state(self, state: Any) -> None:
-        """Continue another node's history without a model, or raise PeerError."""
+        """Adopt a peer's shared state and drop the own model, or raise PeerError."""
 
 
 def count_majority(n: int) -> int:
@@ -136,8 +136,8 @@ class QuorumRounds:
         participant: Gets the results.
         me: This node's index.
         n: The number of nodes.
-        min_members: With fewer, there are no rounds.
-        position: Where it starts. Nodes with equal states should have equal digests.
+        min_members: The quorum. Rounds pause while fewer nodes are connected.
+        position: The node's initial position. Nodes with equal states should have equal digests.
         nonce: A random number below 2**62, which tells this process from earlier ones.
         layouts: The forms that the values of a round can have.
         dtype: The type of the values.
@@ -146,9 +146,9 @@ class QuorumRounds:
         is_checkpoint: Whether a script has loaded its model, which may thus be of another run.
 
     Attributes:
-        members: Those of the view; empty between views, and while this node catches up.
+        members: The nodes of the view; empty between views, and while this node catches up.
         last_source: The member whose model the last view has continued.
-        modelless: Those of a view that cannot begin, because none of them has the model.
+        modelless: The nodes of a view that cannot begin, because none of them has the model.
     """
 
     def __init__(
@@ -175,7 +175,7 @@ class QuorumRounds:
             for layout in layouts
         ]
         self._owners: tuple[int, ...] = ()  # the members for which the transfers are prepared
-        self._max_unread = MAX_UNREAD * max(one.bucket_count for one in self._transfers)
+        self._max_unread = MAX_UNREAD * max(transfer.bucket_count for transfer in self._transfers)
         self._identifier = nonce
         self.views = Views(me, n, min_members)
         self.position = position
@@ -192,7 +192,7 @@ class QuorumRounds:
 
     @property
     def _transfer(self) -> ValueTransfer:
-        """That of the current round's layout."""
+        """The transfer for the current round's layout."""
         return self._transfers[self._choose_layout(self.position.rounds)]
 
     # -- Inputs ----------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class QuorumRounds:
         self.views.waits_for_all = waits
 
     def receive(self, sender: int, kind: str, number: int, items: Sequence[Item]) -> None:
-        """Take a message of one of the ``KINDS``. Its arrays may have become bytes on the way."""
+        """Handle a message of one of the ``KINDS``. Its arrays may have arrived as bytes."""
         if kind not in KINDS or len(items) != 2:
             raise PeerError(f'node {sender} sent "{kind}" with {len(items)} items')
         if sender not in self.views.own.links:
@@ -242,7 +242,7 @@ class QuorumRounds:
 
     @property
     def is_ready(self) -> bool:
-        """Whether it is in a view, and has no pending update."""
+        """Whether this node can contribute: it is in a view, and has no pending update."""
         return bool(self.members) and self._pending is None
 
     @property
@@ -264,7 +264,7 @@ class QuorumRounds:
         return [node for node in self._attempt.list_awaited() if node != self._me]
 
     def send_early(self, values: WeightedSum, ready: int) -> None:
-        """Send the first ``ready`` buckets of the ``values`` that it expects to contribute.
+        """Send the first ``ready`` buckets of the ``values`` that this node expects to contribute.
 
         If it contributes others after all, the round begins again.
         """
@@ -274,7 +274,7 @@ class QuorumRounds:
             self._attempt.ready = ready
 
     def contribute(self, values: RoundValues | NDArray, note: bytes) -> None:
-        """Take this node's update for the current round, whose ``values`` must not change."""
+        """Submit this node's update for the current round. The ``values`` must not change."""
         assert self._pending is None
         self._identifier += 1
         own = WeightedSum((values, 1.0)) if isinstance(values, np.ndarray) else values
@@ -287,13 +287,13 @@ class QuorumRounds:
             self.end_view()
 
     def advance(self, flush: Callable[[list[Send]], None] | None = None) -> list[Send]:
-        """Do all that is possible, and return the messages. Items are bytes, uint8 arrays or None.
+        """Advance the protocol, and return messages whose items are bytes, uint8 arrays or None.
 
         With ``flush``, it passes on the messages of each bucket before it works on the next.
 
         Raises:
             Refused: This node has started from a checkpoint of another run.
-            InvalidMessage: A member has sent one. Take its link down, and call this again.
+            InvalidMessage: A member's message is invalid. Close its link, and call this again.
         """
         if not self.members and self._has_new_model():
             self.end_view()
@@ -368,16 +368,18 @@ class QuorumRounds:
             self._source = source
             return
         self._enter_view()
-        for node, one in standings.items():
-            is_level = furthest.has_model and one.position.digest == self.position.digest
+        for node, standing in standings.items():
+            is_level = furthest.has_model and standing.position.digest == self.position.digest
             if source != self._me or node == self._me or is_level:
                 continue
-            if self._last is not None and one.pending in furthest.last_updates:
+            if self._last is not None and standing.pending in furthest.last_updates:
                 summary, pieces = self._last
                 data = np.concatenate(pieces) if pieces else None
                 self._send(node, RESULT, 0, replace(summary, position=self.position), data)
             else:
-                head = SharedHead(self.position, [one.dump_shared() for one in self._transfers])
+                head = SharedHead(
+                    self.position, [transfer.dump_shared() for transfer in self._transfers]
+                )
                 self._send(node, STATE, 0, head, self._participant.dump_shared_state())
 
     def _continue_from_spare(self) -> None:
@@ -483,8 +485,12 @@ class QuorumRounds:
 
     def _summarize_round(self, labels: dict[int, Label]) -> Summary:
         old = self.position
-        facts = old.digest, self.views.own.last_view, [one.identifier for one in labels.values()]
-        digest = hashlib.blake2b(msgspec.msgpack.encode(facts), digest_size=16).digest()
+        hashed = (
+            old.digest,
+            self.views.own.last_view,
+            [label.identifier for label in labels.values()],
+        )
+        digest = hashlib.blake2b(msgspec.msgpack.encode(hashed), digest_size=16).digest()
         position = Position(old.run, digest, self._participant.count_work(), old.rounds + 1)
         return Summary(position, labels)
 
@@ -495,6 +501,6 @@ class QuorumRounds:
         self.position = summary.position
         self._last = summary, delivery.pieces
         self._pending = self._attempt = None
-        messages = {node: one for node, one in delivery.messages.items() if node in notes}
+        messages = {node: message for node, message in delivery.messages.items() if node in notes}
         result = RoundResult(summary.position, notes, delivery.mean, messages)
         self._participant.apply_result(result)

@@ -1,7 +1,7 @@
 """The messages by which a node copies a snapshot from a peer that keeps training.
 
-It fetches one chunk at a time, so that the rounds' messages do not queue behind the whole. After a
-lost link it asks for the next chunk again.
+The node fetches one chunk at a time, so that the rounds' messages do not queue behind the whole
+snapshot. After a link is restored, it requests the next chunk again.
 """
 
 import io
@@ -24,11 +24,11 @@ MIN_CHUNK_BYTES = 2**18
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What a node asks for.
+    """A node's request for a peer's model.
 
     Attributes:
-        rounds: The snapshot must have at least so many.
-        since: The digest of a snapshot that it has already. The results after that one will do.
+        rounds: The snapshot must include at least this many rounds.
+        since: The digest of a snapshot that the node has, so that it needs only the later results.
         first_bytes: The length of the first chunk; 0 leaves it to the sender.
         step: The step of the run that its script has reached.
         frozen: The digests of its frozen parameters, which need not be sent if they are equal.
@@ -62,20 +62,20 @@ class ChunkHead(msgspec.Struct, array_like=True):
 
 
 class SnapshotExchange:
-    """One node's requests and replies.
+    """One node's side of the snapshot protocol, both as a receiver and as a sender.
 
     Args:
-        max_chunk_bytes: No chunk is longer.
+        max_chunk_bytes: The largest size of a chunk.
         open_file: Returns a file for a snapshot that arrives.
 
     Attributes:
         outbox: The messages to send.
         wanted: The requests of other nodes that have no snapshot yet.
-        served: The nodes that have got one, and have not yet said that they are done.
+        served: The nodes that were offered a snapshot, and have not yet confirmed or cancelled it.
         asked: The nodes that have this node's request.
         sender: The first of them that has replied.
-        head: That of its last chunk, while more are to come.
-        received: What it has sent completely: a model, and then any results that continue it.
+        head: The header of the sender's last chunk, while more are to come.
+        received: The complete snapshots: a model, and then any results that continue it.
         chunk_bytes: How much to ask for at a time; 0 leaves it to the sender.
         failures: The nodes that could not make a snapshot, and why. The owner removes them.
     """
@@ -106,7 +106,7 @@ class SnapshotExchange:
     # -- Links -----------------------------------------------------------------------------------
 
     def set_link(self, node: int, is_up: bool) -> None:
-        """Note a change of the link to ``node``. A transfer that has begun continues with it."""
+        """Record a change of the link to ``node``, and resume a transfer once it is up."""
         self.wanted.pop(node, None)
         self.outbox = [send for send in self.outbox if send.to != node]
         if node != self.sender:
@@ -127,7 +127,7 @@ class SnapshotExchange:
         self.outbox = [send for send in self.outbox if send.to != node]
 
     def receive(self, sender: int, kind: str, number: int, items: Sequence[Item]) -> None:
-        """Take a message of one of the ``KINDS``, or raise PeerError."""
+        """Handle a message of one of the ``KINDS``, or raise PeerError."""
         if len(items) != 2:
             raise PeerError(f'node {sender} sent "{kind}" with {len(items)} items')
         head, data = items
@@ -158,7 +158,7 @@ class SnapshotExchange:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all that it has asked for is in ``received``."""
+        """Whether everything that this node has requested is in ``received``."""
         return bool(self.received) and self._request is None and self.head is None
 
     @property
@@ -174,7 +174,7 @@ class SnapshotExchange:
         self._send(node, WANT, self._number, self._request)
 
     def cancel(self) -> None:
-        """End the request, and drop what it has brought."""
+        """Cancel this node's request, and discard what has arrived."""
         for node in sorted(self.asked):
             self._send(node, CANCEL, self._number, 0)
         self._number += 1

@@ -1,4 +1,4 @@
-"""Which nodes take part in the rounds. All decide that by one rule, and none is special.
+"""Membership without a leader: the nodes agree on which of them take part in the rounds.
 
 The transport's heartbeats say which links are up. Each node tells its neighbours its links, and the
 best *clique* that it can find: nodes that all reach each other. It *votes* for the best clique that
@@ -27,19 +27,19 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """What a node has when it votes."""
+    """A node's model and pending update at its vote, from which a view chooses its source."""
 
     position: Position
     has_model: bool
     last_view: int  # 0 if this process has been in none
-    pending: int | None  # the identifier of its update that no round has yet
-    last_updates: tuple[int, ...]  # those of its last result, if it can send that
+    pending: int | None  # the identifier of its update that is in no finished round
+    last_updates: tuple[int, ...]  # the updates in its last result, if it can send that result
     spare: Position | None = None  # of a sound model that it has given up, and not yet replaced
     is_checkpoint: bool = False  # whether its script has loaded its model, and no view has had it
 
     @property
     def model_position(self) -> Position | None:
-        """That of the best model that it has."""
+        """The position of the node's model, or else of its spare."""
         return self.position if self.has_model else self.spare
 
 
@@ -52,7 +52,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Presence(msgspec.Struct, frozen=True, array_like=True):
-    """What a node sends to all neighbours whenever it changes."""
+    """A node's links and vote, which it sends to all neighbours whenever they change."""
 
     links: frozenset[int] = frozenset()
     clique: tuple[int, ...] = ()
@@ -61,11 +61,11 @@ class Presence(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Views:
-    """The votes of node ``me`` among ``n``. A view has at least ``min_members``.
+    """Casts the votes of node ``me`` among ``n``, and detects when they form a view.
 
     Attributes:
         own: This node's presence.
-        others: The latest of each neighbour.
+        others: The latest presence of each neighbour.
         waits_for_all: Whether a run that no reachable node has begun needs all n nodes.
     """
 
@@ -83,7 +83,7 @@ class Views:
         self.own = replace(self.own, links=self.own.links | {node})
 
     def remove_link(self, node: int) -> None:
-        """Note that it is down. Messages were lost, so a view ends even if it is up again soon."""
+        """Record a lost link. Messages may be lost too, so a view with ``node`` ends."""
         self.own = replace(self.own, links=self.own.links - {node})
         self.others.pop(node, None)
         if self.own.vote is not None and node in self.own.vote.members:
@@ -95,7 +95,7 @@ class Views:
 
     def count_needed(self) -> int:
         """Return how many members the next view needs."""
-        has_begun = any(one.last_view for one in (self.own, *self.others.values()))
+        has_begun = any(presence.last_view for presence in (self.own, *self.others.values()))
         return self._n if self.waits_for_all and not has_begun else self._min_members
 
     def update_vote(self, get_standing: Callable[[], Standing]) -> bool:
@@ -109,14 +109,16 @@ class Views:
             seniority = sorted((known[node].last_view for node in clique), reverse=True)
             return len(clique) >= needed, seniority, [-node for node in clique]
 
-        cliques = {one.clique for one in known.values() if self._me in one.clique}
-        members = max((one for one in cliques if known.keys() >= set(one)), key=rank_clique)
+        cliques = {presence.clique for presence in known.values() if self._me in presence.clique}
+        members = max(
+            (clique for clique in cliques if known.keys() >= set(clique)), key=rank_clique
+        )
         if len(members) < needed:
             members = ()
         old = self.own.vote
         number = 1 if old is None else old.number + (self._is_vote_void or old.members != members)
         votes = [known[node].vote for node in members]
-        number = max([number, *(one.number for one in votes if one and one.members == members)])
+        number = max([number, *(vote.number for vote in votes if vote and vote.members == members)])
         self._is_vote_void = False
         if old is not None and number == old.number:
             return False
@@ -124,13 +126,15 @@ class Views:
         return True
 
     def _find_clique(self, known: Mapping[int, Presence]) -> tuple[int, ...]:
-        """Prefer the members of the latest view, unless they are too few."""
+        """Return a clique with this node, preferring the latest view's members if they suffice."""
         by_links = sorted(self.others, key=lambda node: (-len(known[node].links), node))
         by_view = sorted(by_links, key=lambda node: -known[node].last_view)
         for order in by_view, by_links:
             clique = [self._me]
             for node in order:
-                if all(one in known[node].links and node in known[one].links for one in clique):
+                if all(
+                    member in known[node].links and node in known[member].links for member in clique
+                ):
                     clique.append(node)
             if len(clique) >= self._min_members:
                 break
@@ -160,22 +164,22 @@ def choose_source(standings: Mapping[int, Standing]) -> int | None:
     A saved state that has only ``BEGUN`` does not displace members that are still in their first
     rounds, although their own progress is zero. After rounds, the same number is counted work.
     """
-    trained = [one for one in standings.values() if one.position.progress]
-    known_runs = {one.position.run for one in trained if not one.is_checkpoint}
+    trained = [standing for standing in standings.values() if standing.position.progress]
+    known_runs = {standing.position.run for standing in trained if not standing.is_checkpoint}
     has_only_begun = all(
-        one.position.progress == BEGUN and not one.position.rounds for one in trained
+        standing.position.progress == BEGUN and not standing.position.rounds for standing in trained
     )
     ranks = {}
-    for node, one in standings.items():
-        model = one.model_position
+    for node, standing in standings.items():
+        model = standing.model_position
         if model is None:
             continue
         progress = model.progress
-        if trained and has_only_begun and one.last_view:
+        if trained and has_only_begun and standing.last_view:
             progress = BEGUN
         if trained and not (progress or model.rounds):
             continue
-        if not (one.is_checkpoint and known_runs and model.run not in known_runs):
-            seniority = model.rounds, one.last_view, len(one.last_updates)
-            ranks[node] = progress, one.has_model, *seniority
+        if not (standing.is_checkpoint and known_runs and model.run not in known_runs):
+            seniority = model.rounds, standing.last_view, len(standing.last_updates)
+            ranks[node] = progress, standing.has_model, *seniority
     return max(ranks, key=ranks.__getitem__, default=None)

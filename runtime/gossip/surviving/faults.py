@@ -16,7 +16,7 @@ REASONS = {
 def report_rejections(
     notes: list[str], before: Mapping[int, Mapping[str, int]], now: Mapping[int, Mapping[str, int]]
 ) -> None:
-    """Name the nodes whose updates were left out between two reports of their counters."""
+    """Warn of each node whose count of rejected updates has grown since ``before``."""
     for node in sorted(before.keys() & now.keys()):
         for key, why in REASONS.items():
             if now[node].get(key, 0) > before[node].get(key, 0):

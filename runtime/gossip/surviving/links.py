@@ -1,7 +1,7 @@
-"""Turns a node's messages, which may be late or reordered, into the links that ``quorum`` needs.
+"""Builds the ordered, reliable links that ``QuorumRounds`` needs from reordered messages.
 
-Each end numbers the times that it has seen a link come up. A pair of such numbers is a connection.
-A message names its connection and its place in it, so a higher number reports a loss too.
+Each end counts how often it has seen a link come up, and the two counts identify a connection. A
+message carries them and its sequence number, so a higher count also reveals a lost connection.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -15,14 +15,14 @@ from offbeat.runtime.gossip.node.items import Item
 from offbeat.runtime.gossip.node.node import MAX_OPENINGS
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
-MAX_EARLY_MESSAGES = 4096  # on one link, that have overtaken another
+MAX_EARLY_MESSAGES = 4096  # out-of-order messages that one link may buffer
 
 Message = tuple[str, int, Sequence[Item]]  # its kind, number and items
 
 
 @dataclass
 class Connection:
-    """One end of a connection."""
+    """One end of a connection. ``mine`` and ``theirs`` count each end's openings of the link."""
 
     mine: int
     theirs: int = 0  # until it is known
@@ -33,7 +33,7 @@ class Connection:
 
 
 class OrderedLinks:
-    """The links of one ``incarnation`` of a node to its ``neighbours``, all down at first.
+    """Numbers and reorders the messages between a node and its neighbours. Links start down.
 
     ``on_change`` is called with a neighbour, and whether a connection to it begins or ends.
     """
@@ -57,7 +57,7 @@ class OrderedLinks:
             self._on_change(j, True)
 
     def add_headers(self, sends: Sequence[Send]) -> list[Send]:
-        """Return the messages as they travel. Their items become bytes, a shared one only once."""
+        """Return the messages with sequence numbers, and with each distinct item encoded once."""
         items = {id(item): item for send in sends for item in send.items}
         encoded = {key: None if item is None else bytes(item) for key, item in items.items()}
         numbered = []
@@ -70,16 +70,16 @@ class OrderedLinks:
         return numbered
 
     def receive(self, j: int, kind: str, number: int, items: Sequence[Item]) -> list[Message]:
-        """Take a message of ``j``, and return those that are now in order."""
-        theirs, mine, place = decode_item(items[0] if items else None, tuple[int, int, int])
+        """Store a message from node ``j``, and return the messages that are now in order."""
+        theirs, mine, sequence = decode_item(items[0] if items else None, tuple[int, int, int])
         if theirs > (old := self.connections[j]).theirs:
             self._replace(j, Connection(old.mine, theirs, old.is_up))
         link = self.connections[j]
-        if not link.is_up or (mine, theirs) != (link.mine, link.theirs) or place < link.received:
+        if not link.is_up or (mine, theirs) != (link.mine, link.theirs) or sequence < link.received:
             return []
-        if place - link.received > MAX_EARLY_MESSAGES:
-            raise PeerError(f"node {j} sent message {place} before message {link.received}")
-        link.early[place] = kind, number, items[1:]
+        if sequence - link.received > MAX_EARLY_MESSAGES:
+            raise PeerError(f"node {j} sent message {sequence} before message {link.received}")
+        link.early[sequence] = kind, number, items[1:]
         ready = []
         while link.received in link.early:
             ready.append(link.early.pop(link.received))

@@ -27,7 +27,7 @@ from offbeat.workers.work.contract import copy_rows
 
 
 class QuorumNode(SynchronousNode):
-    """What both kinds share. It precedes ``GradientNode`` or ``OuterNode`` as a base class."""
+    """Adds fault tolerance to a ``GradientNode`` or an ``OuterNode``, as their first base class."""
 
     network: ExperimentNetwork
 
@@ -72,14 +72,14 @@ class QuorumNode(SynchronousNode):
     def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:
         if not self.joining:
             return super().accept(gradients)
-        self._close_job(gradients)  # it is of a model that the node has given up
+        self._close_job(gradients)  # the job belongs to a model that the node has dropped
         return self._advance()
 
     def _replace_bad_result(self, gradients: tuple[Array, ...]) -> tuple[Array, ...]:
-        """Return zeros, with which it reaches the round that rejects its update."""
+        """Return zeros in place of non-finite gradients, so that a round can reject the update."""
         self.quorum.has_bad_job = self.quorum.has_model
         self._state_after = None  # a peer may yet copy its state
-        return tuple(get_namespace(one).zeros_like(one) for one in gradients)
+        return tuple(get_namespace(gradient).zeros_like(gradient) for gradient in gradients)
 
     # -- Rounds ----------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class QuorumNode(SynchronousNode):
 
     @abstractmethod
     def _apply_mean_of(self, members: list[int]) -> RoundDone:
-        """End a round that has the updates of these nodes."""
+        """Apply the mean of a round that has the updates of these ``members``."""
 
     # -- Healing ---------------------------------------------------------------------------------
 
@@ -137,7 +137,7 @@ class QuorumNode(SynchronousNode):
 
     @abstractmethod
     def _catch_up(self, snapshot: dict[str, Any]) -> None:
-        """Load the rest of a snapshot, without its sender's own work, and apply later results."""
+        """Load the method's part of a snapshot, and apply the rounds that have ended since."""
 
 
 class QuorumGradientNode(QuorumNode, GradientNode):

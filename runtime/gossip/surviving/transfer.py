@@ -1,7 +1,7 @@
-"""The ``Transfer`` of a live node whose rounds go on without the nodes that have failed.
+"""A fault-tolerant all-reduce for a live node of ``offbeat.run``, built on ``QuorumRounds``.
 
-While the node has no model, this sends empty updates for it, stores the results, and fetches a
-snapshot from a member. A node whose update is rejected gives up its model, and heals likewise.
+While the node has no model, the transfer sends empty updates, queues the results, and fetches a
+snapshot from a member. A node whose update is rejected drops its model, and recovers in that way.
 """
 
 import hashlib
@@ -41,15 +41,15 @@ from offbeat.runtime.gossip.quorum.views import Position, choose_source
 from offbeat.runtime.gossip.surviving.faults import DIVERGED, NOT_FINITE
 from offbeat.runtime.gossip.surviving.links import OrderedLinks
 
-MAX_STORED_RESULTS = 32  # of a node without a model; then the others wait for its copy
-GREETINGS = 3  # to all nodes at a common start: its connections, its links and its vote
+MAX_STORED_RESULTS = 32  # a node without a model queues this many; then the others wait
+GREETINGS = 3  # broadcasts at a common start: a node's connections, its links and its vote
 # Only nodes with the same settings reach each other, so the run needs no name.
 START = Position("", b"start")
 NOWHERE = Position("", b"")
 
 
 class Note(msgspec.Struct, array_like=True):
-    """What all members get of a node's update. That of a node without a model is empty."""
+    """The metadata of a node's update, for all members. A node without a model sends none."""
 
     report: list[float]  # begins with its number of jobs
     next_job: int
@@ -61,17 +61,17 @@ class Note(msgspec.Struct, array_like=True):
 
 
 class QuorumTransfer(Stateful):
-    """Connects ``node`` with ``QuorumRounds``. After any input, call ``advance``.
+    """The ``Transfer`` that survives failed nodes. After any input, call ``advance``.
 
     Args:
         node: The node whose updates it sends.
         needed_replicas: The rounds pause while fewer nodes than this are left.
 
     Attributes:
-        healer: Knows whether the node has a model, and the results that it has not taken.
+        healer: Tracks whether the node has a model, and the results that it has yet to apply.
         has_bad_job: Whether a job was not finite, so that its next update must be rejected.
-        next_jobs: The number of each node's first job that no result has.
-        max_item_bytes: No item of a message is longer.
+        next_jobs: For each node, the number of its first job that is in no finished round.
+        max_item_bytes: The largest size of an item of a message.
     """
 
     spare = None  # a node that gives up its model also ends its job, so it cannot go back
@@ -100,7 +100,7 @@ class QuorumTransfer(Stateful):
         self._pending: tuple[NDArray | None, bytes] | None = None
         self._empty_update_view = 0
         self._has_input = False
-        self._greetings = GREETINGS  # that it has sent
+        self._greetings = GREETINGS  # the number that this node has sent
 
     @property
     def has_model(self) -> bool:
@@ -161,7 +161,7 @@ class QuorumTransfer(Stateful):
                 self._greetings = GREETINGS
 
     def receive(self, sender: int, kind: str, number: int, items: Sequence[Item]) -> None:
-        """Take a message, or raise PeerError."""
+        """Pass a message to the rounds or to the snapshot protocol, or raise PeerError."""
         for message in self._links.receive(sender, kind, number, items):
             protocol = self.healer.snapshots if message[0] in snapshots.KINDS else self._rounds
             protocol.receive(sender, *message)
@@ -188,15 +188,14 @@ class QuorumTransfer(Stateful):
     def _have_all_greeted(self) -> bool:
         connections = self._links.connections
         if self._greetings == 1:
-            return all(one.theirs for one in connections.values())
+            return all(connection.theirs for connection in connections.values())
         return not self._greetings or len(self._rounds.views.others) == len(connections)
 
     @property
     def must_advance(self) -> bool:
-        """Whether it has got something to send since the last ``advance``."""
-        return self._has_input or (
-            self._greetings == GREETINGS and bool(self.healer.snapshots.outbox)
-        )
+        """Whether there is something new to send since the last ``advance``."""
+        has_greeted = self._greetings == GREETINGS
+        return self._has_input or (has_greeted and bool(self.healer.snapshots.outbox))
 
     # -- Transfer --------------------------------------------------------------------------------
 
@@ -210,7 +209,7 @@ class QuorumTransfer(Stateful):
             update.reports[node.i].tolist(),
             node.jobs,
             None if node.followed is None else float(node.followed[1].total),
-            b"".join(to_numpy(one).tobytes() for one in update.buffers),
+            b"".join(to_numpy(buffer).tobytes() for buffer in update.buffers),
             None if self.has_bad_job else fingerprint,
         )
         values = None
@@ -237,7 +236,7 @@ class QuorumTransfer(Stateful):
             self._check_report(note)
             if not 0 <= j < self._node.n:
                 raise PeerError(f"a result has a note of node {j}, which does not exist")
-        fingerprints = {j: one.fingerprint for j, one in notes.items() if one.fingerprint}
+        fingerprints = {j: note.fingerprint for j, note in notes.items() if note.fingerprint}
         return {j: notes[j] for j in sorted(find_winning_group(fingerprints))}
 
     def take_result(self) -> Result:
@@ -321,7 +320,7 @@ class QuorumTransfer(Stateful):
     # -- Snapshots -------------------------------------------------------------------------------
 
     def offer_snapshot(self, dump: Callable[[], bytes]) -> None:
-        """Send the node's state to those that wait for it, if any do."""
+        """Send the node's state to any peers that have requested it."""
         if requests := self.healer.list_requests():
             data = dump()
             for request in requests:
@@ -335,7 +334,7 @@ class QuorumTransfer(Stateful):
         if (taken := self.healer.take_snapshot()) is None:
             return None
         if self._pending is not None:
-            # Who began that round may be gone, and the others may never begin it.
+            # The node that began that round may have failed, and the others may never begin it.
             self._pending = None
             self._start_protocol(self._rounds.views.own.links)
             self._rounds.wait_for_all(True)
@@ -355,16 +354,18 @@ class QuorumTransfer(Stateful):
         rounds = self._rounds
         if sources := self._sources.intersection(rounds.members):
             return min(sources)
-        votes = {j: one.vote for j, one in rounds.views.others.items() if j in rounds.members}
+        votes = {
+            j: presence.vote for j, presence in rounds.views.others.items() if j in rounds.members
+        }
         standings = {j: vote.standing for j, vote in sorted(votes.items()) if vote}
         return choose_source(standings)
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """Return all but the protocol, which starts again. A node that is behind then heals."""
+        """Return the counters and queued results. The protocol itself restarts on a resume."""
         encode = msgspec.msgpack.encode
-        results = [(encode(one.position), one.notes, one.mean) for one in self.results]
+        results = [(encode(result.position), result.notes, result.mean) for result in self.results]
         progress = (encode(self.applied), results, self._pending) if self.has_model else None
         counters = self._starts, self._work, self.next_jobs
         return {

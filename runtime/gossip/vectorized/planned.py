@@ -2,8 +2,8 @@
 
 If all messages take the same time and none is lost, they arrive in the order in which they were
 sent, and the sequence of events does not depend on the models. This loop simulates the exchange
-protocol on plain numbers and records a plan (``turns.py``); ``waves.py`` then does the arithmetic
-of many nodes at once. The results are bitwise identical to those of the reference loop.
+of many nodes at once. The results are bitwise identical to those of the reference loop, so a change
+of the exchange protocol must be made both here and in ``node/asynchronous.py``.
 """
 
 import math
@@ -325,7 +325,7 @@ class VectorizedPairLoop(AsynchronousLoop):
 
 
 class VectorizedPushLoop(VectorizedPairLoop):
-    """The same fast path for push-sum methods."""
+    """An asynchronous run of a push-sum method, vectorised where possible."""
 
     _waves_class = PushWaves
 

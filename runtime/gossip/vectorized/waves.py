@@ -313,13 +313,12 @@ class ExchangeWaves:
             if is_finite.all():
                 raise
             node = self._row_owners[rows[is_finite.argmin()]]
-            raise make_divergence_error(
-                f"the model of node {node}", "in a message that it sends"
-            ) from None
+            when = "in a message that it sends"
+            raise make_divergence_error(f"the model of node {node}", when) from None
 
 
 class PushWaves(ExchangeWaves):
-    """The same for push-sum. An end's rows hold the running totals of the shares that it sent."""
+    """Computes planned push-sum messages. An end's rows hold the running totals of its shares."""
 
     @staticmethod
     def is_ready(node: AsynchronousNode) -> bool:
