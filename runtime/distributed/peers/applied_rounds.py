@@ -1,4 +1,4 @@
-"""A round as a machine's script applies it, and as it travels to a peer that has missed it."""
+"""The result of a round, as a script applies it and as it is sent to a peer that missed it."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -13,15 +13,17 @@ from offbeat.runtime.distributed.state.state_codec import decode_state
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 from offbeat.runtime.gossip.quorum.views import Position
 
-DETAILS: dict[str, Any] = {one.__name__: one for one in (GradientDetail, OuterDetail, ServerDetail)}
+DETAILS: dict[str, Any] = {
+    kind.__name__: kind for kind in (GradientDetail, OuterDetail, ServerDetail)
+}
 
 
 class AppliedRound(NamedTuple):
-    """A round, with those fields of the ledger that belong to a model.
+    """A round's mean and detail, with the fields of the ``Ledger`` that describe the model.
 
     Attributes:
         is_left_out: Whether a gradient of this machine was not finite.
-        is_restored: Whether it is no round, but the run goes back to this machine's model.
+        is_restored: Whether this is no real round, but a rollback to this machine's model.
     """
 
     position: Position
@@ -37,7 +39,7 @@ class AppliedRound(NamedTuple):
 
 
 def dump_round(outcome: AppliedRound) -> tuple[bytes, Any, str, bytes]:
-    """Return a round in a form that ``state_codec`` takes."""
+    """Convert a round to a tuple that ``state_codec`` can encode."""
     encode, detail = msgspec.msgpack.encode, outcome.detail
     counts = encode(outcome._replace(mean=None, detail=None))
     return counts, outcome.mean, type(detail).__name__, encode(detail)
@@ -51,5 +53,5 @@ def load_round(dumped: Sequence[Any]) -> AppliedRound:
 
 
 def unpack_rounds(data: Any) -> list[AppliedRound]:
-    """Return the rounds in the bytes of a list of ``dump_round``'s results."""
+    """Decode a list of rounds, each of which was converted by ``dump_round``."""
     return list(map(load_round, decode_state(data)))

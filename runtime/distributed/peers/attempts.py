@@ -1,4 +1,4 @@
-"""What a script's process leaves for its supervisor and for the next process, however it ends."""
+"""Progress files that a script writes for its supervisor and for its own restart."""
 
 import os
 from contextlib import suppress
@@ -13,19 +13,19 @@ T = TypeVar("T")
 
 ATTEMPT = "attempt.json"
 CURRENT_BATCH = "batch.json"
-FINAL_CODE = "final-code.json"  # the exit code of an error that no restart can help
+FINAL_CODE = "final-code.json"  # the exit code of an error that a restart cannot fix
 
 
 class Attempt(msgspec.Struct):
-    """How far the processes of one ``offbeat launch`` have come.
+    """The progress of a machine's script, over all its restarts within one ``offbeat launch``.
 
     Attributes:
-        stage: That of the last batch that one of them has finished.
+        stage: The stage of the last finished batch.
         step: The step of the run of that batch; -1 before the first.
         run: The identifier of the run.
-        batches: Those that the model had been trained on by then.
+        batches: The number of batches that the model had been trained on by then.
         has_ended: Whether the script has closed its optimiser, and has begun no further stage.
-        own_batches: Those that these processes have finished.
+        own_batches: The number of batches that this machine has finished in this launch.
         save_failure: Why the run folder lacks the last state; "" if it does not.
         is_paused: Whether the script has ended after a stop that does not finish the run.
     """
@@ -41,7 +41,7 @@ class Attempt(msgspec.Struct):
 
 
 def overwrite_file(path: Path, data: bytes | memoryview) -> None:
-    """Replace the start of a small file by one call, which is fast and outlasts a kill."""
+    """Overwrite the start of a small file in one system call, which a kill cannot interrupt."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
         try:

@@ -140,7 +140,7 @@ def _read_launch() -> LaunchSettings:
 
 
 def _check_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> None:
-    """Raise ConfigError if it cannot run between machines that come and go."""
+    """Raise ConfigError if the model, method or optimiser cannot run under ``offbeat launch``."""
     parameters, name = setup.parameters, setup.settings["algorithm"]
     if processes != PeerBackend.count_replica_processes():
         raise ConfigError(

@@ -1,8 +1,8 @@
-"""Deals the batches of a run without a store.
+"""Decides when a machine takes a batch under ``offbeat launch``, and which batch it gets.
 
-With an asynchronous method, a machine takes a batch while the run's count is short of the script's
-step. It knows that count from the last round, and estimates the rest. So the others make up for a
-lost machine by themselves. With a synchronous method, each live machine takes one batch per step.
+With an asynchronous method, a machine takes batches until the run has had enough for the script's
+step. It knows their count from the last round, and estimates the rest. So the others make up for a
+failed machine automatically. With a synchronous method, each live machine takes one batch per step.
 """
 
 import itertools
@@ -35,12 +35,12 @@ from offbeat.runtime.distributed.steppers.base import Stepper
 
 log = logging.getLogger("offbeat")
 
-LOOKAHEAD_ROUNDS = 3  # for which a machine has batches reserved
-ROUNDING = 1e-4  # of a count of batches, in which ``balance`` leaves fractions
+LOOKAHEAD_ROUNDS = 3  # a machine reserves batches for this many rounds
+ROUNDING = 1e-4  # the tolerance of a count of batches, which has fractions with ``balance``
 
 
 class ListDealer(Dealer):
-    """Lets a loader fetch ahead the batches that are ``upcoming`` for this process."""
+    """Lets a loader prefetch the batches that are reserved for this process."""
 
     def __init__(self) -> None:
         self.upcoming: list[int] = []
@@ -48,14 +48,14 @@ class ListDealer(Dealer):
     def predict(self, requested: Sequence[int]) -> int:
         upcoming, last = self.upcoming, requested[-1]
         later = upcoming[upcoming.index(last) + 1 :] if last in upcoming else []
-        return later[0] if later else last  # which only moves the loader on
+        return later[0] if later else last  # repeating a batch only advances the loader
 
     def holds(self, batch: int) -> bool:
         return batch in self.upcoming
 
 
 class DealtFeed(SamplerFeed):
-    """The batches of a ``SharedBatchSampler`` that the rounds deal out."""
+    """Reads those batches of a ``SharedBatchSampler`` that the ledger reserves for a machine."""
 
     def __init__(
         self, loader: Iterable[Any], sampler: SharedBatchSampler, session: PeerSession
@@ -70,7 +70,7 @@ class DealtFeed(SamplerFeed):
 
     @property
     def key(self) -> str:
-        """Its name in the ledger, with all that the numbers of its batches depend on."""
+        """The sampler's name in the ledger, with the settings that its batch numbers need."""
         sampler = self.sampler
         return f"{self.name}, batch_size={sampler.batch_size}, drop_last={sampler.drop_last}"
 
@@ -81,13 +81,13 @@ class DealtFeed(SamplerFeed):
             self._start, self.dealer = start, self._list
 
     def expect(self, upcoming: list[int]) -> None:
-        """Note the batches that this process will fetch next."""
+        """Set the batches that this process will fetch next."""
         self._update_plan()
         self._list.upcoming = upcoming
-        self._own.clear()  # the ledger has them
+        self._own.clear()  # the ledger records which batches were used
 
     def name_batch(self, number: int) -> str:
-        """Return a name of a batch that outlasts a restart of all machines."""
+        """Return a name for a batch that stays valid after a restart of all machines."""
         self._update_plan()
         return f"place {self.plan.find_place(number)} of {self.key}"
 
@@ -103,7 +103,7 @@ class DealtFeed(SamplerFeed):
 
 
 class Turn(NamedTuple):
-    """Whether the machine takes a batch now."""
+    """Whether the machine takes a batch now, its reserved batches, and the step of a stop."""
 
     is_due: bool
     reserved: list[int]
@@ -111,7 +111,7 @@ class Turn(NamedTuple):
 
 
 class LedgerDealer:
-    """The ``StepDealer`` of one machine."""
+    """The ``StepDealer`` that gives a machine its batches, from reservations in the ``Ledger``."""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class LedgerDealer:
         session, state, transport = self._session, self._state, self._connection.transport
         step, has_stepped = self.position.step, False
         if not self._has_had_batch and self._has_missed_step():
-            yield from self._give_void_batch(feed, request.size)
+            yield from self._yield_discarded_batch(feed, request.size)
         while (numbers := self._take_batch(feed, request)) is not None:
             began_s, version = clock.read_s() - transport.waited_s, session.applied.version
             self._has_had_batch, state.turn_step = True, step
@@ -190,7 +190,7 @@ class LedgerDealer:
         has_stopped = session.island.share(lambda: session.member.ledger.stop_step < NEVER)
         return session.script.is_behind or session.script.repeats_step or has_met or has_stopped
 
-    def _give_void_batch(self, feed: Feed, count: int) -> Shares:
+    def _yield_discarded_batch(self, feed: Feed, count: int) -> Shares:
         """Yield a batch whose result is undone, since a script may need one in its first step."""
         island, files, numbers = self._session.island, self._state.files, [0] * count
         if isinstance(feed, DealtFeed):
@@ -222,15 +222,19 @@ class LedgerDealer:
         if turn is not None and turn.is_due:
             if request.is_divided:
                 count = self._stepper.divide_step(request.size)[session.launch.index]
-            key, needed = (
-                (feed.key, count * island.size) if isinstance(feed, DealtFeed) else ("", 0)
-            )
+            key, needed = "", 0
+            if isinstance(feed, DealtFeed):
+                key, needed = feed.key, count * island.size
             if len(turn.reserved) < needed:
                 session.flush()
                 with session.requesting() as requests:
                     requests.needs = key, needed
             batch = TakenBatch(position.step, key, [], count / request.size)
-            turn = session.wait(lambda: self._claim_turn(feed, count, batch, needed), True, True)
+            turn = session.wait(
+                lambda: self._claim_turn(feed, count, batch, needed),
+                is_for_batch=True,
+                is_turn=True,
+            )
         if turn is None:
             position.should_stop = is_terminated > 0 or not session.is_skipped
             return None
@@ -241,9 +245,8 @@ class LedgerDealer:
             self._begin_own_batches(feed, count)
             return [0] * count
         assert isinstance(feed, DealtFeed)
-        self._state.files.note_batches(
-            list(map(feed.name_batch, turn.reserved[: count * island.size]))
-        )
+        numbers = turn.reserved[: count * island.size]
+        self._state.files.note_batches(list(map(feed.name_batch, numbers)))
         upcoming = turn.reserved[island.rank :: island.size]
         feed.expect(upcoming)
         return upcoming[:count]
@@ -260,18 +263,17 @@ class LedgerDealer:
         files.note_batches([feed.describe_place()])
 
     def _skip_fatal_batches(self, feed: DealtFeed) -> None:
-        """Count the reserved batches as used in which this machine's script has died too often."""
+        """Mark as used each reserved batch in which this script has crashed too often."""
         member, fatal = self._session.member, self._state.files.fatal_batches
         for number in member.list_reserved(feed.key) if fatal else ():
             if feed.name_batch(number) in fatal:
-                member.requests.batches.append(
-                    TakenBatch(self.position.step, feed.key, [number], 0)
-                )
+                skipped = TakenBatch(self.position.step, feed.key, [number], share=0)
+                member.requests.batches.append(skipped)
                 text = "the script has died twice in a batch, which is skipped. Its samples are %s."
                 log.warning(text, feed.plan.list_samples(number))
 
-    def _is_due(self, run_batches: float | None) -> bool:
-        """Return whether the machine takes a batch. The run takes so many during one of its own."""
+    def _is_batch_due(self, run_batches: float | None) -> bool:
+        """Return whether to take a batch, during which all machines take ``run_batches``."""
         session, step = self._session, self.position.step
         ledger = session.member.ledger
         if session.script.pending is not None:
@@ -280,7 +282,7 @@ class LedgerDealer:
             return self._state.turn_step < step < ledger.stop_step
         if not self._has_had_batch:  # a script may need one in its first step
             return True
-        uncounted = sum(one.share > 0 for one in session.member.requests.batches)
+        uncounted = sum(batch.share > 0 for batch in session.member.requests.batches)
         estimate = ledger.batches + uncounted * (run_batches or session.round_batches)
         is_short = estimate + ROUNDING < (step + 1) * session.launch.world_size
         return is_short and ledger.met <= step and ledger.stop_step == NEVER
@@ -314,7 +316,7 @@ class LedgerDealer:
             member.requests.wants[feed.key] = min(batches, MAX_WANTED_BATCHES // MAX_LOADERS)
             self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
-        is_due = self._is_due(run_batches) and not ledger.has_ended
+        is_due = self._is_batch_due(run_batches) and not ledger.has_ended
         if is_due and self._has_had_batch and not self._stepper.has_job:
             # Machines in a later step may keep their jobs until this one has come there too.
             if all(ledger.statuses[node].run_step <= step for node in ledger.sources):
@@ -360,9 +362,9 @@ class LedgerDealer:
         return feed
 
     def _restore_own_loader(self, feed: LoaderFeed) -> None:
-        """Move it to where this machine was. A peer's state has only the peer's count."""
+        """Restore a loader's position from this machine's disk, since a peer cannot know it."""
         state = self._state
-        if any(one is feed.loader for one in self.position.objects.values()):
+        if any(registered is feed.loader for registered in self.position.objects.values()):
             return
         run, script = state.applied.position.run, state.script
         if state.files.loaders.restore(feed, run, script.step, script.repeats_step):
@@ -375,7 +377,7 @@ class LedgerDealer:
             )
 
     def move_feed(self, loader: Iterable[Any], samples: int, keeps_saved: bool) -> None:
-        """Move it only before the machine has joined. From then on, the rounds deal the batches."""
+        """Set a loader's position, unless the machine has joined and the ledger decides it."""
         if samples and not (self._session.has_started or self.position.history):
             self.position.set_used_samples(make_feed(loader).name, samples)
 

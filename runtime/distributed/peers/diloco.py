@@ -1,4 +1,4 @@
-"""The stepper of "async-diloco" on a machine that others may have to copy."""
+"""The stepper of "async-diloco" under ``offbeat launch``, whose state a peer can copy."""
 
 import math
 from statistics import median
@@ -43,7 +43,7 @@ class PeerDiLoCoStepper(AsyncDiLoCoStepper):
     ) -> None:
         super().__init__(setup, connection, optimizers, open_rounds, remote)
         self._remote = remote
-        self._follows_clock = True  # no other loop exists here
+        self._follows_clock = True  # launch has no loop with fixed step counts
 
     def expect_step(self, has_batch: bool) -> None:
         (self._remote or self.rounds).expect_batch(has_batch)
@@ -95,16 +95,19 @@ class PeerDiLoCoStepper(AsyncDiLoCoStepper):
     def read_shared(self) -> dict[str, Any]:
         """Return the rounds so far, and each fragment's anchor and outer momentum."""
         vectors = [
-            {name: self._processes.collect(one) for name, one in shared.items()}
+            {name: self._processes.collect(vector) for name, vector in shared.items()}
             for shared in self._list_shared()
         ]
         return {"rounds": self.pacer.rounds, "fragments": vectors}
 
     def _list_shared(self) -> list[dict[str, Any]]:
         named = [
-            {name: getattr(one.vectors, name) for name in SHARED_VECTORS} for one in self._fragments
+            {name: getattr(fragment.vectors, name) for name in SHARED_VECTORS}
+            for fragment in self._fragments
         ]
-        return [{name: one for name, one in own.items() if one is not None} for own in named]
+        return [
+            {name: vector for name, vector in own.items() if vector is not None} for own in named
+        ]
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         """Begin from the anchors of a peer or a checkpoint, or else from the parameters."""

@@ -1,4 +1,4 @@
-"""What a machine does in addition if ``offbeat launch --fleet`` has started it."""
+"""Sets up the journal and the emulation of a machine under ``offbeat launch --fleet``."""
 
 import os
 from functools import partial
@@ -24,7 +24,7 @@ from offbeat.topologies.healing import join_rounds
 
 
 def open_journal(launch: LaunchSettings, setup: Setup) -> None:
-    """Tell the machine's driver, if it has one, of a new ``DistributedOptimizer``."""
+    """Record a new ``DistributedOptimizer`` in the journal that the fleet's driver reads."""
     if not launch.has_driver:
         return
     table = describe_loop(setup.settings, len(launch.names))
@@ -42,7 +42,7 @@ def estimate_host_bytes(setup: Setup) -> int:
     parameters, topology, neighbours = setup.parameters, setup.network_settings.topology, 0
     has_copies = not setup.method.exact and any(c.memory for c in setup.method.channels.values())
     # The neighbours are an average, since the driver multiplies by the number of machines.
-    if has_copies:  # it keeps them for the links of all rounds
+    if has_copies:  # the method keeps public copies for the links of all rounds
         neighbours = int(join_rounds(topology).sum()) // topology.n
     elif setup.is_gossip:
         weights = topology.matrix(0)
@@ -65,19 +65,19 @@ def estimate_host_bytes(setup: Setup) -> int:
 
 
 def find_emulation(launch: LaunchSettings) -> EmulatedMachine | None:
-    """Return None unless it is an emulated machine's first process, for which its others wait."""
+    """Return the emulated machine if this is its first process, and otherwise None."""
     if not launch.emulation:
         return None
     return open_emulation(launch.emulation, launch.index, int(os.environ["LOCAL_RANK"]))
 
 
 def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
-    """Return what gives this process's batches their emulated times, if they have any."""
+    """Return the pacer that gives batches their emulated times; None without emulation."""
     if (machine := find_emulation(launch)) is None:
         return None
     sizes = [p.numel() * p.element_size() for p in setup.parameters.trainable.values()]
     device, fleet = setup.parameters.device, machine.settings.fleet
-    wait_for_gpu = None if device.type == "cpu" else partial(_wait_for, device)
+    wait_for_gpu = None if device.type == "cpu" else partial(_synchronize_device, device)
     scale = find_value_scale(fleet, setup)
     is_ring = setup.is_ddp and fleet.workers > 1
     ring = DDPRing(fleet, [scale * size for size in sizes]) if is_ring else None
@@ -89,7 +89,7 @@ def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
     return pacer
 
 
-def _wait_for(device: torch.device) -> None:
+def _synchronize_device(device: torch.device) -> None:
     if device.type == "mps":  # it has no streams
         torch.mps.synchronize()
     wait_for_stream(device)

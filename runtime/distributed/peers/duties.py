@@ -1,4 +1,4 @@
-"""What a machine's first process tells all its processes to do next, while they wait."""
+"""Commands that a machine's first process broadcasts to the others in ``PeerSession.wait``."""
 
 from enum import Enum
 from typing import Generic, NamedTuple, TypeVar
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class Unshared(Generic[T]):
-    """A part of a duty that stays in the first process. The others get None."""
+    """A field of a command that is not broadcast: the other processes receive None."""
 
     def __init__(self, value: T | None = None) -> None:
         self._value = value
@@ -21,13 +21,13 @@ class Unshared(Generic[T]):
         return Unshared, ()
 
     def take(self) -> T | None:
-        """Return the value, and hold its memory no longer."""
+        """Return the value, and drop the reference so that its memory can be freed."""
         value, self._value = self._value, None
         return value
 
 
 class ApplyRound(NamedTuple):
-    """Apply a round, whose mean has that ``size``."""
+    """Apply a round whose mean has ``size`` entries."""
 
     outcome: AppliedRound
     size: int
@@ -35,7 +35,7 @@ class ApplyRound(NamedTuple):
 
 
 class ServePeers(NamedTuple):
-    """Send the state without the ``known`` frozen parameters, or with None a backlog of rounds."""
+    """Send peers the state without its ``known`` frozen parameters; with None, missed rounds."""
 
     known: dict[str, bytes] | None
     requests: Unshared[list[OpenRequest]]

@@ -1,4 +1,4 @@
-"""What a method's own work costs on an emulated fleet that has ``rates`` or ``parameters``."""
+"""The emulated time of compression and optimiser steps, from a fleet's ``rates``."""
 
 from offbeat.algorithms.compression.contract import is_identity
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound
@@ -12,7 +12,7 @@ ADAPTIVE_PASSES, SGD_PASSES = 7, 1  # over the model, in a step of the optimiser
 
 
 def find_value_scale(fleet: Fleet, setup: Setup) -> float:
-    """Return how many of the emulated model's values each of the script's stands for."""
+    """Return the size of the emulated model as a multiple of the script's model."""
     return (fleet.parameters or 0) / _count_parameters(setup) or 1.0
 
 
@@ -21,7 +21,7 @@ def _count_parameters(setup: Setup) -> int:
 
 
 def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
-    """Return the seconds that the fleet's rates give for the kind of the model's device."""
+    """Return the seconds that the method's own work takes on the model's kind of device."""
     if (rates := fleet.rates) is None:
         return WorkCosts()
     compressor, parameters = setup.method.compressor, setup.parameters

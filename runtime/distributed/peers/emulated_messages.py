@@ -1,4 +1,6 @@
-"""What each message of a script costs on an emulated fleet.
+"""The size and timing of each message that a script sends on an emulated fleet.
+
+They are set only here, so stand-in models, "ddp" and free evaluations need no code elsewhere.
 
 With ``evaluations=free``, a run should take the time and the bytes that it would without its calls
 of ``averaged()``. The notes and the mean model of such a call are free. Updates that train the
@@ -38,8 +40,8 @@ class MessageCosts:
 
     Args:
         setup: The script's method.
-        pacer: Knows the times of its batches, and whether it is evaluating.
-        value_scale: How many values of the emulated model each of the script's stands for.
+        pacer: Has the machine's batch times, and whether it is evaluating.
+        value_scale: The size of the emulated model as a multiple of the script's model.
         ring: If the method is "ddp", it times the rounds in place of the links.
     """
 
@@ -51,10 +53,10 @@ class MessageCosts:
         self._pacer = pacer
         self._value_scale = value_scale
         self._ring = ring
-        self._last_whole_round = -1  # in which it has sent values outside an evaluation
+        self._last_whole_round = -1  # the last round that sent values outside an evaluation
 
     def adjust_message(self, message: Message, send: Send, value_bytes: int) -> None:
-        """Complete the ``message`` of a ``send``, whose items after the first have those bytes."""
+        """Set a message's emulated size and delay. Its real payload has ``value_bytes``."""
         if send.kind in VALUE_KINDS:
             message.nbytes += round(self._value_scale * value_bytes) - value_bytes
             message.has_values = value_bytes > 0

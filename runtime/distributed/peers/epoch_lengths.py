@@ -15,7 +15,7 @@ from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 
 class LoaderLengths(msgspec.Struct, array_like=True):
-    """What a machine tells the others at the start of an epoch."""
+    """The lengths of a machine's loaders, which it sends at the start of an epoch."""
 
     by_process: list[int]
     has_changed: bool  # since its last epoch

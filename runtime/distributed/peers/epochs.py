@@ -1,4 +1,4 @@
-"""``optimizer.epoch`` between machines that come and go: many calls of ``batches``."""
+"""Implements ``optimizer.epoch`` under ``offbeat launch``, as one ``batches`` call per step."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any

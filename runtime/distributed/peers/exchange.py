@@ -1,4 +1,8 @@
-"""The round thread's exchange between machines that come and go."""
+"""The network side of a machine's round thread under ``offbeat launch``.
+
+It passes messages between the links and ``QuorumRounds``, decides when to enter a round without an
+update, detects a hung script, and explains long waits to the user.
+"""
 
 import faulthandler
 import logging
@@ -41,20 +45,20 @@ from offbeat.runtime.run.loop_folder import describe_save
 
 log = logging.getLogger("offbeat")
 
-LEAVE = "leave"  # with a ``Departure``; its sender needs nothing more
+LEAVE = "leave"  # the kind of a machine's last message, which carries a ``Departure``
 IDLE_S = 0.1
-POLL_S = 0.05  # between the empty rounds that a waiting script begins,
-POLL_SHARE = 0.1  # or this share of its wait so far or of its batches, if that is longer
-START_TIMEOUTS = 3  # for which a run's start waits for all machines
-MODELLESS_S = 3.0  # for a copy that has just arrived, before the model counts as lost
+POLL_S = 0.05  # a waiting script begins an empty round after this interval,
+POLL_SHARE = 0.1  # or after this share of its wait or its batch time, if that is longer
+START_TIMEOUTS = 3  # a run waits for all machines for this many timeouts before it starts
+MODELLESS_S = 3.0  # the model counts as lost if no machine has had it for this long
 MAX_START_S = 1800.0
-AWAY_FACTOR = 12  # times the limit of a batch, for an evaluation or a save
+AWAY_FACTOR = 12  # an evaluation or a save may take this many times as long as a batch may
 
 # Opens the links, given the functions that wake the thread and reply to ``offbeat status``.
 LinkOpener = Callable[[Callable[[], None], Callable[[], dict[str, Any]]], StageLinks]
 
-# The errors that follow from a round's result, and so end the run on every machine. Those who raise
-# one leave at once, which cancels the round for a slower machine. So they pass the error on.
+# These errors follow from a round's result, and so end the run on every machine. A machine that
+# raises one leaves at once, which cancels the round for slower peers, so it sends them the error.
 SHARED_ERRORS = {"calls": CallMismatch, "diverged": Diverged}
 
 
@@ -73,16 +77,16 @@ class Departure(msgspec.Struct, array_like=True):
 
 
 class PeerExchange:
-    """The ``RoundExchange`` of a ``member``, whose values are like these ``zeros``.
+    """The ``RoundExchange`` that sends a machine's updates to its peers, and receives results.
 
     Args:
-        launch: The machines.
-        member: This one.
+        launch: The list of machines and the timeouts.
+        member: The state that this machine's script shares with the round thread.
         zeros: A vector of the model's size and type.
-        open_links: Connects it with the others.
-        is_checkpoint: Whether its script has loaded its model, which may be of another run.
-        may_restart: Returns whether a restart would bring it a model from its disk.
-        emulation: In an emulated fleet, it gives the thread its turns.
+        open_links: Opens the connections to the other machines.
+        is_checkpoint: Whether the script has loaded a checkpoint, which may be of another run.
+        may_restart: Returns whether a restart would find a saved state on this machine's disk.
+        emulation: Schedules the thread if the fleet is emulated.
     """
 
     joins_early = False
@@ -104,10 +108,19 @@ class PeerExchange:
         self._member = member
         self._mailbox = member.mailbox
         self._snapshots = member.healer.snapshots
-        place = launch.index, len(launch.names), launch.min_replicas, member.position
-        self._workers: frozenset[int] = frozenset()  # those that could train after the last round
-        layouts = member.updates.layouts, zeros.dtype, member.updates.choose_layout
-        self._rounds = QuorumRounds(member, *place, secrets.randbits(62), *layouts, is_checkpoint)
+        self._workers: frozenset[int] = frozenset()  # machines able to train after the last round
+        self._rounds = QuorumRounds(
+            member,
+            me=launch.index,
+            n=len(launch.names),
+            min_members=launch.min_replicas,
+            position=member.position,
+            nonce=secrets.randbits(62),
+            layouts=member.updates.layouts,
+            dtype=zeros.dtype,
+            choose_layout=member.updates.choose_layout,
+            is_checkpoint=is_checkpoint,
+        )
         self._relay = None
         if isinstance(member.updates, GraphUpdates):
             self._relay = GraphRelay(member, member.updates, self._rounds)
@@ -117,25 +130,25 @@ class PeerExchange:
             self._woken, self._turns = emulation.woken, emulation.scheduler.expect_round_thread()
         self._began_s = member.mailbox.ended_s
         self._requested_s = math.inf
-        self._sent_s = self._began_s  # its part of the last round
-        self._in_view_s = self._began_s  # since when it has been in its view
-        self._modelless_s = math.inf  # since when no machine that it reaches has had the model
-        self._reported_s = -math.inf  # when it has last said whom the script waits for
+        self._sent_s = self._began_s  # when this machine last entered a round
+        self._in_view_s = self._began_s  # when this machine joined its current view
+        self._modelless_s = math.inf  # since when no reachable machine has had the model
+        self._reported_s = -math.inf  # when a long wait was last logged
         self._last_wait: object = None  # what the script was waiting for in the last update
         self._reminder: Reminder | None = Reminder(now_s=self._began_s)  # None in a view
-        self._pause = ""  # why there are no rounds
+        self._pause_reason = ""  # why there are no rounds
         self._why_leaving = ""
         self._is_hanging = self._has_crashed = False
-        self._leavers: set[int] = set()
+        self._departed: set[int] = set()
         self.links = open_links(self.wake, self.describe)
 
     @property
     def has_joined(self) -> bool:
-        """Whether it has been in a view."""
+        """Whether this machine has ever been in a view, the agreed set of a round's members."""
         return self.links.is_established
 
     def wake(self) -> None:
-        """Have the thread look at the member and the messages."""
+        """Wake the round thread, so that it handles new requests and messages."""
         self._woken.set()
 
     def sleep(self, seconds: float, deadline_s: float) -> None:
@@ -144,7 +157,7 @@ class PeerExchange:
     # -- The end ---------------------------------------------------------------------------------
 
     def leave(self, why: str, has_crashed: bool) -> None:
-        """Have the thread tell the others, and end."""
+        """Ask the round thread to notify the peers and exit."""
         self._has_crashed = has_crashed
         self._why_leaving = self._why_leaving or why
         self.wake()
@@ -171,7 +184,7 @@ class PeerExchange:
             is_behind = isinstance(failure, StageIsOver)
             self._why_leaving = str(failure) if is_behind else f"it has failed: {failure}"
         try:
-            self._say_goodbye()
+            self._announce_departure()
         finally:
             self.links.close()
         if self._is_hanging:
@@ -180,8 +193,8 @@ class PeerExchange:
             faulthandler.dump_traceback()
             os._exit(ComputeError.exit_code)
 
-    def _say_goodbye(self) -> None:
-        """At the run's end, stay until all have its last round, which a leaver would cancel."""
+    def _announce_departure(self) -> None:
+        """Notify the peers. At the run's end, stay until all have finished the last round."""
         views = self._rounds.views
         why = self._why_leaving or "the run has ended"
         departure = Departure(why, self._has_crashed or self._is_hanging)
@@ -195,7 +208,7 @@ class PeerExchange:
         is_staying = self._member.ledger.has_ended and self._mailbox.failure is None
         while is_staying and (now_s := clock.read_s()) < end_s:
             self.poll(now_s, math.inf)
-            if views.own.links <= self._leavers:
+            if views.own.links <= self._departed:
                 return
             self._woken.wait(min(end_s - now_s, clock.stretch_tick_s(IDLE_S)))
 
@@ -242,7 +255,7 @@ class PeerExchange:
         if message.kind == LEAVE:
             departure = decode_item(next(iter(message.items), None), Departure)
             self._raise_shared_error(departure)
-            self._leavers.add(node)
+            self._departed.add(node)
             self._note_departure(node, departure.why, departure.has_crashed, now_s)
         elif message.kind == GOSSIP and self._relay is not None:
             self._relay.receive(message)
@@ -264,9 +277,8 @@ class PeerExchange:
 
     def _reject(self, node: int, error: PeerError, now_s: float) -> None:
         self.links.reject(node, error)
-        self._change_link(
-            LinkEvent(node, False, f"it has sent an invalid message ({error})"), now_s
-        )
+        why = f"it has sent an invalid message ({error})"
+        self._change_link(LinkEvent(node, False, why), now_s)
         with self._mailbox.changed:
             self._snapshots.forget(node)
 
@@ -279,7 +291,7 @@ class PeerExchange:
         with self._mailbox.changed:
             self._fetcher.set_link(node, event.is_up, now_s)
         if event.is_up:
-            self._leavers.discard(node)
+            self._departed.discard(node)
             reasons.pop(node, None)
         elif node not in reasons:
             self._note_departure(node, event.why, event.why == CLOSED, now_s)
@@ -295,8 +307,9 @@ class PeerExchange:
     @property
     def is_ready(self) -> bool:
         requests = self._member.requests
-        if self._mailbox.is_full and (requests.snapshot is not None or requests.is_loading):
-            return False  # else it would have to begin again, for ever
+        is_copying_model = requests.snapshot is not None or requests.is_loading
+        if self._mailbox.is_full and is_copying_model:
+            return False  # another round would overflow the queue, and restart the copy
         return self._rounds.is_ready and not self._member.ledger.has_ended
 
     @property
@@ -334,13 +347,9 @@ class PeerExchange:
         self._rounds.send_early(values, ready)
 
     def start(
-        self,
-        now_s: float,
-        handovers: Sequence[Handover],
-        values: RoundValues,
-        note: RoundNote,
+        self, now_s: float, handovers: Sequence[Handover], values: RoundValues, note: RoundNote
     ) -> None:
-        if self._relay is not None:  # a neighbour must get those messages before this round's
+        if self._relay is not None:  # gossip messages must arrive before those of this round
             self._relay.flush(self.links.send)
         with self._mailbox.changed:
             whole_note = self._member.make_note(now_s, handovers, note)
@@ -364,7 +373,7 @@ class PeerExchange:
     def store_step(self, step: Step | None) -> None:
         self._member.store_step(step)
 
-    # -- For people ------------------------------------------------------------------------------
+    # -- Warnings and status ---------------------------------------------------------------------
 
     def _report_pause(self, now_s: float) -> None:
         launch, member = self._launch, self._member
@@ -372,20 +381,22 @@ class PeerExchange:
             if not self.has_joined:
                 self.links.is_established = True
                 self._mailbox.changed.notify_all()
-            elif self._pause:
+            elif self._pause_reason:
                 member.add_event("resumed", launch.index, "")
-            self._pause, self._reminder = "", None
+            self._pause_reason, self._reminder = "", None
         elif self._reminder is None:  # the last poll may be long ago, so the pause counts from now
             self._reminder = Reminder(now_s=now_s)
         elif self._reminder.due(now_s):
-            was_paused, self._pause = bool(self._pause), self._explain_pause()
+            was_paused, self._pause_reason = bool(self._pause_reason), self._explain_pause()
             if not self.has_joined and now_s > self._began_s + MAX_START_S:
-                raise Refused(f"{launch.name} gives up, and the run may be over: {self._pause}")
+                raise Refused(
+                    f"{launch.name} gives up, and the run may be over: {self._pause_reason}"
+                )
             if self.has_joined and not was_paused:
-                member.add_event("paused", launch.index, self._pause)
+                member.add_event("paused", launch.index, self._pause_reason)
             else:
-                log.warning("%s waits: %s", launch.name, self._pause)
-        member.is_paused = bool(self._pause)
+                log.warning("%s waits: %s", launch.name, self._pause_reason)
+        member.is_paused = bool(self._pause_reason)
         self._check_model_exists(now_s)
 
     def _check_model_exists(self, now_s: float) -> None:
@@ -406,15 +417,17 @@ class PeerExchange:
             )
 
     def _report_wait(self, now_s: float) -> None:
-        """Say whom the script waits for, if that takes long although enough machines are there."""
+        """Log whom the script waits for, if a wait is long although the run is not paused."""
         launch, member = self._launch, self._member
-        if not self._rounds.members:  # then it has said why it pauses
+        if not self._rounds.members:  # ``_report_pause`` explains this wait
             self._in_view_s = now_s
         since_s = max(member.requests.waiting_s, self._in_view_s)
         # On slow links a healthy step takes long, so only a wait without transfers is reported.
         transfer_s = self.links.find_last_transfer_s(now_s) if member.has_model else -math.inf
         is_due = now_s - max(since_s, transfer_s) > launch.timeout_s
-        if not is_due or since_s < self._reported_s > now_s - REMINDER_INTERVAL_S:
+        has_reported_this_wait = self._reported_s > since_s
+        is_report_recent = self._reported_s > now_s - REMINDER_INTERVAL_S
+        if not is_due or (has_reported_this_wait and is_report_recent):
             return
         self._reported_s = now_s
         if not member.has_model:
@@ -453,7 +466,7 @@ class PeerExchange:
         for node, name in enumerate(launch.names):
             status = statuses.get(node, RankStatus())
             state = "training" if node in ledger.sources else "catching up"
-            if node not in present or self._pause:
+            if node not in present or self._pause_reason:
                 state = "paused" if node in present else "absent"
             machines.append(
                 {
@@ -469,8 +482,10 @@ class PeerExchange:
         return {
             "node": launch.name,
             "state": machines[launch.index]["state"],
-            "why": self._pause,
+            "why": self._pause_reason,
             "step": member.run_step,
-            "means": summarize_statuses([statuses.get(one, RankStatus()) for one in present]).means,
+            "means": summarize_statuses(
+                [statuses.get(node, RankStatus()) for node in present]
+            ).means,
             "machines": machines,
         }

@@ -1,4 +1,4 @@
-"""Decides on the round thread whom a machine asks for the state, and how fast it fetches it."""
+"""Chooses the peer from which a joining machine copies the state, and the size of the chunks."""
 
 import logging
 import math
@@ -13,16 +13,16 @@ from offbeat.runtime.gossip.quorum.snapshots import CHUNK
 
 log = logging.getLogger("offbeat")
 
-MAX_FAILURES = 3  # of peers that cannot make a copy
+MAX_FAILURES = 3  # a machine gives up after peers have failed to make this many copies
 MIN_CHUNK_BYTES = 2**15
-ROUND_SHARE = 0.08  # of a round's time, for which one chunk may occupy the link
+ROUND_SHARE = 0.08  # one chunk may occupy the link for this share of a round's time
 MIN_CHUNK_S = 0.005
 MODEL_CHUNKS = 32  # so that the copy gets a share of a link that the rounds keep full
 TIMED_CHUNKS = 8
 
 
 class StateFetcher:
-    """Fetches the state for a ``member`` whose model has ``model_bytes``.
+    """Downloads a peer's training state on the round thread, while the rounds continue.
 
     A round's messages may have to wait behind one chunk. So the chunks grow until one takes a small
     share of a round, or twice the link's latency. The thread holds the mailbox's lock in each call.
@@ -41,7 +41,7 @@ class StateFetcher:
         self._failures = 0
 
     def set_link(self, node: int, is_up: bool, now_s: float) -> None:
-        """Note a change of the link to ``node``."""
+        """Record that the link to ``node`` has come up or gone down."""
         self._snapshots.set_link(node, is_up)
         if is_up:
             self._down_s.pop(node, None)
@@ -51,7 +51,7 @@ class StateFetcher:
     def receive(
         self, sender: int, kind: str, number: int, items: Sequence[Item], now_s: float
     ) -> None:
-        """Take a message about a snapshot."""
+        """Handle a message of the snapshot protocol, and adapt the chunk size to its timing."""
         if kind == CHUNK:
             if self._snapshots.head is not None:  # the first has waited for the peer's script
                 self._resize_chunks(now_s - self._chunk_s, now_s)
@@ -73,7 +73,7 @@ class StateFetcher:
             self._durations_s.clear()
 
     def advance(self, now_s: float, members: Sequence[int], view_source: int | None) -> None:
-        """Ask one of the view's ``members`` if that is due, and give up on links that stay down.
+        """Request the state from one of the ``members`` if needed, and abandon dead links.
 
         Raises:
             ConfigError: The peers cannot make a copy.
@@ -94,7 +94,7 @@ class StateFetcher:
         is_answer_due = snapshots.asked and (snapshots.asked & sources or not sources)
         if request is None or (is_answer_due and now_s < self._asked_s + launch.timeout_s):
             return
-        # Each prefers its successor, so that several joiners do not ask the same machine.
+        # A machine prefers its successor, so that several joiners ask different peers.
         ordered = sorted(others, key=lambda node: (node not in sources, node < launch.index, node))
         turn = self._failures % max(len(sources), 1)
         if member.healer.ask_for_snapshot(ordered[turn:] + ordered[:turn], request):

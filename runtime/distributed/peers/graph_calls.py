@@ -1,4 +1,7 @@
-"""The script's side of the calls that ``rounds/graph_updates.py`` describes."""
+"""Collective calls among the machines that gossip: joining a graph, syncing and averaging.
+
+This is the script's side. ``rounds/graph_updates.py`` describes the calls and the thread's side.
+"""
 
 import zlib
 from collections.abc import Callable
@@ -27,14 +30,14 @@ T = TypeVar("T")
 
 
 class Answer(NamedTuple):
-    """The end of a call, with this process's part of its mean."""
+    """The result of a collective call, with this process's part of its mean."""
 
     result: CallResult
     mean: Tensor | None
 
 
 class JoinOffer(NamedTuple):
-    """What a machine sends in a JOIN: its model's checksum, and whether that model counts."""
+    """A machine's input to a JOIN: its model's checksum, and whether to average that model."""
 
     checksum: int
     counts: bool
@@ -51,10 +54,10 @@ class JoinOffer(NamedTuple):
 
 
 class GraphCalls:
-    """Makes a machine's calls, and its waits within a graph. All its processes must make each.
+    """Starts a machine's collective calls and awaits them. All its processes must take part.
 
     Attributes:
-        members: The machines of the graph that it has joined; empty while it joins the next.
+        members: The machines of the current graph; empty while this one joins the next graph.
         graph: The number of that graph.
     """
 
@@ -122,7 +125,7 @@ class GraphCalls:
         return values[0]
 
     def take_result(self, mean: Tensor | None, result: CallResult) -> None:
-        """Note that a call has ended, which may be one of other machines."""
+        """Store the result of a finished call, if this machine took part in it."""
         if self.rounds.index in result.calls and result.kind in self._open:
             self._open.pop(result.kind).append(Answer(result, mean))
             if result.kind == CallKind.JOIN:
@@ -171,7 +174,7 @@ class GraphCalls:
         return vector if result.has_equal_numbers else self._fetch_mean(CallKind.MEAN, vector, True)
 
     def average_in_step(self, vector: Tensor) -> Tensor:
-        """Return that mean for a method's own all-reduce, which needs every node of the graph."""
+        """Return the mean for a method's own all-reduce, which needs every node of the graph."""
         return self._fetch_mean(CallKind.STEP_MEAN, vector, counts=True)
 
     def _compute_checksum(self, vector: Tensor) -> int:
@@ -181,7 +184,7 @@ class GraphCalls:
     def _fetch_mean(self, kind: CallKind, vector: Tensor, counts: bool) -> Tensor:
         values = WeightedSum((self.rounds.processes.collect(vector.cpu().numpy()), 1.0))
         _, mean = self.start(kind, float(counts), values=values if counts else None)()
-        if mean is None:  # all that count were lost in the meantime
+        if mean is None:  # every contributing machine has failed in the meantime
             self.members = []
             raise GraphOutdated
         return mean.to(vector.device)

@@ -1,4 +1,4 @@
-"""The round thread's work for gossip: it carries the messages between a script and the links."""
+"""Carries gossip messages between a script and the network links, on the round thread."""
 
 from collections.abc import Callable, Iterable
 
@@ -11,7 +11,7 @@ from offbeat.runtime.gossip.quorum.rounds import QuorumRounds
 
 
 class GraphRelay:
-    """Serves the gossip node of a ``member``. Only its round thread calls it, without the lock."""
+    """Sends and receives for a gossip node. The round thread calls it without the mailbox lock."""
 
     def __init__(self, member: RunMember, updates: GraphUpdates, rounds: QuorumRounds) -> None:
         self._member = member
@@ -19,10 +19,10 @@ class GraphRelay:
         self._updates = updates
         self._messages = updates.messages
         self._rounds = rounds
-        self._view = 0  # the number of the last view in which it has seen the rounds
+        self._view = 0  # the number of the view at the last call; 0 between views
 
     def receive(self, message: Envelope) -> None:
-        """Store a neighbour's message, or raise PeerError. Wake the script if it can go on."""
+        """Store a neighbour's message, or raise PeerError. Wake the script if it has them all."""
         messages = self._messages
         with self._changed:
             messages.receive(message.frm, message.number, message.items)
@@ -36,7 +36,7 @@ class GraphRelay:
             self._messages.forget(node)
 
     def flush(self, send: Callable[[Iterable[Send]], None]) -> None:
-        """Send all that the script has posted, or has left to this thread to post."""
+        """Send the script's queued messages, after encoding any that it left to this thread."""
         messages = self._messages
         with self._changed:
             encode = None
@@ -51,7 +51,7 @@ class GraphRelay:
             send(outbox)
 
     def advance(self, send: Callable[[Iterable[Send]], None]) -> None:
-        """Do all that is due, after the rounds have read their messages."""
+        """Send and mix pending messages. Call it after the rounds have read their own."""
         self._follow_view()
         request = self._member.requests.snapshot
         self._updates.copy_step = 0 if request is None else request.step

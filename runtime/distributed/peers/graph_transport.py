@@ -1,4 +1,4 @@
-"""Carries a gossip node's messages to its neighbours, and waits for nobody else."""
+"""The transport of a gossip node under ``offbeat launch``, which waits only for neighbours."""
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import NamedTuple, TypeVar, cast
@@ -37,10 +37,10 @@ class Post(NamedTuple):
 
 
 class GraphTransport:
-    """The ``NodeTransport`` of the graph that ``calls`` has joined. It may raise GraphOutdated.
+    """The ``NodeTransport`` of one graph. It raises GraphOutdated once the members change.
 
     Attributes:
-        index: This machine's node.
+        index: This machine's node number in the graph.
     """
 
     def __init__(self, calls: GraphCalls) -> None:
@@ -89,7 +89,7 @@ class GraphTransport:
 
     def _pack_messages(self, outgoing: Mapping[int, Sequence[WireItem]]) -> dict[int, NDArray]:
         if self._processes.rank and not self._processes.is_sharded:
-            return {}  # the first process has the same
+            return {}  # the first process sends the same values
         packed: dict[tuple[int, ...], bytes] = {}  # most neighbours get the same items
         messages = {}
         for node in order_receivers(outgoing, self.index):
@@ -99,7 +99,9 @@ class GraphTransport:
             messages[self._members[node]] = packed[key]
         if self._processes.is_sharded:
             shards = self._processes.gather(messages)
-            messages = {to: msgspec.msgpack.encode([one[to] for one in shards]) for to in messages}
+            messages = {
+                to: msgspec.msgpack.encode([shard[to] for shard in shards]) for to in messages
+            }
         return {to: np.frombuffer(data, np.uint8) for to, data in messages.items()}
 
     def _name_post(self, machine: int, number: int) -> str:
@@ -166,7 +168,7 @@ class GraphTransport:
     # -- On the round thread -----------------------------------------------------------------------
 
     def start_job(self, node: OverlappingNode) -> Callable[[], None]:
-        """Leave a ``node`` to the round thread, and return a function that waits for it."""
+        """Let the round thread send and mix for ``node``. Return a function that awaits it."""
         messages = self._messages
 
         def mix_messages() -> None:

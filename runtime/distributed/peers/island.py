@@ -1,6 +1,7 @@
-"""The processes of one machine. The first talks to the peers, about whole tensors.
+"""Collective operations among the processes of one machine, which together are one replica.
 
-So machines may have different numbers of GPUs. All processes must make each call.
+Only the first process communicates with other machines, and it sends whole tensors. So machines may
+have different numbers of GPUs. All processes of the machine must make each call.
 """
 
 import math
@@ -34,16 +35,16 @@ def _convert_to_tensor(values: Array) -> Tensor:
 
 
 class MachineProcesses:
-    """Converts between this process's part of the ``parameters`` and the whole.
+    """Gathers and scatters model-sized vectors and small values within one machine.
 
     A ``transport`` connects the processes' devices, if each has the whole model.
 
     Attributes:
         is_sharded: Whether a process has only a part of the model.
-        shapes: Those of the whole tensors.
-        sizes: Their lengths.
-        zeros: A whole vector that takes no memory.
-        norm: That of the model, at a recent fingerprint.
+        shapes: The shapes of the unsharded parameters.
+        sizes: The number of entries of each unsharded parameter.
+        zeros: A zero vector of the whole model's size, which takes no memory.
+        norm: The model's norm at a recent fingerprint.
     """
 
     def __init__(self, parameters: LoopParameters, transport: Transport | None = None) -> None:
@@ -58,7 +59,9 @@ class MachineProcesses:
         self.weight = self.size
         self.dtype = dtype = dtype_of(torch.empty(0, dtype=parameters.dtype))
         self.zeros = np.broadcast_to(np.zeros(1, dtype), sum(self.sizes))
-        self._copies = self._add(np.array(parameters.sizes, float)) / np.maximum(self.sizes, 1)
+        self._copies = self._sum_over_processes(np.array(parameters.sizes, float)) / np.maximum(
+            self.sizes, 1
+        )
         self._fingerprints = 0
         self.norm = 0.0
 
@@ -83,7 +86,7 @@ class MachineProcesses:
             dist.all_reduce(torch.from_numpy(numbers), dist.ReduceOp.MAX, self._group)
         return numbers.tolist()
 
-    def _add(self, numbers: NDArray) -> NDArray:
+    def _sum_over_processes(self, numbers: NDArray) -> NDArray:
         if self._group is not None:
             dist.all_reduce(torch.from_numpy(numbers), group=self._group)
         return numbers
@@ -91,7 +94,7 @@ class MachineProcesses:
     def collect(self, local: Array) -> Array:
         """Return the whole vector in the first process, and ``zeros`` in the others.
 
-        It is on the device of ``local``, and complete also for another stream.
+        The result is on the device of ``local``, and ready for use on another CUDA stream.
         """
         if self.is_sharded:
             whole = self._join_shards(torch.as_tensor(local))
@@ -115,13 +118,13 @@ class MachineProcesses:
         return whole
 
     def distribute(self, whole: Array) -> Tensor:
-        """Invert ``collect``, with a copy."""
+        """Return a copy of this process's part of the first process's ``whole`` vector."""
         return self.scatter_vector(None if self.rank else np.array(whole), len(whole))
 
     def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
-        """Return this process's part of the first one's vector of that ``size``, maybe as a view.
+        """Return this process's part of the first process's vector, possibly as a view.
 
-        The result is on the host, unless it goes ``to_device``, which is that of the model.
+        The result is on the host, or with ``to_device`` on the model's device.
         """
         parameters = self._parameters
         device = parameters.device if to_device else torch.device("cpu")
@@ -130,7 +133,7 @@ class MachineProcesses:
             vectors = (
                 None if whole is None else whole[at : at + dim] for at in range(0, size, dim)
             )
-            parts = [self._scatter_shards(one, device) for one in vectors]
+            parts = [self._scatter_shards(vector, device) for vector in vectors]
             return parts[0] if len(parts) == 1 else torch.cat(parts)
         if whole is None:
             vector = torch.empty(size, dtype=parameters.dtype, device=device)
@@ -171,25 +174,26 @@ class MachineProcesses:
         ranks = p.device_mesh.mesh.flatten().tolist() if is_sharded(p) else []
         return len(ranks) == self.size and ranks[0] == 0
 
-    def _add_by_tensor(self, numbers: Sequence[Tensor]) -> NDArray:
+    def _sum_per_tensor(self, numbers: Sequence[Tensor]) -> NDArray:
         own = torch.stack(list(numbers)).cpu().double().numpy()
-        return self._add(own) / np.maximum(self._copies, 1) if self.is_sharded else own
+        return (
+            self._sum_over_processes(own) / np.maximum(self._copies, 1) if self.is_sharded else own
+        )
 
     def measure_norm(self, pieces: Sequence[Tensor]) -> float:
         """Return the norm of a whole vector. If it is sharded, there is one piece per tensor."""
         dtype = self._parameters.dtype
-        squares = [torch.linalg.vector_norm(one, dtype=dtype) ** 2 for one in pieces]
-        return math.sqrt(self._add_by_tensor(squares).sum())
+        squares = [torch.linalg.vector_norm(piece, dtype=dtype) ** 2 for piece in pieces]
+        return math.sqrt(self._sum_per_tensor(squares).sum())
 
     def take_fingerprint(self, pieces: Sequence[Tensor], version: int) -> Fingerprint:
-        """Return the fingerprint of a whole model, which is given likewise."""
+        """Return the whole model's fingerprint, from ``pieces`` as for ``measure_norm``."""
         if self._fingerprints % NORM_STEPS == 0 or not 0 < self.norm < math.inf:
             self.norm = self.measure_norm(pieces)
         self._fingerprints += 1
-        sums = self._add_by_tensor(
-            [one.sum(dtype=self._parameters.dtype) for one in pieces]
-        ).tolist()
-        is_half = any(one.itemsize == 2 for one in pieces)
+        own_sums = [piece.sum(dtype=self._parameters.dtype) for piece in pieces]
+        sums = self._sum_per_tensor(own_sums).tolist()
+        is_half = any(piece.itemsize == 2 for piece in pieces)
         return make_fingerprint(sums, self.norm, version, is_half)
 
     def split(self, local: NDArray) -> list[Tensor]:

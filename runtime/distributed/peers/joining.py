@@ -1,4 +1,4 @@
-"""Connects a machine's first process with the others, from wherever its script has started."""
+"""Opens a machine's connections to its peers, and describes the state with which it joins."""
 
 import hashlib
 import json
@@ -26,21 +26,21 @@ from offbeat.runtime.gossip.quorum.views import BEGUN, Position
 from offbeat.runtime.network.links import PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 
-FROM_TORCHRUN = "torchrun"  # the run of a checkpoint that names none
+FROM_TORCHRUN = "torchrun"  # the run identifier of a checkpoint that has none
 COMPARED = "optimizer", "algorithm", "local_steps", "seed", "the dtype of the parameters"
-SPARE_BYTES = 2**25  # of a message, beside its values; a chunk of a state is shorter
+SPARE_BYTES = 2**25  # room in a message beside its values; a chunk of a state fits into it
 SAVED = "model", "optimizer", "algorithm", "fragments", "register_state"  # must fit a saved state
 
 
 class Start(NamedTuple):
-    """What a machine brings to the run.
+    """The state with which a machine joins the run.
 
     Attributes:
-        step: That of its state.
-        position: ``RunPosition.state`` of that.
-        digest: Is equal on machines with equal states.
+        step: The step of the run at which the state was taken.
+        position: The JSON that ``RunPosition.state`` returned at that step.
+        digest: A hash that is equal on machines with equal states.
         is_saved: Whether the state is one that ``offbeat launch`` has saved, and not the script.
-        lost: If it has no model, what its earlier processes have known of the run.
+        lost: If the machine has lost its model, the progress that it had recorded before.
         is_stopped: Whether a stop has finished the run in that step.
         is_reopened: Whether a stop had finished it there, but ``--continue`` trains it on.
     """
@@ -63,10 +63,10 @@ def connect_machine(
     start: Start,
     may_restart: Callable[[], bool],
 ) -> tuple[RunMember, PeerExchange]:
-    """Return the parts that the round thread needs. ``PeerExchange`` describes ``may_restart``."""
+    """Create a machine's ``RunMember``, and the ``PeerExchange`` that connects it."""
     # The result of a round with sparse updates has each machine's values and their indices.
     max_bytes = 2 * len(launch.names) * island.zeros.nbytes + SPARE_BYTES
-    member = RunMember(launch, mailbox, updates, *_find_place(launch, start))
+    member = RunMember(launch, mailbox, updates, *_make_initial_ledger(launch, start))
     if start.lost is not None:
         member.healer.has_model, member.model_round = False, None
     emulation = find_emulation(launch)
@@ -91,17 +91,19 @@ def connect_machine(
 
     retain_memory_of_threads()  # every round frees and allocates whole models
     is_checkpoint = bool(member.position.progress and member.has_model and not start.is_saved)
-    parts = launch, member, island.zeros, open_links
     return member, PeerExchange(
-        *parts,
+        launch,
+        member,
+        island.zeros,
+        open_links,
         is_checkpoint=is_checkpoint,
         may_restart=may_restart,
         emulation=emulation,
     )
 
 
-def _find_place(launch: LaunchSettings, start: Start) -> tuple[Ledger, Position]:
-    """Return what the run is, if it continues from this machine."""
+def _make_initial_ledger(launch: LaunchSettings, start: Start) -> tuple[Ledger, Position]:
+    """Return the ledger and the position that apply if the run continues from this machine."""
     saved = json.loads(start.position)
     batches: float = start.step * launch.world_size
     # A restarted machine may load this again, and must not seem to be ahead of the others.
@@ -118,7 +120,7 @@ def _find_place(launch: LaunchSettings, start: Start) -> tuple[Ledger, Position]
         progress = max(progress, BEGUN)
     if start.is_reopened:  # so it wins against the same state on a machine without --continue
         progress += 1
-    starts = {name: one["used"] for name, one in saved["feeds"].items() if "used" in one}
+    starts = {name: feed["used"] for name, feed in saved["feeds"].items() if "used" in feed}
     ledger = Ledger(batches, start.step, starts)
     if start.is_stopped:
         ledger.is_stopping = ledger.is_stop_final = True

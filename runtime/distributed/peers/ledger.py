@@ -1,4 +1,8 @@
-"""What takes the place of a store: facts that every machine derives from the rounds' notes."""
+"""The ledger: a run's batch counts, reservations, barriers and stops, replicated on all machines.
+
+There is no central store under ``offbeat launch``. Each machine sends a ``MemberNote`` in every
+round, and all apply the same notes in the same order, so their ledgers stay equal.
+"""
 
 import itertools
 import math
@@ -12,36 +16,36 @@ from offbeat.runtime.distributed.rounds.notes import RoundNote
 from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, count_votes, find_winning_group
 from offbeat.runtime.run.loop_folder import LastSave
 
-COMPARED_VERSIONS = 64  # of the model, whose fingerprints are remembered for stragglers
-OUTLIER_FACTOR = 10  # times the longest of the others, from which a long update is corrupt
-NEVER = 2**53  # a step
-GATHER_BYTES = 2**20  # of all machines in one gather, and of the results that the ledger keeps
+COMPARED_VERSIONS = 64  # fingerprints are kept for this many model versions, for stragglers
+OUTLIER_FACTOR = 10  # an update with this many times the norm of all others is corrupt
+NEVER = 2**53  # a step that no run reaches
+GATHER_BYTES = 2**20  # limits one gather of all machines, and the results that the ledger keeps
 KEPT_GATHERS = 32
 
-# Where a script is: its step of the run, and how often it could have gathered before that step.
+# A point in a script: its step of the run, and the number of gather calls since the previous step.
 Place = tuple[int, int]
 
 
 class Distance(msgspec.Struct, frozen=True, array_like=True):
-    """How far local steps have led from the shared model."""
+    """The distance between a machine's model after its local steps and the shared model."""
 
     norm: float
     steps: int
-    is_long: bool  # compared with that model
+    is_long: bool  # relative to the shared model's norm
 
 
 class Posting(msgspec.Struct, frozen=True, array_like=True):
-    """What a script has for the others, which may be at the same ``place`` for the same purpose."""
+    """One machine's input to an all-gather, which ``place`` and ``purpose`` identify."""
 
     place: Place
     purpose: str
     data: bytes
-    waits_for_copies: bool = False  # whether machines that are still copying the model count
-    waits_for_overdue: bool = False  # whether those count whose scripts have been away for long
+    waits_for_copies: bool = False  # also wait for machines that are still copying the model
+    waits_for_overdue: bool = False  # also wait for machines whose scripts are unresponsive
 
 
 class Gathered(msgspec.Struct, frozen=True, array_like=True):
-    """The postings of one place. A live machine that has passed it without one has None."""
+    """The result of an all-gather. A live machine that skipped the call has the value None."""
 
     place: Place
     purpose: str
@@ -50,11 +54,11 @@ class Gathered(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberNote(msgspec.Struct, array_like=True):
-    """One machine's part in a round, beside its values."""
+    """The metadata that one machine sends to all others in each round."""
 
     status: RankStatus
     has_model: bool
-    is_overdue: bool  # whether its script has been away for too long to wait for
+    is_overdue: bool  # whether its script has been unresponsive for too long to wait for
     next_step: int  # it will send no batch of an earlier step
     meeting: int  # the last step at which its script has waited for all batches before it
     is_closed: bool
@@ -63,8 +67,8 @@ class MemberNote(msgspec.Struct, array_like=True):
     wants: dict[str, int]  # how many batches of each sampler to reserve for it
     place: Place = (0, 0)
     posting: Posting | None = None
-    restarting: list[int] = []  # the absent machines whose scripts it takes to have crashed
-    has_spare: bool = False  # a sound model, also if it has given that up or is rejected now
+    restarting: list[int] = []  # the absent machines that it expects to restart after a crash
+    has_spare: bool = False  # whether it still has an intact model, even an outdated one
     step: int = 0  # the last that its script has begun
     is_stop_final: bool = False  # whether its script has asked to finish the run
     # Of its update:
@@ -79,9 +83,9 @@ class MemberNote(msgspec.Struct, array_like=True):
 
 
 class Ledger(msgspec.Struct):
-    """The run after some round. Batches of a sampler have the numbers of its ``BatchPlan``."""
+    """The state of the run after a round. Batches are numbered by their ``BatchPlan``."""
 
-    batches: float  # that the model has been trained on
+    batches: float  # the number that the model has been trained on
     met: int  # the step of the last meeting that is complete
     starts: dict[str, Ranges]  # the samples that were used before each sampler's batch 0
     used: dict[str, Ranges] = {}
@@ -90,9 +94,9 @@ class Ledger(msgspec.Struct):
     fingerprints: dict[int, dict[int, Fingerprint]] = {}  # by version and machine
     statuses: dict[int, RankStatus] = {}  # the last of each machine that has ever been a member
     members: list[int] = []
-    holders: list[int] = []  # those of them that have the model
-    sources: list[int] = []  # those holders that could send a snapshot soon
-    postings: dict[int, Posting] = {}  # that wait for other machines
+    holders: list[int] = []  # the members that have the model
+    sources: list[int] = []  # the holders that could send a snapshot soon
+    postings: dict[int, Posting] = {}  # the inputs of gathers that still wait for other machines
     gathered: list[Gathered] = []
     is_stopping: bool = False
     is_stop_final: bool = False
@@ -101,7 +105,7 @@ class Ledger(msgspec.Struct):
 
     @property
     def is_choosing_stop(self) -> bool:
-        """Whether the next round sets ``stop_step``. No script goes on in a step until then."""
+        """Whether the next round sets ``stop_step``. No script takes a batch until then."""
         return self.is_stopping and self.stop_step == NEVER
 
     def find_rejected(self, notes: Mapping[int, MemberNote]) -> dict[int, str]:
@@ -112,16 +116,22 @@ class Ledger(msgspec.Struct):
             rejected[node] = "its model differs from that of the others"
         distances = {node: note.distance for node, note in sound.items() if note.distance}
         for node, own in distances.items():
-            others = [one for key, one in distances.items() if key != node and one.norm]
-            limits = [OUTLIER_FACTOR * one.norm * max(own.steps / one.steps, 1) for one in others]
+            others = [other for key, other in distances.items() if key != node and other.norm]
+            limits = [
+                OUTLIER_FACTOR * other.norm * max(own.steps / other.steps, 1) for other in others
+            ]
             if own.is_long and own.norm > max(limits, default=math.inf):
                 rejected[node] = "its model has moved far further than those of the others"
         return rejected
 
     def _find_diverged(self, notes: Mapping[int, MemberNote]) -> Iterator[int]:
         new = {node: note.fingerprint for node, note in notes.items() if note.fingerprint}
-        for version in {one.version for one in new.values()}:
-            fresh = {node: one for node, one in new.items() if one.version == version}
+        for version in {fingerprint.version for fingerprint in new.values()}:
+            fresh = {
+                node: fingerprint
+                for node, fingerprint in new.items()
+                if fingerprint.version == version
+            }
             votes = self.fingerprints.get(version, {}) | fresh
             best = find_winning_group(votes)
             have_all_voted = all(node in votes for node, note in notes.items() if note.has_model)
@@ -136,20 +146,19 @@ class Ledger(msgspec.Struct):
         self.batches = round(self.batches + sum(note.batches for note in notes.values()), 6)
         self.members = list(notes)
         holders = {
-            node: one for node, one in notes.items() if one.has_model and node not in rejected
+            node: note for node, note in notes.items() if note.has_model and node not in rejected
         }
         self.holders = list(holders)
-        self.sources = [node for node, one in holders.items() if not one.is_overdue]
+        self.sources = [node for node, note in holders.items() if not note.is_overdue]
         for node, note in notes.items():
             self.statuses[node] = note.status
             if note.fingerprint is not None and node not in rejected:
                 self.fingerprints.setdefault(note.fingerprint.version, {})[node] = note.fingerprint
         for version in sorted(self.fingerprints)[:-COMPARED_VERSIONS]:
             del self.fingerprints[version]
-        for name in sorted(
-            {*self.reserved, *(name for one in notes.values() for name in one.wants)}
-        ):
-            self._deal_batches(name, notes, processes)
+        wanted = {name for note in notes.values() for name in note.wants}
+        for name in sorted(wanted | self.reserved.keys()):
+            self._reserve_batches(name, notes, processes)
 
         complete = min(note.next_step for note in notes.values())
         meetings = [note.meeting for note in notes.values() if self.met < note.meeting <= complete]
@@ -161,30 +170,40 @@ class Ledger(msgspec.Struct):
         self.is_stopping |= any(note.wants_stop for note in notes.values())
         self.is_stop_final |= any(note.is_stop_final for note in notes.values())
         is_closed = any(note.is_closed for note in notes.values())
-        self.has_ended |= is_closed and (
-            all((one.is_closed and one.has_model) or one.is_overdue for one in notes.values())
-            or all(note.has_exited for note in holders.values() or notes.values())
+        are_all_done = all(
+            (note.is_closed and note.has_model) or note.is_overdue for note in notes.values()
         )
+        have_holders_exited = all(note.has_exited for note in holders.values() or notes.values())
+        self.has_ended |= is_closed and (are_all_done or have_holders_exited)
 
     def find_gathered(self, posting: Posting) -> Gathered | None:
         """Return the result of the gather that a posting is for, if that is complete."""
         wanted = posting.place, posting.purpose
-        return next((one for one in self.gathered if (one.place, one.purpose) == wanted), None)
+        return next(
+            (
+                gathered
+                for gathered in self.gathered
+                if (gathered.place, gathered.purpose) == wanted
+            ),
+            None,
+        )
 
     def add_postings(self, notes: Mapping[int, MemberNote], digest: bytes) -> None:
-        """Add those of a round, and complete each gather that all live machines have reached."""
-        postings = self.postings | {node: one.posting for node, one in notes.items() if one.posting}
-        self.postings = {
-            node: one
-            for node, one in postings.items()
-            if node in notes and notes[node].place == one.place
+        """Add a round's postings, and complete each gather that all live machines reached."""
+        postings = self.postings | {
+            node: note.posting for node, note in notes.items() if note.posting
         }
-        waits_for_copies = any(one.waits_for_copies for one in self.postings.values())
-        is_patient = any(one.waits_for_overdue for one in self.postings.values())
+        self.postings = {
+            node: posting
+            for node, posting in postings.items()
+            if node in notes and notes[node].place == posting.place
+        }
+        waits_for_copies = any(posting.waits_for_copies for posting in self.postings.values())
+        waits_for_overdue = any(posting.waits_for_overdue for posting in self.postings.values())
         absent = {
             node
             for node, note in notes.items()
-            if note.is_closed or (note.is_overdue and not is_patient)
+            if note.is_closed or (note.is_overdue and not waits_for_overdue)
         }
         live = {
             node: note.place
@@ -193,20 +212,26 @@ class Ledger(msgspec.Struct):
             or ((note.has_model or waits_for_copies) and node not in absent)
         }
         place = min(live.values(), default=None)
-        due = {node: one for node, one in self.postings.items() if one.place == place}
-        for purpose in sorted({one.purpose for one in due.values()}):
-            posted = {node: one.data for node, one in due.items() if one.purpose == purpose}
+        due = {node: posting for node, posting in self.postings.items() if posting.place == place}
+        for purpose in sorted({posting.purpose for posting in due.values()}):
+            posted = {
+                node: posting.data for node, posting in due.items() if posting.purpose == purpose
+            }
             values = {node: posted.get(node) for node in live}
             self.gathered.append(Gathered(due[min(posted)].place, purpose, values, digest))
-        self.postings = {node: one for node, one in self.postings.items() if node not in due}
-        sizes = [sum(map(len, filter(None, one.values.values()))) for one in self.gathered]
+        self.postings = {
+            node: posting for node, posting in self.postings.items() if node not in due
+        }
+        sizes = [
+            sum(map(len, filter(None, gathered.values.values()))) for gathered in self.gathered
+        ]
         while len(sizes) > KEPT_GATHERS or (len(sizes) > 1 and sum(sizes) > GATHER_BYTES):
             del sizes[0], self.gathered[0]
 
-    def _deal_batches(
+    def _reserve_batches(
         self, name: str, notes: Mapping[int, MemberNote], processes: Sequence[int]
     ) -> None:
-        """Reserve the lowest free numbers in turn. Those of a lost machine are free again.
+        """Reserve the lowest free batches for the machines in turn, and free those of lost ones.
 
         But a machine that has crashed keeps its batches, since one of them may be the cause.
         """

@@ -1,4 +1,4 @@
-"""Keeps the places of a process's own loaders on its disk, since no peer can know them."""
+"""Saves the positions of loaders without a ``SharedBatchSampler``, which no peer can know."""
 
 import logging
 import math
@@ -17,14 +17,14 @@ from offbeat.runtime.distributed.state.state_codec import decode_state, encode_s
 
 log = logging.getLogger("offbeat")
 
-MAX_TIME_SHARE = 0.02  # that is spent on writing them
+MAX_TIME_SHARE = 0.02  # the share of the time that may be spent on writing positions
 TIMED_WRITES = 5
 
 
 class LoaderPositions:
-    """The files of the process with this ``rank`` on its machine.
+    """Writes and restores the loader positions of the process with this local ``rank``.
 
-    One is written before as many batches as is cheap, and the other with each saved state.
+    One file is written before every batch if that is cheap, and a second with each saved state.
     """
 
     def __init__(self, notes: NoteFiles, rank: int) -> None:
@@ -34,10 +34,10 @@ class LoaderPositions:
         self._next_s = -math.inf
         self._durations_s = deque([0.0], TIMED_WRITES)
         self._has_warned = False
-        self._skipped: tuple[str, int, dict[str, Any]] | None = None  # a place that was not due
+        self._skipped: tuple[str, int, dict[str, Any]] | None = None  # the last unwritten positions
 
     def write(self, feeds: Sequence[Feed], run: str, step: int, is_with_state: bool) -> None:
-        """Note where the loaders are in a ``step`` of a ``run``, if that is due."""
+        """Save the loaders' positions at a ``step``, unless the last write is too recent."""
         own = [feed for feed in feeds if isinstance(feed, LoaderFeed)]
         began_s = clock.read_s()
         self._skipped = None
@@ -62,12 +62,12 @@ class LoaderPositions:
         self._next_s = began_s + min(self._durations_s) / MAX_TIME_SHARE
 
     def write_skipped(self) -> None:
-        """Note the place before the last batch, which has failed, if ``write`` has left it out."""
+        """After a failed batch, save the positions before it if ``write`` had skipped them."""
         if self._skipped is not None:
             self._notes.write(self._latest, encode_state(self._skipped, "its place").tobytes())
 
     def restore(self, feed: LoaderFeed, run: str, step: int, is_at_end: bool) -> bool:
-        """Move a feed to its last place up to a ``step``, and return whether one is known."""
+        """Restore a feed's last position up to ``step``, and return whether one was found."""
         found: list[tuple[int, Any]] = []
         for path in filter(Path.exists, map(self._notes.find, [self._with_state, self._latest])):
             try:
@@ -80,22 +80,24 @@ class LoaderPositions:
         if not found:
             return False
         # Only the place that came with the state can be at the end of the step.
-        of_feed, of_loader = max(found if is_at_end else reversed(found), key=lambda one: one[0])[1]
-        feed.restore(of_feed)
-        if of_loader is not None:
-            feed.loader.load_state_dict(of_loader)
+        feed_state, loader_state = max(
+            found if is_at_end else reversed(found), key=lambda one: one[0]
+        )[1]
+        feed.restore(feed_state)
+        if loader_state is not None:
+            feed.loader.load_state_dict(loader_state)
         return True
 
 
 @contextmanager
 def keeping_place(feed: Feed) -> Iterator[None]:
-    """Have a process's own loader give the batches of the block once more, if it can."""
+    """Rewind a loader after the block, if possible, so that it yields those batches again."""
     if not isinstance(feed, LoaderFeed) or not (feed.has_loader_state or find_length(feed.loader)):
         yield
         return
-    of_feed, of_loader = deepcopy((feed.state(), feed.read_loader_state()))
+    feed_state, loader_state = deepcopy((feed.state(), feed.read_loader_state()))
     yield
     feed.restart()
-    feed.restore(of_feed)
-    if of_loader is not None:
-        feed.loader.load_state_dict(of_loader)
+    feed.restore(feed_state)
+    if loader_state is not None:
+        feed.loader.load_state_dict(loader_state)

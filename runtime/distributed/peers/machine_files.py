@@ -1,4 +1,4 @@
-"""What a machine keeps on its disk, so that a restart loses little, also one of all machines.
+"""A machine's files for a restart: its saved state, its progress and its log of crashes.
 
 Making a copy never ends or changes the script. Unless a method says otherwise, all processes of the
 machine must call it.
@@ -43,13 +43,13 @@ NEW_RUN_ADVICE = "To keep that state and begin a new run, pass another --run or 
 
 
 class CopyFailed(OffbeatError):
-    """A state could not be copied. The script is as it was."""
+    """The training state could not be copied. The script's own state is unchanged."""
 
 
 def pack_state(
     read: Callable[[], object], island: MachineProcesses, is_alone: bool = False
 ) -> NDArray[np.uint8] | None:
-    """Return what ``read`` returns as bytes in the first process, and None in the others.
+    """Serialise the result of ``read``. Return the bytes in the first process, and else None.
 
     If the first process ``is_alone``, the others do not call this.
 
@@ -79,19 +79,19 @@ def pack_state(
 
 
 class MachineFiles:
-    """What a machine keeps on disk in one stage.
+    """Reads and writes a machine's files during one stage, and schedules its saves.
 
-    That is in its run folder. Without one it is in the supervisor's temporary folder, which gets
-    a state only when the script fails.
+    The files are in the run folder. Without one they are in the supervisor's temporary folder,
+    where the state is saved only when the script fails.
 
     Attributes:
         is_new_launch: Whether the supervisor has not restarted the script yet.
-        states: The saved state.
+        states: The folder of the saved state.
         keeps_state: Whether that is in a run folder. The launch then fails if it cannot save.
-        notes: The small files beside it.
-        earlier: How far the earlier processes of this launch have come.
-        loaders: The places of this process's own loaders.
-        fatal_batches: Those in which the script has died too often.
+        notes: The small progress files beside the state.
+        earlier: The script's progress in this launch, including that before restarts.
+        loaders: The saved positions of this process's loaders.
+        fatal_batches: The batches in which the script has crashed too often.
         has_own_state: Whether the saved state is of this stage.
         has_lost_state: Whether a saved state was found damaged.
     """
@@ -119,15 +119,15 @@ class MachineFiles:
         self._crashes = CrashLog(self.notes, self.is_new_launch)
         return self._crashes.fatal
 
-    # -- Notes for the next process. They are no collective calls. ---------------------------------
+    # -- Progress files. These calls are not collective. -----------------------------------------
 
     def note_batches(self, batches: Sequence[str]) -> None:
-        """Note what the script is working on from now on."""
+        """Record the batches that the script begins now, in case it crashes in them."""
         if self._crashes is not None:
             self._crashes.note_batches(batches)
 
     def note_attempt(self, attempt: Attempt) -> None:
-        """Tell the supervisor how far the script has come."""
+        """Write the script's progress for the supervisor."""
         if not self._island.rank:
             self.notes.write_locally(ATTEMPT, encode_line(attempt))
 
@@ -185,9 +185,9 @@ class MachineFiles:
                 # Hashing can run out of memory, which all processes then learn as a CopyFailed.
                 pack_state(lambda: digests.update(find_digests()), island, is_alone)
                 is_new = lacks_frozen() if is_alone else island.share(lacks_frozen)
-                of_frozen = pack_state(lambda: frozen, island, is_alone) if is_new else None
+                frozen_data = pack_state(lambda: frozen, island, is_alone) if is_new else None
                 if (data := pack_state(read, island, is_alone)) is not None:
-                    self.states.write(data, of_frozen, in_background and not clock.is_emulated())
+                    self.states.write(data, frozen_data, in_background and not clock.is_emulated())
         except CopyFailed as error:
             self.states.report_failure(str(error))
         if clock.is_emulated():  # a save takes no time there
@@ -196,15 +196,17 @@ class MachineFiles:
         self._next_save_s = clock.read_s() + (wait_s if is_first else self._schedule.wait_s)
 
 
-def _describe_fixed(algorithm: str) -> object:
+def _drop_tunable_options(algorithm: str) -> object:
     name, options = parse_algorithm(algorithm)
-    return name, {key: one for key, one in options.items() if key not in TUNABLE_OPTIONS}
+    return name, {key: value for key, value in options.items() if key not in TUNABLE_OPTIONS}
 
 
 def check_same_settings(path: Path, saved: Mapping[str, str], own: Mapping[str, str]) -> None:
     """Raise ConfigError if the state at ``path`` is of a run with other settings."""
     for key, value in own.items():
-        is_tuned = key == "algorithm" and _describe_fixed(saved[key]) == _describe_fixed(value)
+        is_tuned = key == "algorithm" and _drop_tunable_options(
+            saved[key]
+        ) == _drop_tunable_options(value)
         if saved.get(key) != value and not is_tuned:
             raise ConfigError(
                 f"{path} has the state of a run with {key} = {saved.get(key)}, but this script has "

@@ -1,4 +1,4 @@
-"""A machine's state as a whole: it applies rounds to it, and copies, saves and loads it.
+"""A machine's whole training state: the script's objects and the method's own vectors.
 
 Unless a method says otherwise, all processes of the machine must call it.
 """
@@ -46,24 +46,24 @@ from offbeat.runtime.distributed.state.state_codec import StateLayout
 log = logging.getLogger("offbeat")
 
 BACKUP_ROUNDS = 100  # between two backups of the buffers
-EARLY_BATCHES = 2  # after which a state that cannot be copied is no longer a reason to end
+EARLY_BATCHES = 2  # within these first batches, a state that cannot be copied is an error
 
 
 class MachineState:
-    """That state, in one stage.
+    """Applies rounds to a machine's training state, and copies, saves and loads that state.
 
     Attributes:
         script: The model, the optimisers and the registered objects.
-        applied: The last round that the model has.
+        applied: The last round that was applied to the model.
         turn_step: The last step of the run in which the model has had a batch.
         is_in_batch: Whether the script is in that batch.
         unfinished_step: A step that the script has left before its gradient had a mean; else -1.
-        batches: Those that this process has finished.
+        batches: The number of batches that this process has finished.
         has_loaded: Whether a peer's or a saved state has replaced that of the script.
         has_checkpoint: Whether the script had loaded a checkpoint of its own before that.
         has_ended: Whether the script has left its loop for good, and without an error.
         has_stopped: Whether that is after a stop which finishes the run.
-        settings: Those of the stage. They exist from ``prepare_start`` on, as ``files`` do.
+        settings: The stage's settings. ``prepare_start`` sets them, and also ``files``.
     """
 
     applied: AppliedRound
@@ -93,13 +93,13 @@ class MachineState:
         self.batches = 0
         self.is_in_batch = self.has_loaded = self.has_checkpoint = self.has_ended = False
         self.has_stopped = self._was_stopped = self._is_reopened = False
-        self._is_changing = False  # also if that has failed halfway
+        self._is_changing = False  # stays True if a change fails halfway
         self._saved_mark = 0.0, 0, False  # ``_mark_progress`` of the saved state
 
     # -- The start -------------------------------------------------------------------------------
 
     def prepare_start(self) -> tuple[Start, dict[int, int] | None]:
-        """Load the saved state if that is ahead of the script's, and return what the machine has.
+        """Load the saved state if it is ahead of the script's, and describe the result.
 
         If the saved state is of a later stage, also return the steps at which earlier ones ended.
         """
@@ -158,8 +158,8 @@ class MachineState:
         except ConfigError as error:
             raise ConfigError(f"{path} cannot be continued: {error} {NEW_RUN_ADVICE}") from error
         old, new = (
-            dict.fromkeys(TUNABLE_OPTIONS, "its default") | parse_algorithm(one["algorithm"])[1]
-            for one in (saved["settings"], self.settings)
+            dict.fromkeys(TUNABLE_OPTIONS, "its default") | parse_algorithm(source["algorithm"])[1]
+            for source in (saved["settings"], self.settings)
         )
         settings.changes += find_changes("the method", old, new)
         stop = self._island.share(lambda: read_line(path / STOPPED, list[int]))
@@ -213,7 +213,7 @@ class MachineState:
             )
 
     def note_join(self, is_finished: bool) -> None:
-        """Adopt the outcome of the start: whether the winning state is that of a finished run."""
+        """After joining, record whether the state that the machines chose is a finished run."""
         was_stopped = self._was_stopped
         self._was_stopped = was_stopped and is_finished
         if self._island.rank or was_stopped == is_finished:
@@ -229,11 +229,13 @@ class MachineState:
     @property
     def _has_resumed_itself(self) -> bool:
         """Whether the script has loaded a checkpoint, or has come from an earlier stage."""
-        has_moments = any(getattr(one, "state", None) for one in self._optimizers.in_use.values())
+        has_moments = any(
+            getattr(optimizer, "state", None) for optimizer in self._optimizers.in_use.values()
+        )
         return bool(self._position.step or has_moments)
 
     def _find_lost_run(self, is_in_later_stage: bool) -> Attempt | None:
-        """Return what is known of the run, if the script's model must not pass for the run's."""
+        """Return the run's last known progress if this machine has lost its model; else None."""
         earlier, stage = self.files.earlier, self._position.stage or 0
         is_fresh = not self._has_resumed_itself
         if is_fresh and earlier.batches and earlier.stage >= stage:
@@ -251,7 +253,7 @@ class MachineState:
         self._is_changing = False
 
     def set_applied(self, outcome: AppliedRound, is_start: bool = False) -> None:
-        """Note the last round that the model has."""
+        """Record the last round that was applied to the model."""
         self.applied = outcome._replace(mean=None, detail=None)
         place, size = outcome.position, self._launch.world_size
         self._position.history = place.run, place.progress, outcome.batches, size
@@ -279,10 +281,10 @@ class MachineState:
         self.script.reset_bad_moments()
 
     def finish_batch(self) -> None:
-        """Note that the script has finished a batch. Now and then, check that it can be copied.
+        """Count a finished batch, and occasionally check that the state can be copied.
 
         Raises:
-            ConfigError: It cannot, and no work is at stake yet.
+            ConfigError: The state cannot be copied, and the run has only just begun.
         """
         self.batches += 1
         self.files.note_batches(())
@@ -293,16 +295,13 @@ class MachineState:
         try:
             self.script.check_encodable()
         except Exception as error:  # in the script's state_dict() too
-            if (
-                isinstance(error, ConfigError)
-                and self.batches <= EARLY_BATCHES
-                and not self.has_loaded
-            ):
+            has_just_begun = self.batches <= EARLY_BATCHES and not self.has_loaded
+            if isinstance(error, ConfigError) and has_just_begun:
                 raise
             log.warning("a machine that returns could not copy the state: %s", error)
 
     def note_attempt(self, has_batch: bool = False, has_ended: bool = False) -> None:
-        """Tell the supervisor how far the script is. That is no collective call."""
+        """Write the script's progress for the supervisor. This call is not collective."""
         attempt = self.files.earlier
         if has_batch:
             attempt.own_batches += 1
@@ -337,7 +336,7 @@ class MachineState:
         return script.read(self._repeats_step, known) | method
 
     def _read(self, known: Mapping[str, bytes] | None) -> dict[str, Any]:
-        """Return it without the ``known`` frozen parameters; with None, without any."""
+        """Return the state without the ``known`` frozen parameters; with None, without any."""
         digests = self.script.model.update_frozen_digests()
         return self._read_comparable(digests if known is None else known) | {
             "round": dump_round(self.applied),
@@ -350,14 +349,14 @@ class MachineState:
         }
 
     def pack(self, known: Mapping[str, bytes]) -> NDArray[np.uint8] | None:
-        """Return a copy for a peer that has the ``known`` frozen parameters, as ``pack_state``."""
+        """Serialise the state for a peer that already has the ``known`` frozen parameters."""
         return pack_state(lambda: self._read(known), self._island)
 
     def load_copy(self, state: dict[str, Any]) -> None:
         """Load a peer's state, and name the settings of this script that it replaces."""
         settings = self.script.compare_with(state)
         # A copy does not replace a closure, and the links have already warned of those.
-        changes = [one for one in settings.changes if not settings.is_from_closure(one)]
+        changes = [change for change in settings.changes if not settings.is_from_closure(change)]
         if changes and not self._island.rank:
             log.warning(
                 "%s has another script than the run: it changes %s. It continues from the run's "
@@ -368,7 +367,7 @@ class MachineState:
         self.load(state)
 
     def load(self, state: dict[str, Any]) -> None:
-        """Continue from a peer's or a saved state, which is pending from now on."""
+        """Load a peer's or a saved state. It is pending until the script reaches its step."""
         self.has_checkpoint |= self._position.is_resumed and not self.has_loaded
         self._report_replaced_frozen(state)
         self._load_model(state)
@@ -377,7 +376,7 @@ class MachineState:
         self.set_applied(load_round(state["round"]))
 
     def _report_replaced_frozen(self, state: dict[str, Any]) -> None:
-        """Warn if the script has set other frozen weights than the run has, and has begun with."""
+        """Warn if the script's frozen weights match neither the run's first nor latest ones."""
         latest = state["model"]["digests"]
         self._first_frozen = first = state.get("first frozen", latest)
         own = self._own_frozen
@@ -403,7 +402,7 @@ class MachineState:
         self.turn_step = state["turn"]
 
     def resume(self) -> None:
-        """Load the pending state again, and whole, since the script has run on in the meantime."""
+        """Reload the pending state at its step, since the script may have changed it since."""
         assert self.script.pending is not None
         self._load_model(self.script.pending)
         self.script.finish_load()
@@ -412,17 +411,17 @@ class MachineState:
 
     @property
     def is_intact(self) -> bool:
-        """Whether no change of the state has failed halfway. That is no collective call."""
+        """Whether no change of the state has failed halfway. This call is not collective."""
         return not (self._is_changing or self._optimizers.is_stepping)
 
     @property
     def has_unsaved_progress(self) -> bool:
-        """Whether it is intact, and further than at the last save. That is no collective call."""
+        """Whether the state is intact and newer than the last save. This is not collective."""
         mark = self._mark_progress()
         return self.is_intact and self.applied.batches > 0 and mark > self._saved_mark
 
     def save(self, in_background: bool, is_alone: bool = False) -> None:
-        """Save it, or warn. If the first process ``is_alone``, the others do not call this."""
+        """Save the state, or warn. With ``is_alone``, only the first process calls this."""
         self._saved_mark = self._mark_progress()
         states, frozen = self.files.states, self._setup.parameters.frozen
         if obstacle := self._find_obstacle(is_alone):
@@ -475,7 +474,7 @@ class MachineState:
         files.notes.flush()
 
     def write_loader_positions(self, is_with_state: bool = False) -> None:
-        """Note where this process's own loaders are. That is no collective call."""
+        """Save the positions of this process's loaders. This call is not collective."""
         is_batch_lost = self.unfinished_step == self._position.step - 1 and self._repeats_step
         if is_batch_lost:
             self.files.loaders.write_skipped()

@@ -1,4 +1,4 @@
-"""The places of a script at which a machine waits for the live ones."""
+"""Barriers and all-gathers among the live machines, between two steps of a script."""
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.peers.ledger import NEVER, Gathered, Posting
@@ -7,7 +7,7 @@ from offbeat.runtime.distributed.state.run_position import RunPosition
 
 
 class PeerMeetings:
-    """The ``RoundMeetings`` of one machine, and what its ``Team`` gathers between steps."""
+    """A machine's ``RoundMeetings``, on which ``averaged()`` and ``all_gather()`` wait."""
 
     def __init__(self, session: PeerSession, position: RunPosition) -> None:
         self._session = session
@@ -24,7 +24,7 @@ class PeerMeetings:
                 "batches(): averaged(), synchronize(), state_dict() and close() wait for all "
                 "batches of a step. Move them behind the loop over the batches."
             )
-        if session.script.pending is not None:  # its peer had passed this place
+        if session.script.pending is not None:  # the copied state is already past this barrier
             return
         step = self._position.step
         session.flush()
@@ -35,7 +35,7 @@ class PeerMeetings:
         )
 
     def pass_place(self, is_last: bool = False) -> tuple[int, int]:
-        """Return the script's next place before the current step, or its last, and move there."""
+        """Advance to the next ``Place`` before this step, or to the last one, and return it."""
         step = self._position.step
         calls = self._place[1] if self._place[0] == step else 0
         self._place = step, NEVER if is_last else calls + 1
@@ -48,20 +48,19 @@ class PeerMeetings:
         waits_for_copies: bool = False,
         waits_for_overdue: bool = False,
     ) -> Gathered | None:
-        """Return what the live machines have at this place of the script, if it has ``data``.
+        """Gather ``data`` from the live machines at this point of the script.
 
-        Return None also if it cannot wait for them: inside a step, or outside the run. With
-        ``waits_for_copies``, it also waits for the machines that are still copying the model.
-        With ``waits_for_overdue``, it waits however long a connected machine's script takes.
+        Return None without ``data``, inside a step, or outside the run. With ``waits_for_copies``,
+        also wait for machines that are still copying the model. With ``waits_for_overdue``, wait
+        however long a connected machine's script takes.
         """
         session = self._session
         if not session.has_started or session.is_over or self._position.is_in_step:
             return None
         place = self.pass_place()
-        is_posted = data is not None and not session.script.is_behind
         posting = None
-        if is_posted:
-            posting = Posting(place, purpose, data or b"", waits_for_copies, waits_for_overdue)
+        if data is not None and not session.script.is_behind:
+            posting = Posting(place, purpose, data, waits_for_copies, waits_for_overdue)
         with session.requesting() as requests:
             requests.place, requests.posting = place, posting
         if posting is None:

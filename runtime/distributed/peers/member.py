@@ -1,6 +1,6 @@
-"""One machine's place in the run: what its script asks for, and what the rounds have brought.
+"""The state that a machine's script and round thread share: requests, the ledger and results.
 
-It has no model and no socket. The script and the thread hold the mailbox's lock while they use it.
+It holds no model and no socket. Both threads hold the mailbox's lock while they use it.
 """
 
 import logging
@@ -47,26 +47,26 @@ from offbeat.runtime.run.loop_graphs import GRAPH
 
 log = logging.getLogger("offbeat")
 
-SLOW_FACTOR = 10  # times its usual batch, within which a machine is only slow
+SLOW_FACTOR = 10  # a script is slow, and not hung, up to this many times its usual batch time
 TIMED_BATCHES = 5
 JOB_POLL_S = 0.25
-MAX_EVENTS = 1000  # that wait for a log which may never come
+MAX_EVENTS = 1000  # events are kept for the run's log, which the script may never open
 MAX_CHUNK_BYTES = 2**24
 MAX_WANTED_BATCHES = 2**20
 NOT_FINITE = "its values are not finite"
 
 
 class TakenBatch(NamedTuple):
-    """What all processes of the machine have taken for one step of the optimiser."""
+    """The batches that a machine's processes have taken for one step of the optimiser."""
 
     step: int
-    sampler: str  # "" for another loader
+    sampler: str  # "" for a loader without a ``SharedBatchSampler``
     numbers: list[int]
     share: float  # its micro-batches, as a multiple of those without ``balance``
 
 
 class Damage(IntEnum):
-    """What a fault has made useless."""
+    """How much of a machine's work a fault has invalidated."""
 
     NOTHING = 0
     GRADIENT = 1
@@ -75,33 +75,33 @@ class Damage(IntEnum):
 
 
 class HandoverLabel(NamedTuple):
-    """What the other machines learn about a handover."""
+    """The checks and counts that accompany an update from the script to the other machines."""
 
     fingerprint: Fingerprint | None = None
     distance: Distance | None = None
     fault: str = ""
     damage: Damage = Damage.NOTHING
-    batches: int = 0  # the taken ones that it accounts for
+    batches: int = 0  # the number of taken batches that the update covers
 
 
 @dataclass
 class ScriptRequests:
-    """What the script tells the thread.
+    """The script's progress and needs, which it writes and the round thread reads.
 
     Attributes:
-        status: Its latest.
-        seen_s: When it was last in one of the optimiser's calls.
-        batches: Those that it has taken, and no round has counted yet.
+        status: The script's latest statistics.
+        seen_s: When the script was last in one of the optimiser's calls.
+        batches: The batches that it has taken, and that no round has counted yet.
         wants: How many batches of each sampler it would like to have reserved.
         needs: A sampler of which it lacks batches, and how many it is waiting for.
         meeting: The last step at which it has waited for all batches before it.
         step: The last step of the run that it has begun.
-        place: Where it is.
-        posting: What it wants to gather there.
+        place: The point of the script that it has reached.
+        posting: Its input to the all-gather at that point.
         waiting_s: Since when it has been waiting for the rounds; inf if it is not.
-        snapshot: What it asks a peer for, while it is waiting for that peer's model.
-        is_loading: Whether it is loading that.
-        lacks_job: Whether it is waiting for a server method to assign it one.
+        snapshot: Its request for a peer's state, while it waits for that state.
+        is_loading: Whether it is loading a peer's state.
+        lacks_job: Whether it is waiting for a server method to assign it a job.
     """
 
     status: RankStatus
@@ -125,19 +125,19 @@ class ScriptRequests:
 
 
 class RunMember:
-    """The ``Participant`` of a training loop. It starts at ``position``, with this ``ledger``.
+    """A machine as a ``Participant`` of the rounds: it writes notes, and queues the results.
 
     Attributes:
-        healer: Knows whether the machine has a model. Its results are the mailbox's outcomes.
-        requests: What its script asks for.
-        model_round: The last round that its own model has; None if it has no sound model.
-        notes: Those of the last round.
-        read_last_save: Returns that of its own disk.
+        healer: Tracks whether the machine has a model. Its results are the mailbox's outcomes.
+        requests: The script's progress and needs.
+        model_round: The last round applied to this machine's model; None if that is not intact.
+        notes: Each member's note in the last round.
+        read_last_save: Returns the step and time of this machine's last save.
         round_s: The time between the last two rounds.
         reasons: Why machines have left.
-        restarting: Until when those that have crashed keep their batches.
-        is_restoring: Whether the run has gone back to its model, and its script has yet to see it.
-        is_paused: Whether there have been no rounds for a while, for want of machines.
+        restarting: The time until which each crashed machine keeps its reserved batches.
+        is_restoring: Whether the script has yet to apply a rollback of the run to its own model.
+        is_paused: Whether rounds have stopped for a while because too few machines are connected.
         events: For the run's log: what happened, to whom, why, and at which step.
     """
 
@@ -169,12 +169,12 @@ class RunMember:
         self.reasons: dict[int, str] = {}
         self.events: deque[tuple[str, str, str, int]] = deque(maxlen=MAX_EVENTS)
         self._result: RoundResult | None = None
-        self._is_rejected = False  # in that round
+        self._is_rejected = False  # in the last round
         self._earlier: list[RankStatus] | None = None  # of this machine's last process, if any
 
     @property
     def has_model(self) -> bool:
-        """Whether it has a model, and all rounds that the model lacks."""
+        """Whether the machine has a model, and every round that is still to be applied to it."""
         return self.healer.has_model
 
     @property
@@ -195,13 +195,13 @@ class RunMember:
         log.log(level, "%s %s at step %d%s", name, verb, self.run_step, why and f": {why}")
 
     def add_graph(self, text: str, step: int, is_whole: bool) -> None:
-        """Log the graph on which gossip goes on."""
+        """Log the graph on which gossip continues from ``step``."""
         self.events.append((GRAPH, "all", text, step))
         level = logging.INFO if is_whole and not step else logging.WARNING
         log.log(level, "from step %d on, the graph is: %s", step, text)
 
     def describe_round(self) -> AppliedRound:
-        """Return the last round, without its step."""
+        """Return the last round's position and counts, without its mean."""
         ledger = self.ledger
         counts = ledger.batches, ledger.met, ledger.version
         return AppliedRound(self.position, *counts, ledger.starts, ledger.used)
@@ -212,9 +212,9 @@ class RunMember:
         """Return the batches of a sampler that the script may take, in order."""
         taken = {
             number
-            for one in self.requests.batches
-            if one.sampler == sampler
-            for number in one.numbers
+            for batch in self.requests.batches
+            if batch.sampler == sampler
+            for number in batch.numbers
         }
         reserved = self.ledger.reserved.get(sampler, {}).get(self._me, ())
         return [number for number in reserved if number not in taken]
@@ -222,11 +222,11 @@ class RunMember:
     def predict_used(self, sampler: str, is_in_batch: bool) -> Ranges:
         """Return the sampler's batches that no round has counted, up to this script's step.
 
-        In lock step, each machine takes its reserved batches in order, at the rate that it wants
-        them. The batch in which the script ``is_in_batch`` is not among them.
+        In lock step, each machine takes its reserved batches in order, at the rate that it requests
+        them. With ``is_in_batch``, the script's current batch is left out.
         """
         batches = self.requests.batches[: len(self.requests.batches) - is_in_batch]
-        own = sum(len(one.numbers) for one in batches if one.sampler == sampler)
+        own = sum(len(batch.numbers) for batch in batches if batch.sampler == sampler)
         wants = {node: note.wants.get(sampler, 0) for node, note in self.notes.items()}
         if not (own and wants.get(self._me)):
             return []
@@ -239,7 +239,7 @@ class RunMember:
         return [*self.ledger.used.get(sampler, ()), *((number, number + 1) for number in taken)]
 
     def hand_over(self, handover: Handover, label: HandoverLabel, is_partial: bool = False) -> None:
-        """Add the result of the batches since the last call, unless their model has become void.
+        """Queue the update of the batches since the last call, unless the model was dropped.
 
         If it ``is_partial``, the last batch stays uncounted, so that a meeting waits for the rest.
         """
@@ -251,7 +251,7 @@ class RunMember:
             handovers.append(handover._replace(label=label._replace(batches=count)))
 
     def take_outcome(self) -> AppliedRound:
-        """Return the oldest round that the model lacks, which the script applies now."""
+        """Remove and return the oldest queued round, which the script must apply now."""
         outcome = self.healer.take_result()
         self.is_restoring &= not outcome.is_restored
         if self.model_round is not None:
@@ -268,15 +268,15 @@ class RunMember:
             return None
         requests.snapshot, requests.is_loading, self.model_round = None, True, None
         backlog = [
-            one
+            applied
             for part in taken[1:]
-            for one in unpack_rounds(map_file(system.find_file_path(part.data)))
+            for applied in unpack_rounds(map_file(system.find_file_path(part.data)))
         ]
         self.mailbox.outcomes.extendleft(reversed(backlog))
         return taken[0]
 
     def finish_loading(self, outcome: AppliedRound) -> None:
-        """Note that the script has loaded a peer's model, whose last round is ``outcome``."""
+        """Record that the script has loaded a peer's model, whose last round is ``outcome``."""
         self.requests.is_loading, self.model_round = False, outcome
 
     def _drop_model(self) -> None:
@@ -289,7 +289,7 @@ class RunMember:
     # -- The thread's side -----------------------------------------------------------------------
 
     def is_away_for(self, least_s: float, now_s: float) -> bool:
-        """Return whether the script has been away for that long, and for many of its batches."""
+        """Return whether the script has been silent for ``least_s`` and for many batch times."""
         away_s = now_s - self.requests.seen_s
         return away_s > least_s and away_s > SLOW_FACTOR * median_high(self.requests.durations_s)
 
@@ -380,11 +380,13 @@ class RunMember:
 
     def check_note(self, note: bytes) -> None:
         """Raise PeerError if another machine's note cannot be used."""
-        one, size = decode_item(note, MemberNote), len(self._launch.names)
-        report = one.update.report
+        decoded, size = decode_item(note, MemberNote), len(self._launch.names)
+        report = decoded.update.report
         has_report = not report or len(report) in self.updates.report_lengths
-        has_counts = 0 <= one.batches < NEVER and sum(one.wants.values()) <= MAX_WANTED_BATCHES
-        has_nodes = all(0 <= node < size for node in one.restarting)
+        has_counts = (
+            0 <= decoded.batches < NEVER and sum(decoded.wants.values()) <= MAX_WANTED_BATCHES
+        )
+        has_nodes = all(0 <= node < size for node in decoded.restarting)
         if not (has_report and has_counts and has_nodes) or any(map(math.isnan, report)):
             raise PeerError("a note has numbers that no script can have sent")
 
@@ -393,14 +395,14 @@ class RunMember:
         return self.ledger.find_rejected(_decode_notes(notes))
 
     def apply_result(self, result: RoundResult) -> None:
-        """Hold a round for ``take_round``."""
+        """Store a finished round's result until ``take_round`` is called."""
         if result.mean is not None and not is_finite(result.mean):
             raise Diverged(f"the mean of step {self.run_step} overflows. Lower the learning rate.")
         self._result = result
 
     @property
     def has_result(self) -> bool:
-        """Whether ``take_round`` has one."""
+        """Whether a finished round is waiting for ``take_round``."""
         return self._result is not None
 
     def take_round(self, now_s: float) -> FinishedRound:
@@ -454,21 +456,20 @@ class RunMember:
             self.add_event("joined", node, "" if notes[node].has_model else "it copies the model")
         for node, note in notes.items():
             if node in rejected:
-                self.add_event(
-                    "rejected", node, f"{rejected[node]}. It continues from a peer's model."
-                )
+                why = f"{rejected[node]}. It continues from a peer's model."
+                self.add_event("rejected", node, why)
             elif note.is_left_out:
                 self.add_event("rejected", node, f"{NOT_FINITE}. That gradient is left out.")
-        for node in (
-            set(range(len(self._launch.names))) - notes.keys() if self.ledger.has_ended else ()
-        ):
+        absent = set(range(len(self._launch.names))) - notes.keys()
+        for node in absent if self.ledger.has_ended else ():
             if count := sum(len(own.get(node, ())) for own in self.ledger.reserved.values()):
                 text = "the run ends without the %d batches that %s had when its script crashed"
                 log.warning(text, count, self._launch.names[node])
         others = [note for node, note in notes.items() if node not in rejected or note.fault]
-        if rejected and not any(
+        is_model_left = any(
             note.has_spare or (note.has_model and not note.fault) for note in others
-        ):
+        )
+        if rejected and not is_model_left:
             raise Diverged(
                 f"at step {self.run_step}, every machine was rejected: {min(rejected.values())}. "
                 "Correct the script or lower its learning rate, and resume from a checkpoint."
@@ -476,25 +477,21 @@ class RunMember:
 
     @property
     def has_lost_all_models(self) -> bool:
-        """Whether no member of the last round can go on without copying a model."""
+        """Whether every member of the last round needs to copy a model."""
         return not self.ledger.holders
 
     @property
     def spare(self) -> Position | None:
-        """While it has no model, the position of the one that it has given up."""
+        """The position of this machine's outdated model, while it waits for a peer's."""
         return None if self.has_model or self.model_round is None else self.model_round.position
 
     def restore_spare(self) -> Position:
-        """Take the run back to this machine's model, and return a new position for that."""
+        """Roll the run back to this machine's model, and return the new position."""
         with self.mailbox.changed:
             own, ledger = self.model_round, self.ledger
             assert own is not None
-            ledger.batches, ledger.met, ledger.starts, ledger.used = (
-                own.batches,
-                own.met,
-                own.starts,
-                own.used,
-            )
+            ledger.batches, ledger.met = own.batches, own.met
+            ledger.starts, ledger.used = own.starts, own.used
             ledger.reserved, ledger.fingerprints = {}, {}
             digest = secrets.token_bytes(16)
             self.position = Position(
@@ -513,13 +510,15 @@ class RunMember:
         """Return the machines for which the script waits while the rounds go on, and why."""
         requests, notes = self.requests, self.notes
         if requests.meeting > self.ledger.met:
-            nodes = [node for node, one in notes.items() if one.next_step < requests.meeting]
+            nodes = [node for node, note in notes.items() if note.next_step < requests.meeting]
             what = f"finish the batches before step {requests.meeting}"
         elif posting := self._find_open_posting():
-            nodes = [node for node, one in notes.items() if one.place < posting.place]
+            nodes = [node for node, note in notes.items() if note.place < posting.place]
             what = "reach this place of the script"
         elif requests.is_closed:
-            nodes = [node for node, one in notes.items() if not (one.is_closed and one.has_model)]
+            nodes = [
+                node for node, note in notes.items() if not (note.is_closed and note.has_model)
+            ]
             what = "end the run"
         else:
             nodes = self.updates.list_missing([node for node in notes if not notes[node].is_closed])
@@ -528,12 +527,12 @@ class RunMember:
         return f"{names or 'the others'} to {what}"
 
     def dump_shared_state(self) -> NDArray[np.uint8]:
-        """Return the ledger, and the method's part."""
+        """Serialise the ledger and the method's shared state for a joining machine."""
         own = msgspec.msgpack.encode((self.position, self.ledger))
         return encode_state((own, self.updates.dump_state()))
 
     def load_shared_state(self, state: Any) -> None:
-        """Continue another machine's history, without a model."""
+        """Adopt another machine's ledger, and drop this machine's model."""
         parts = decode_state(state)
         if not (isinstance(parts, tuple) and len(parts) == 2):
             raise PeerError("the shared state is incomplete")

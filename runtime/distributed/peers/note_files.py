@@ -17,14 +17,14 @@ from offbeat.runtime.distributed.peers.attempts import (
 log = logging.getLogger("offbeat")
 
 CRASHES = "crashes.json"
-FATAL_CRASHES = 2  # in one batch, after which it is skipped
-LOCAL_WRITE_S = 0.001  # a folder that takes longer is not waited for
+FATAL_CRASHES = 2  # a batch is skipped after this many crashes in it
+LOCAL_WRITE_S = 0.001  # the script does not wait for a folder whose writes take longer
 MAX_WAIT_S = 0.005
-IDLE_S = 5.0  # after which the thread ends
+IDLE_S = 5.0  # the writing thread exits after this long without work
 
 
 class NoteFiles:
-    """Writes each note to the supervisor's ``scratch`` folder, and on a thread to ``folder``.
+    """Writes small files (notes) to a local ``scratch`` folder, and on a thread to ``folder``.
 
     A restarted script reads the first copy, and a new launch the second. A failure is only logged,
     because a full disk must not end the training that these notes protect.
@@ -48,7 +48,7 @@ class NoteFiles:
         self._try_to_write(self._scratch / name, data)
 
     def write(self, name: str, data: bytes) -> None:
-        """Replace a note."""
+        """Replace a note in both folders, without waiting for the second."""
         self.write_locally(name, data)
         with self._changed:
             self._unwritten[name] = data
@@ -116,7 +116,7 @@ class CrashLog:
         notes.flush()
 
     def note_batches(self, batches: Sequence[str]) -> None:
-        """Note what the script is working on from now on."""
+        """Record the batches that the script begins now, in case it crashes in them."""
         self._notes.write(CURRENT_BATCH, encode_line(batches))
         if batches:
             self._notes.flush_if_fast()

@@ -1,4 +1,4 @@
-"""A machine's updates: it examines them, hands them to its thread, and waits for their rounds."""
+"""The interface through which a stepper sends updates and awaits rounds under ``launch``."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -20,13 +20,13 @@ from offbeat.runtime.run.loop_graphs import describe_graph
 
 T = TypeVar("T")
 
-LONG_SHARE = 0.1  # of the model's norm, from which on an update may be corrupt
-MAX_BAD_UPDATES = 5  # that are not finite, in a row, before the model counts as their cause
+LONG_SHARE = 0.1  # an update above this share of the model's norm may be corrupt
+MAX_BAD_UPDATES = 5  # after this many non-finite updates in a row, the model counts as damaged
 EDITED = "its weights were changed outside the optimiser's step"
 
 
 class PeerRounds:
-    """The ``Rounds`` of one machine in one stage."""
+    """A machine's ``Rounds``: checks each update, and passes it to the round thread."""
 
     def __init__(self, session: PeerSession, meetings: PeerMeetings) -> None:
         self._session = session
@@ -64,17 +64,17 @@ class PeerRounds:
             session.exchange.wake()
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
-        label = HandoverLabel() if source is None else self._examine(source)
+        label = HandoverLabel() if source is None else self._check_update(source)
         if source is not None and label.fault:
             handover = Handover(source.replacement if label.damage is Damage.GRADIENT else None)
         return self._session.add_handover(handover, label, source is not None and source.is_partial)
 
     def report_edit(self) -> None:
-        """Note in place of an update that the script has replaced weights."""
+        """Report a fault in place of an update, because the script has replaced weights."""
         self._session.add_handover(Handover(), HandoverLabel(fault=EDITED, damage=Damage.MODEL))
 
     def leave_out_update(self) -> None:
-        """Report an update that is not finite, and undo what it has done beside the weights."""
+        """Report a non-finite update, and undo its effect on buffers and optimiser state."""
         session = self._session
         session.state.undo_bad_batch()
         if not self.processes.rank:
@@ -83,7 +83,7 @@ class PeerRounds:
                 session.member.add_event("rejected", self.index, why)
 
     def report_graph(self, members: Sequence[int], edges: Sequence[Sequence[int]]) -> None:
-        """Record that gossip goes on between these machines, along edges (sender, receiver)."""
+        """Log the new gossip graph of these ``members``, with edges (sender, receiver)."""
         if not self.processes.rank:
             text = describe_graph(self._session.launch.names, members, edges)
             journal.note(GraphBegan, text)
@@ -92,8 +92,8 @@ class PeerRounds:
                     text, self._session.script.step, is_whole=len(members) == self.replicas
                 )
 
-    def _examine(self, source: UpdateSource) -> HandoverLabel:
-        """Return what lets the others judge an update. Only the first process's result counts."""
+    def _check_update(self, source: UpdateSource) -> HandoverLabel:
+        """Return an update's fingerprint, norm or fault. Only the first process's is used."""
         island, values, distance = self.processes, source.values, None
         fingerprint = island.take_fingerprint(source.model, self.version)
         if source.local_steps:
@@ -136,11 +136,11 @@ class PeerRounds:
         return values[0] if values else None
 
     def wake_thread(self) -> None:
-        """In the first process, have the round thread look at the mailbox."""
+        """Wake the round thread. Only the machine's first process may call this."""
         self._session.exchange.wake()
 
     def count_wait(self, machine: int, seconds: float) -> None:
-        """Record that the script has waited so long for a neighbour."""
+        """Add ``seconds`` to the time that the script has waited for a neighbour."""
         self._session.waited_for[self._session.launch.names[machine]] += seconds
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The state that ``offbeat launch`` keeps on a machine's disk. It is the one that peers copy.
+"""Reads and writes the training state on a machine's disk, in the format that peers copy.
 
 ``state.bin`` has a preamble and the bytes of ``state_codec``. The frozen parameters are in a second
 file of that form, which is written again only if they have changed.
@@ -51,7 +51,7 @@ ROOM_ADVICE = (
 
 
 class DamagedState(StorageError):
-    """A file is not what was written."""
+    """A state file is missing, truncated or corrupt."""
 
 
 def write_state_file(
@@ -112,9 +112,9 @@ class StateFolder:
     """The files of one machine's state. Only its first process writes them.
 
     Attributes:
-        last_save: That of the state which it has last read or written.
+        last_save: The step and time of the state that was last read or written.
         failure: Why the last save has failed; "" if it has not.
-        shortage: Set if its first save has shown that the volume is too small.
+        shortage: An error message if the first save has shown that the volume is too small.
     """
 
     def __init__(self, path: Path) -> None:
@@ -142,7 +142,7 @@ class StateFolder:
         return self.path / f"frozen-{name}.bin"
 
     def lacks_frozen(self, digests: Mapping[str, bytes]) -> bool:
-        """Return whether those have yet to be written. It does not wait for the disk."""
+        """Return whether these frozen parameters are still unwritten, without disk access."""
         return bool(digests) and self.find_frozen_path(digests) != self._frozen_path
 
     def read(self, checks_sum: bool) -> dict[str, Any]:
@@ -151,9 +151,8 @@ class StateFolder:
         if digests := state["model"]["digests"]:
             state["model"]["frozen"] = read_state_file(self.find_frozen_path(digests), checks_sum)
         self._frozen_path = self.find_frozen_path(digests)
-        self.last_save = LastSave(
-            state["of step"]["step"], (self.path / STATE_FILE).stat().st_mtime
-        )
+        modified_s = (self.path / STATE_FILE).stat().st_mtime
+        self.last_save = LastSave(state["of step"]["step"], modified_s)
         return state
 
     def set_aside(self) -> Path:
@@ -189,7 +188,7 @@ class StateFolder:
         self._cancelled.clear()
 
     def report_failure(self, why: str) -> None:
-        """Note and log that a save has failed."""
+        """Record and log that a save has failed."""
         kept = f"That of step {self.last_save.step} stays." if self.last_save else "There is none."
         self.failure = f"{self.path}: the state cannot be saved: {why.rstrip('.')}. {kept}"
         log.warning("%s", self.failure)
@@ -198,7 +197,9 @@ class StateFolder:
         self.failure = f"{self.path}: the last save was not completed."
         state = decode_state(data)
         model = state["model"]
-        if not all(one.sum(dtype=torch.float64).isfinite() for one in model["trainable"].values()):
+        if not all(
+            tensor.sum(dtype=torch.float64).isfinite() for tensor in model["trainable"].values()
+        ):
             self.report_failure("the weights are not finite")
             return
         is_first, self._has_written = not self._has_written, True

@@ -1,6 +1,7 @@
-"""The script's side of a machine: it joins, applies the rounds, serves its peers, and leaves.
+"""The work of the script's thread: joining, applying rounds, serving peers, and leaving.
 
-Only the machine's first process has the ``RunMember`` and the thread. It decides, and all act.
+Only this thread touches the model. A machine's first process has the ``RunMember`` and the round
+thread. In ``PeerSession.wait`` it chooses each next command, which all processes then carry out.
 """
 
 import atexit
@@ -72,21 +73,21 @@ log = logging.getLogger("offbeat")
 T = TypeVar("T")
 
 INTERRUPTED = 130
-PAUSE_S = 0.1  # after which a waiting process looks at signals, and tells the others
-LEAVE_S = 10.0  # from SIGTERM until it leaves also with an update that no round has
+PAUSE_S = 0.1  # a waiting process checks for signals at this interval
+LEAVE_S = 10.0  # this long after SIGTERM, a machine leaves even if its last update is unsent
 MAX_REASON = 300  # characters
 
 
 class PeerSession:
-    """One machine's part in one stage of the run. All its processes must make each call.
+    """A machine's membership in one stage of the run. All its processes must make each call.
 
     Attributes:
-        state: What it copies, saves and loads.
+        state: The machine's training state.
         has_dealt: Whether the script has begun a step of the run.
         is_lock_step: Whether its steps wait for every live machine.
         terminated_s: When SIGTERM came; inf if it has not.
         is_over: Whether the machine has left.
-        is_skipped: Whether that is because the others are in a later stage.
+        is_skipped: Whether it has left because the others are in a later stage.
         waited_for: With gossip, the seconds for which the script has waited for each neighbour.
         on_leave: Functions to call if it leaves without ``finish``, with whether the run has ended.
     """
@@ -119,7 +120,7 @@ class PeerSession:
             self.mailbox.changed = EmulatedCondition(self._emulation.scheduler.script)
         self.has_started = self.is_over = self.is_skipped = False
         self.has_dealt = self.is_lock_step = False
-        self.knows_rank = False  # whether the script has asked for it
+        self.knows_rank = False  # whether the script has read its rank in the run
         self.round_batches: float = launch.world_size  # of all machines, in the last step
         self.terminated_s = math.inf
         self.waited_for = connection.transport.waited_for
@@ -128,7 +129,7 @@ class PeerSession:
 
     @property
     def applied(self) -> AppliedRound:
-        """The last round that the model has."""
+        """The last round that was applied to the model."""
         return self.state.applied
 
     # -- Joining ---------------------------------------------------------------------------------
@@ -155,7 +156,7 @@ class PeerSession:
         self._is_outside_loop = False
 
     def _may_begin(self) -> bool:
-        """Return whether it has joined. An emulation also waits for the first copies."""
+        """Return whether the machine has joined. An emulation also awaits the first copies."""
         has_joined, emulation = self.exchange.has_joined, self._emulation
         return has_joined and (emulation is None or emulation.meet_with_model())
 
@@ -187,7 +188,7 @@ class PeerSession:
 
     @contextmanager
     def requesting(self) -> Iterator[ScriptRequests]:
-        """Yield the script's requests, and have the thread look at them afterwards."""
+        """Yield the script's requests under the lock, and wake the round thread afterwards."""
         if self.island.rank:  # nobody reads those of the other processes
             yield ScriptRequests(RankStatus(), 0.0)
             return
@@ -219,9 +220,11 @@ class PeerSession:
     ) -> T | None:
         """Apply rounds and serve peers, until ``decide`` returns a value in the first process.
 
-        Unless that ``is_for_batch``, the model stops at a meeting which the script has yet to
-        reach, so all machines evaluate and save the same. It ``is_turn`` if the script is about to
-        take a batch or to end, where a pending state is loaded. Return None once it has left.
+        Args:
+            decide: Returns None to keep waiting. Once the machine has left, the result is None.
+            is_for_batch: Whether to apply rounds beyond a meeting that the script has yet to
+                reach. Otherwise the model stops there, so all machines evaluate the same one.
+            is_turn: Whether the script is about to take a batch or end, and so can load a state.
         """
         position = self._position
         limit = NEVER if is_for_batch else position.step + position.is_in_step
@@ -293,7 +296,7 @@ class PeerSession:
     def _pause(self) -> None:
         """Wait for a change of the mailbox, whose lock the caller holds, or for a tick."""
         requests, pause_s = self.member.requests, clock.stretch_tick_s(PAUSE_S)
-        requests.seen_s += pause_s - PAUSE_S  # in a longer pause, it must not seem to be away
+        requests.seen_s += pause_s - PAUSE_S  # a longer emulated pause must not look like a hang
         self.mailbox.changed.wait(pause_s)
         requests.seen_s = clock.read_s()
 
@@ -341,25 +344,24 @@ class PeerSession:
             self.script.finish_load()
 
     def _choose_requests(self, now_s: float, began_s: float) -> list[OpenRequest]:
-        """Return requests of peers that one copy can answer now."""
+        """Return the peers' requests that a single copy of the state can serve now."""
         requests = self.member.healer.list_requests()
         if not requests or self.member.is_restoring:
             return []
-        if backlogs := [one for one in requests if one.results is not None]:
+        if backlogs := [wanted for wanted in requests if wanted.results is not None]:
             return backlogs[:1]
-        # Between two steps, the script's objects may be of either. So that is the last resort.
+        # Between two steps, the script's objects may be of either step, so avoid copying there.
         is_stuck = now_s > max(self.mailbox.ended_s, began_s) + self.launch.timeout_s
         is_outside = self._is_outside_loop or not self.has_dealt
-        is_known = is_outside or self._position.is_in_step or self.script.pending is not None
-        if not (
-            self.method.can_be_copied and self.method.can_admit_peer and (is_known or is_stuck)
-        ):
+        is_step_known = is_outside or self._position.is_in_step or self.script.pending is not None
+        is_method_ready = self.method.can_be_copied and self.method.can_admit_peer
+        if not (is_method_ready and (is_step_known or is_stuck)):
             return []
-        # A script cannot go back, so it gets a later step, if this one can reach that without it.
+        # A peer's script cannot go back, so first reach its step, if that is possible without it.
         needs_peer = self.is_lock_step and not self.updates.has_rare_rounds
         step = NEVER if is_stuck or is_outside or needs_peer else self.script.step
-        due = [one for one in requests if one.request.step <= step]
-        return [one for one in due if one.request.frozen == due[0].request.frozen]
+        due = [wanted for wanted in requests if wanted.request.step <= step]
+        return [wanted for wanted in due if wanted.request.frozen == due[0].request.frozen]
 
     def _serve(self, known: dict[str, bytes] | None, served: list[OpenRequest]) -> None:
         if known is None and self.island.rank:
@@ -376,9 +378,8 @@ class PeerSession:
         for request in served:
             with self.mailbox.changed:
                 if why:
-                    log.warning(
-                        "%s gets no copy of the state: %s", self.launch.names[request.node], why
-                    )
+                    name = self.launch.names[request.node]
+                    log.warning("%s gets no copy of the state: %s", name, why)
                     self.member.healer.refuse(request, why)
                 else:
                     self.member.healer.offer(request, self.applied.position, data)
@@ -393,7 +394,7 @@ class PeerSession:
         return self._has_sound_model() and self.state.has_unsaved_progress
 
     def _has_sound_model(self) -> bool:
-        """Return in the first process whether the model is one from which the run could go on."""
+        """Return whether the run could resume from this model. Only the first process asks."""
         has_model = self.exchange.has_joined and self.member.model_round is not None
         return has_model and self.method.can_be_copied
 
@@ -447,7 +448,7 @@ class PeerSession:
             self.state.save_last(self._has_sound_model, is_alone=False)
 
     def leave_alone(self, why: str, has_crashed: bool) -> None:
-        """Like ``leave_for_sigterm``, in a process whose machine's others may have ended."""
+        """Leave and save without collective calls, since other processes may have exited."""
         if self.has_started and not self.is_over and not self.island.rank:
             self._leave(why, has_crashed)
             if has_crashed or self.state.files.keeps_state:
@@ -463,7 +464,7 @@ class PeerSession:
                 function(self.member.ledger.has_ended)
 
     def _leave_at_exit(self) -> None:
-        """A script that has ended without ``close`` still counts towards ``min_replicas``."""
+        """Stay in the rounds after a script ends without ``close``, to keep the quorum."""
         member, mailbox, error = self.member, self.mailbox, getattr(sys, "last_value", None)
         if error is None and not self._position.is_in_step:
             self.state.has_ended = True

@@ -1,4 +1,4 @@
-"""Lets one of the machines that share a folder write a file, and each of those that do not."""
+"""Elects one writer for a file among the machines that share its folder."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -10,14 +10,14 @@ KEPT_CLAIMS = 64
 
 
 class WriteClaim:
-    """The right to one write into a ``folder``. All machines give it the same ``name``."""
+    """A lock file for one write into ``folder``. All machines must pass the same ``name``."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self._folder = folder
         self._path = folder / CLAIMS / name
 
     def take(self) -> bool:
-        """Return True for the first caller who sees the folder.
+        """Try to take the claim. Of the machines that share the folder, only one succeeds.
 
         Raises:
             StorageError: The folder cannot be written.
@@ -38,12 +38,12 @@ class WriteClaim:
         return True
 
     def complete(self) -> None:
-        """Note that the write has ended."""
+        """Mark the write as finished."""
         self._path.write_bytes(b"complete")
 
     @property
     def is_complete(self) -> bool:
-        """Whether the machine that has taken it has also ended the write."""
+        """Whether the machine that took the claim has finished its write."""
         with suppress(FileNotFoundError):
             return bool(self._path.read_bytes())
         return False

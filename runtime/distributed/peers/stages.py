@@ -1,7 +1,7 @@
 """The stages of a script: each ``DistributedOptimizer`` that trains is a run of its own.
 
-A machine's links show it only the peers that are in its stage. One that is restarted begins with
-the first stage again, learns that the others have left that behind, and passes through it.
+A machine communicates only with the peers in its own stage. A restarted script begins with the
+first stage, learns that its peers have finished it, and passes through it without training.
 """
 
 import logging
@@ -33,7 +33,7 @@ class StageHistory:
     """The stages that this process has been through.
 
     Attributes:
-        count: Their number.
+        count: The number of stages that it has begun.
         ends: The step of the run at which each has ended, as far as it knows.
         lacks_model: Whether it has passed through the last without training.
         folder: The machine's run folder, if it has one.
@@ -49,11 +49,11 @@ history = StageHistory()
 
 
 class StageInfo(msgspec.Struct, array_like=True):
-    """What a machine tells each peer about its stage."""
+    """A machine's stage and settings, which it sends first on each link."""
 
     number: int
     settings: str  # one per line
-    ends: dict[int, int]  # of the earlier ones
+    ends: dict[int, int]  # the step at which each earlier stage ended
     script: dict[str, str] = {}  # the settings of its optimisers and schedulers, by name
     closures: dict[str, str] = {}  # the values that its schedules' functions read, by name
 
@@ -67,13 +67,13 @@ class StageIsOver(ComputeError):
 
 
 class StageLinks:
-    """Those of a machine's ``links`` whose other end is in the same ``stage``.
+    """Filters a machine's links, so that it sees only peers with the same stage and settings.
 
     Args:
-        links: Those to all machines.
-        stage: This machine's.
-        names: Those of all machines.
-        timeout_s: After which a later stage no longer waits for a machine without a link.
+        links: The links to all machines.
+        stage: This machine's stage and settings.
+        names: The names of all machines.
+        timeout_s: How long a stage after the first waits for a machine that is not connected.
 
     Attributes:
         is_leaving: Whether its stage has ended, so that the others may be in the next.
@@ -95,7 +95,7 @@ class StageLinks:
 
     @property
     def is_established(self) -> bool:
-        """Whether a peer's other settings or keys are that peer's problem."""
+        """Whether this machine has joined, so that a mismatched peer no longer stops it."""
         return self._links.is_established
 
     @is_established.setter
@@ -122,7 +122,7 @@ class StageLinks:
         self._links.send(sends)
 
     def reject(self, node: int, error: PeerError) -> None:
-        """Take a link down that has brought an invalid message. No event follows for that."""
+        """Close a link that has delivered an invalid message. No ``LinkEvent`` follows."""
         self._admitted.discard(node)
         self._links.reject(node, error)
 
@@ -173,8 +173,8 @@ class StageLinks:
             return False
         names = [name for name in own.script if name in theirs.script]
         here, there = (
-            [*one.settings.splitlines(), *(f"{name} = {one.script[name]}" for name in names)]
-            for one in (own, theirs)
+            [*stage.settings.splitlines(), *(f"{name} = {stage.script[name]}" for name in names)]
+            for stage in (own, theirs)
         )
         if here != there and self._difference is None:
             pairs = [pair for pair in zip_longest(here, there, fillvalue="") if len(set(pair)) > 1]

@@ -1,4 +1,4 @@
-"""The files of a machine's saved state, as a fleet's driver handles them without torch."""
+"""Lists, verifies and links the files of a saved state without torch, for a fleet's driver."""
 
 import os
 import shutil
@@ -18,7 +18,7 @@ READ_BYTES = 2**24
 
 
 class SavePoint(NamedTuple):
-    """How far the run of a state has come. A later state compares greater."""
+    """The run's progress at a saved state. A later state compares greater."""
 
     stage: int = 0
     step: int = 0
@@ -36,7 +36,7 @@ def read_save_point(path: Path) -> SavePoint | None:
 
 
 def has_right_checksum(path: Path) -> bool:
-    """Return whether a file of a state is what was written."""
+    """Return whether a state file has the length and the checksum that its preamble gives."""
     with path.open("rb") as file:
         preamble = file.read(PREAMBLE.size).ljust(PREAMBLE.size, b"\0")
         magic, _, checksum, length, *_ = PREAMBLE.unpack(preamble)
@@ -54,12 +54,12 @@ def list_state_files(folder: Path) -> list[Path]:
 
 
 def list_notes(folder: Path) -> list[Path]:
-    """Return the notes beside the state in a ``folder``."""
+    """Return the loader positions and the stop marker beside the state in ``folder``."""
     return [path for pattern in NOTES for path in folder.glob(pattern)]
 
 
 def link_file(source: Path, target: Path) -> None:
-    """Give a state's file a second name. A save replaces such a file, and never writes into it."""
+    """Hard-link or copy a state file. That is safe since a save never writes into an old file."""
     try:
         os.link(source, target)
     except OSError:  # the file system has no links; if the source is missing, this fails too

@@ -1,4 +1,4 @@
-"""What the machines of a run tell each other through the ledger, and how one joins and stops."""
+"""Coordination outside the steps under ``launch``: joins, SIGTERM, votes, gathers and statuses."""
 
 import hashlib
 import logging
@@ -45,12 +45,12 @@ from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
 log = logging.getLogger("offbeat")
 
-STATUS_KEY = "machines"  # under which the first process shows the others all statuses
+STATUS_KEY = "machines"  # the store key under which the first process publishes all statuses
 FIRST_PROGRESS_S, PROGRESS_S = 2.0, 30.0  # until the first line of progress, and between later ones
 
 
 class PeerTeam:
-    """The ``Team`` of one machine. All its processes must make each call that waits."""
+    """The ``Team`` under ``launch``. All of a machine's processes must make each blocking call."""
 
     def __init__(
         self,
@@ -122,7 +122,7 @@ class PeerTeam:
             )
 
     def _catch_sigterm(self) -> None:
-        """Come before the script's handler, whose ``request_stop`` is then for this machine."""
+        """Wrap the script's SIGTERM handler, so its ``request_stop`` stops only this machine."""
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) != self._on_sigterm:
             handler = signal.signal(signal.SIGTERM, self._on_sigterm)
@@ -175,14 +175,18 @@ class PeerTeam:
         if gathered is None:  # it has left, or passes through steps that the others have taken
             return own
         posted = (data for _, data in sorted(gathered.values.items()) if data is not None)
-        return [one for data in posted for one in decode_item(data, list[bytes])]
+        return [item for data in posted for item in decode_item(data, list[bytes])]
 
     def average_buffers(self, buffers: Sequence[Tensor], mean_step: float = 0.0) -> None:
-        """Send only those that differ, such as BatchNorm's statistics, and in pieces.
+        """Average the buffers that differ between machines, such as BatchNorm's statistics.
 
-        Those that have no mean, such as its counter, get the values of the first machine.
+        Integer buffers, such as BatchNorm's counter, get the values of the first machine.
         """
-        if not (buffers := [one for one in buffers if not (one.is_complex() or one.is_sparse)]):
+        if not (
+            buffers := [
+                buffer for buffer in buffers if not (buffer.is_complex() or buffer.is_sparse)
+            ]
+        ):
             return
         session = self._session
         checksums = session.island.share(lambda: compute_checksums(buffers))
@@ -197,16 +201,14 @@ class PeerTeam:
         mean_steps = {node: step for node, (_, step) in rows.items()}
         columns = zip(buffers, *(sums for sums, _ in rows.values()), strict=True)
         unequal = [buffer for buffer, *sums in columns if len(set(sums)) > 1]
-        if not unequal:
-            return
         for is_float in True, False:
-            if alike := [one for one in unequal if one.is_floating_point() == is_float]:
+            if alike := [buffer for buffer in unequal if buffer.is_floating_point() == is_float]:
                 self._combine_buffers(alike, torch.float64 if is_float else torch.int64, mean_steps)
 
     def _combine_buffers(
         self, buffers: Sequence[Tensor], dtype: torch.dtype, mean_steps: Mapping[int, float]
     ) -> None:
-        joined = torch.cat([one.detach().to("cpu", dtype).reshape(-1) for one in buffers])
+        joined = torch.cat([buffer.detach().to("cpu", dtype).reshape(-1) for buffer in buffers])
         for piece in joined.split(GATHER_BYTES // (joined.itemsize * len(self.names))):
             gathered = self._meetings.gather("buffers", piece.numpy().tobytes())
             values = {} if gathered is None else gathered.values
@@ -221,9 +223,8 @@ class PeerTeam:
             weights = weigh_by_age([mean_steps.get(node, 0.0) for node in vectors])
             combined = np.average(rows, 0, weights) if dtype.is_floating_point else rows[0]
             piece.copy_(torch.from_numpy(combined))
-        for buffer, mean in zip(
-            buffers, joined.split([one.numel() for one in buffers]), strict=True
-        ):
+        means = joined.split([buffer.numel() for buffer in buffers])
+        for buffer, mean in zip(buffers, means, strict=True):
             buffer.copy_(mean.view(buffer.shape))
 
     @contextmanager
@@ -232,7 +233,7 @@ class PeerTeam:
             yield from self._elect_writer(folder)
 
     def _elect_writer(self, folder: Path) -> Iterator[bool]:
-        """All wait for each other first, so each has chosen its file's name before any writes."""
+        """Yield whether this machine writes. A barrier first lets all choose their file names."""
         session, island = self._session, self._session.island
         if self.is_behind or not session.has_started or self._position.is_in_step:
             yield not self.is_behind
@@ -276,7 +277,7 @@ class PeerTeam:
         return True
 
     def select_copied(self, objects: dict[str, object]) -> dict[str, object]:
-        return {name: one for name, one in objects.items() if one is not None}
+        return {name: value for name, value in objects.items() if value is not None}
 
     def count_shares_per_step(self, shares: float, steps: int) -> float:
         return shares / steps if steps else math.inf  # steps may lack machines
@@ -327,8 +328,8 @@ class PeerTeam:
         with member.mailbox.changed:
             ledger = member.ledger
             statuses = {
-                node: one if node in ledger.members else merge_statuses([RankStatus()], [one])
-                for node, one in ledger.statuses.items()
+                node: status if node in ledger.members else merge_statuses([RankStatus()], [status])
+                for node, status in ledger.statuses.items()
             }
             statuses[session.launch.index] = member.merge_own_status()
         return [statuses.get(node, RankStatus()) for node in range(len(session.launch.names))]
