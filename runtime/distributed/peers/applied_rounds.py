@@ -13,9 +13,7 @@ from offbeat.runtime.distributed.state.state_codec import decode_state
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 from offbeat.runtime.gossip.quorum.views import Position
 
-DETAILS: dict[str, Any] = {
-    kind.__name__: kind for kind in (GradientDetail, OuterDetail, ServerDetail)
-}
+DETAILS: dict[str, Any] = {cls.__name__: cls for cls in (GradientDetail, OuterDetail, ServerDetail)}
 
 
 class AppliedRound(NamedTuple):

@@ -101,12 +101,9 @@ class PeerDiLoCoStepper(AsyncDiLoCoStepper):
         return {"rounds": self.pacer.rounds, "fragments": vectors}
 
     def _list_shared(self) -> list[dict[str, Any]]:
-        named = [
-            {name: getattr(fragment.vectors, name) for name in SHARED_VECTORS}
-            for fragment in self._fragments
-        ]
         return [
-            {name: vector for name, vector in own.items() if vector is not None} for own in named
+            {name: vector for name in SHARED_VECTORS if (vector := getattr(own, name)) is not None}
+            for own in (fragment.vectors for fragment in self._fragments)
         ]
 
     def load_shared(self, state: dict[str, Any] | None) -> None:

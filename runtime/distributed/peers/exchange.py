@@ -479,13 +479,12 @@ class PeerExchange:
                     **describe_save(saves.get(name)),
                 }
             )
+        summary = summarize_statuses([statuses.get(node, RankStatus()) for node in present])
         return {
             "node": launch.name,
             "state": machines[launch.index]["state"],
             "why": self._pause_reason,
             "step": member.run_step,
-            "means": summarize_statuses(
-                [statuses.get(node, RankStatus()) for node in present]
-            ).means,
+            "means": summary.means,
             "machines": machines,
         }

@@ -99,9 +99,8 @@ class GraphTransport:
             messages[self._members[node]] = packed[key]
         if self._processes.is_sharded:
             shards = self._processes.gather(messages)
-            messages = {
-                to: msgspec.msgpack.encode([shard[to] for shard in shards]) for to in messages
-            }
+            for to in messages:
+                messages[to] = msgspec.msgpack.encode([shard[to] for shard in shards])
         return {to: np.frombuffer(data, np.uint8) for to, data in messages.items()}
 
     def _name_post(self, machine: int, number: int) -> str:

@@ -116,10 +116,8 @@ class Ledger(msgspec.Struct):
             rejected[node] = "its model differs from that of the others"
         distances = {node: note.distance for node, note in sound.items() if note.distance}
         for node, own in distances.items():
-            others = [other for key, other in distances.items() if key != node and other.norm]
-            limits = [
-                OUTLIER_FACTOR * other.norm * max(own.steps / other.steps, 1) for other in others
-            ]
+            peers = [peer for key, peer in distances.items() if key != node and peer.norm]
+            limits = [OUTLIER_FACTOR * peer.norm * max(own.steps / peer.steps, 1) for peer in peers]
             if own.is_long and own.norm > max(limits, default=math.inf):
                 rejected[node] = "its model has moved far further than those of the others"
         return rejected
@@ -127,11 +125,7 @@ class Ledger(msgspec.Struct):
     def _find_diverged(self, notes: Mapping[int, MemberNote]) -> Iterator[int]:
         new = {node: note.fingerprint for node, note in notes.items() if note.fingerprint}
         for version in {fingerprint.version for fingerprint in new.values()}:
-            fresh = {
-                node: fingerprint
-                for node, fingerprint in new.items()
-                if fingerprint.version == version
-            }
+            fresh = {node: new[node] for node in new if new[node].version == version}
             votes = self.fingerprints.get(version, {}) | fresh
             best = find_winning_group(votes)
             have_all_voted = all(node in votes for node, note in notes.items() if note.has_model)
@@ -179,23 +173,14 @@ class Ledger(msgspec.Struct):
     def find_gathered(self, posting: Posting) -> Gathered | None:
         """Return the result of the gather that a posting is for, if that is complete."""
         wanted = posting.place, posting.purpose
-        return next(
-            (
-                gathered
-                for gathered in self.gathered
-                if (gathered.place, gathered.purpose) == wanted
-            ),
-            None,
-        )
+        return next((done for done in self.gathered if (done.place, done.purpose) == wanted), None)
 
     def add_postings(self, notes: Mapping[int, MemberNote], digest: bytes) -> None:
         """Add a round's postings, and complete each gather that all live machines reached."""
-        postings = self.postings | {
-            node: note.posting for node, note in notes.items() if note.posting
-        }
+        new = {node: note.posting for node, note in notes.items() if note.posting}
         self.postings = {
             node: posting
-            for node, posting in postings.items()
+            for node, posting in (self.postings | new).items()
             if node in notes and notes[node].place == posting.place
         }
         waits_for_copies = any(posting.waits_for_copies for posting in self.postings.values())
@@ -214,17 +199,11 @@ class Ledger(msgspec.Struct):
         place = min(live.values(), default=None)
         due = {node: posting for node, posting in self.postings.items() if posting.place == place}
         for purpose in sorted({posting.purpose for posting in due.values()}):
-            posted = {
-                node: posting.data for node, posting in due.items() if posting.purpose == purpose
-            }
+            posted = {node: due[node].data for node in due if due[node].purpose == purpose}
             values = {node: posted.get(node) for node in live}
             self.gathered.append(Gathered(due[min(posted)].place, purpose, values, digest))
-        self.postings = {
-            node: posting for node, posting in self.postings.items() if node not in due
-        }
-        sizes = [
-            sum(map(len, filter(None, gathered.values.values()))) for gathered in self.gathered
-        ]
+        self.postings = {node: self.postings[node] for node in self.postings if node not in due}
+        sizes = [sum(map(len, filter(None, done.values.values()))) for done in self.gathered]
         while len(sizes) > KEPT_GATHERS or (len(sizes) > 1 and sum(sizes) > GATHER_BYTES):
             del sizes[0], self.gathered[0]
 

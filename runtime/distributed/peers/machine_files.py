@@ -196,7 +196,7 @@ class MachineFiles:
         self._next_save_s = clock.read_s() + (wait_s if is_first else self._schedule.wait_s)
 
 
-def _drop_tunable_options(algorithm: str) -> object:
+def _drop_tunable(algorithm: str) -> object:
     name, options = parse_algorithm(algorithm)
     return name, {key: value for key, value in options.items() if key not in TUNABLE_OPTIONS}
 
@@ -204,9 +204,7 @@ def _drop_tunable_options(algorithm: str) -> object:
 def check_same_settings(path: Path, saved: Mapping[str, str], own: Mapping[str, str]) -> None:
     """Raise ConfigError if the state at ``path`` is of a run with other settings."""
     for key, value in own.items():
-        is_tuned = key == "algorithm" and _drop_tunable_options(
-            saved[key]
-        ) == _drop_tunable_options(value)
+        is_tuned = key == "algorithm" and _drop_tunable(saved[key]) == _drop_tunable(value)
         if saved.get(key) != value and not is_tuned:
             raise ConfigError(
                 f"{path} has the state of a run with {key} = {saved.get(key)}, but this script has "

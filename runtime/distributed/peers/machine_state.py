@@ -229,9 +229,8 @@ class MachineState:
     @property
     def _has_resumed_itself(self) -> bool:
         """Whether the script has loaded a checkpoint, or has come from an earlier stage."""
-        has_moments = any(
-            getattr(optimizer, "state", None) for optimizer in self._optimizers.in_use.values()
-        )
+        optimizers = self._optimizers.in_use.values()
+        has_moments = any(getattr(optimizer, "state", None) for optimizer in optimizers)
         return bool(self._position.step or has_moments)
 
     def _find_lost_run(self, is_in_later_stage: bool) -> Attempt | None:

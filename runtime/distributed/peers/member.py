@@ -516,9 +516,7 @@ class RunMember:
             nodes = [node for node, note in notes.items() if note.place < posting.place]
             what = "reach this place of the script"
         elif requests.is_closed:
-            nodes = [
-                node for node, note in notes.items() if not (note.is_closed and note.has_model)
-            ]
+            nodes = [i for i, note in notes.items() if not (note.is_closed and note.has_model)]
             what = "end the run"
         else:
             nodes = self.updates.list_missing([node for node in notes if not notes[node].is_closed])

@@ -197,9 +197,8 @@ class StateFolder:
         self.failure = f"{self.path}: the last save was not completed."
         state = decode_state(data)
         model = state["model"]
-        if not all(
-            tensor.sum(dtype=torch.float64).isfinite() for tensor in model["trainable"].values()
-        ):
+        weights = model["trainable"].values()
+        if not all(tensor.sum(dtype=torch.float64).isfinite() for tensor in weights):
             self.report_failure("the weights are not finite")
             return
         is_first, self._has_written = not self._has_written, True

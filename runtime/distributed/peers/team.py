@@ -182,11 +182,8 @@ class PeerTeam:
 
         Integer buffers, such as BatchNorm's counter, get the values of the first machine.
         """
-        if not (
-            buffers := [
-                buffer for buffer in buffers if not (buffer.is_complex() or buffer.is_sparse)
-            ]
-        ):
+        buffers = [buffer for buffer in buffers if not (buffer.is_complex() or buffer.is_sparse)]
+        if not buffers:
             return
         session = self._session
         checksums = session.island.share(lambda: compute_checksums(buffers))

@@ -87,9 +87,7 @@ class AllReduceProtocol(Stateful):
     @property
     def partners(self) -> set[int]:
         """The nodes that this node sends to or receives from."""
-        return {
-            transfer.other for table in (self._sends, self._receives) for transfer in table.values()
-        }
+        return {transfer.other for transfer in (*self._sends.values(), *self._receives.values())}
 
     @property
     def is_active(self) -> bool:

@@ -310,11 +310,8 @@ def _plan_calls(
         return places[x] if isinstance(x.source, Operation) else x.source
 
     def reserve_scratch(like: Array, step: int, until: int) -> Scratch:
-        free = [
-            candidate
-            for candidate, end in busy_until.items()
-            if end <= step and candidate.like.dtype == like.dtype
-        ]
+        idle = (scratch for scratch, end in busy_until.items() if end <= step)
+        free = [scratch for scratch in idle if scratch.like.dtype == like.dtype]
         scratch = max(free, key=busy_until.__getitem__) if free else Scratch(like)
         busy_until[scratch] = until
         return scratch

@@ -181,9 +181,7 @@ class GradientRound(Stateful):
             if not terms:
                 sums.append(get_namespace(like).zeros_like(like if like.ndim == 1 else like[0]))
                 continue
-            first, *others = (
-                load_vector(gradient.values, device) * factor for gradient, factor in terms
-            )
+            first, *others = (load_vector(grad.values, device) * factor for grad, factor in terms)
             total: Any = first
             for product in others:
                 total += product
@@ -209,9 +207,7 @@ class GradientRound(Stateful):
         report = Report(
             finished=len(gradients),
             gradients=len(used),
-            stale=sum(
-                self.version - gradient.version > self._method.usual_delay for gradient in used
-            ),
+            stale=sum(self.version - grad.version > self._method.usual_delay for grad in used),
             dropped=sum(gradient.samples > 0 for gradient in gradients) - len(used),
             samples=sum(gradient.samples for gradient in used),
             step_s=gradients[-1].seconds if gradients else 0.0,

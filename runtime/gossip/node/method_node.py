@@ -23,10 +23,7 @@ OPTIMIZER_STATE = "optimizer_state"  # the one field of a node that changes in p
 
 def copy_optimizer_state(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return a node's fields in a form that its later steps do not change."""
-    return {
-        name: deepcopy(value) if name == OPTIMIZER_STATE else value
-        for name, value in fields.items()
-    }
+    return {key: deepcopy(fields[key]) if key == OPTIMIZER_STATE else fields[key] for key in fields}
 
 
 class ChannelState(ABC, Stateful):

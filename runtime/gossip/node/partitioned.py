@@ -103,10 +103,8 @@ class PartitionedProtocol(Stateful):
         number = 2 * self.round
         if not self._has_all_messages(number):
             return []
-        means = [
-            to_numpy(reducer.average_part(data)).tobytes()
-            for reducer, data in self._take_messages(number)
-        ]
+        parts = self._take_messages(number)
+        means = [to_numpy(reducer.average_part(data)).tobytes() for reducer, data in parts]
         return self._send(number + 1, dict.fromkeys(range(self._n), means))
 
     def take_means(self) -> list[Array]:

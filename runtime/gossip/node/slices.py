@@ -195,9 +195,7 @@ def _finish_steps(record: RecordingNode, results: list[Formula], unshared: list[
             continue
         x, *others = step.operands
         readers = [operand for operand in (*others, *results) if isinstance(operand, Formula)]
-        read = [
-            vector for reader in readers if reader is not step for vector in list_vectors(reader)
-        ]
+        read = [vector for other in readers if other is not step for vector in list_vectors(other)]
         is_needed = any(operand is old or operand is x for operand in (*read, *others, *results))
         if _can_overwrite(x, old) and not is_needed:
             step.finish(old)

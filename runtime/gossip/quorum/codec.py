@@ -59,12 +59,9 @@ class LayoutCodec:
 
     def divide_parts(self, members: int, place: int) -> None:
         """Divide each bucket into ``members`` parts, of which this node owns number ``place``."""
-        self.reducers = [
-            reducer.change_nodes(
-                self.layout.make_partition(bucket.sizes, self.dtype, members), place
-            )
-            for reducer, bucket in zip(self.reducers, self.buckets, strict=True)
-        ]
+        for index, bucket in enumerate(self.buckets):
+            partition = self.layout.make_partition(bucket.sizes, self.dtype, members)
+            self.reducers[index] = self.reducers[index].change_nodes(partition, place)
         self.place, self.averaged = place, {}
 
     def copy_empty(self) -> "LayoutCodec":

@@ -377,9 +377,8 @@ class QuorumRounds:
                 data = np.concatenate(pieces) if pieces else None
                 self._send(node, RESULT, 0, replace(summary, position=self.position), data)
             else:
-                head = SharedHead(
-                    self.position, [transfer.dump_shared() for transfer in self._transfers]
-                )
+                shared = [transfer.dump_shared() for transfer in self._transfers]
+                head = SharedHead(self.position, shared)
                 self._send(node, STATE, 0, head, self._participant.dump_shared_state())
 
     def _continue_from_spare(self) -> None:
@@ -485,11 +484,8 @@ class QuorumRounds:
 
     def _summarize_round(self, labels: dict[int, Label]) -> Summary:
         old = self.position
-        hashed = (
-            old.digest,
-            self.views.own.last_view,
-            [label.identifier for label in labels.values()],
-        )
+        updates = [label.identifier for label in labels.values()]
+        hashed = old.digest, self.views.own.last_view, updates
         digest = hashlib.blake2b(msgspec.msgpack.encode(hashed), digest_size=16).digest()
         position = Position(old.run, digest, self._participant.count_work(), old.rounds + 1)
         return Summary(position, labels)

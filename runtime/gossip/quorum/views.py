@@ -110,9 +110,8 @@ class Views:
             return len(clique) >= needed, seniority, [-node for node in clique]
 
         cliques = {presence.clique for presence in known.values() if self._me in presence.clique}
-        members = max(
-            (clique for clique in cliques if known.keys() >= set(clique)), key=rank_clique
-        )
+        reachable = (clique for clique in cliques if known.keys() >= set(clique))
+        members = max(reachable, key=rank_clique)
         if len(members) < needed:
             members = ()
         old = self.own.vote
@@ -132,9 +131,7 @@ class Views:
         for order in by_view, by_links:
             clique = [self._me]
             for node in order:
-                if all(
-                    member in known[node].links and node in known[member].links for member in clique
-                ):
+                if all(peer in known[node].links and node in known[peer].links for peer in clique):
                     clique.append(node)
             if len(clique) >= self._min_members:
                 break

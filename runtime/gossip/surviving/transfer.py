@@ -354,9 +354,7 @@ class QuorumTransfer(Stateful):
         rounds = self._rounds
         if sources := self._sources.intersection(rounds.members):
             return min(sources)
-        votes = {
-            j: presence.vote for j, presence in rounds.views.others.items() if j in rounds.members
-        }
+        votes = {j: peer.vote for j, peer in rounds.views.others.items() if j in rounds.members}
         standings = {j: vote.standing for j, vote in sorted(votes.items()) if vote}
         return choose_source(standings)
 
