@@ -5,6 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict
 
+import numpy as np
+from numpy.typing import NDArray
+
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.imports import import_optional
 from offbeat.core.names import replace_unprintable
@@ -35,6 +38,7 @@ MAX_INSIDE_NAME = 45  # characters; a longer name is wider than a panel
 # the second, and beyond that only at powers of ten.
 EVEN_TICKS_RATIO = 6.0
 POWERS_OF_TEN_RATIO = 40.0
+LOG_AXIS_RATIO = 5.0  # an x axis is logarithmic if its values differ by more than this
 TRUETYPE = 42  # matplotlib's default font type, Type 3, is rejected by many publishers
 
 
@@ -122,6 +126,23 @@ def add_legend(figure: "FigureBase", axes: "Axes") -> None:
         root.get_figwidth() + 0.4 + 0.065 * min(max(map(len, names)), MAX_INSIDE_NAME)
     )
     figure.legend(handles, names, frameon=False, fontsize=8, loc="outside right upper")
+
+
+def draw_curve(
+    axes: "Axes",
+    x: NDArray,
+    y: NDArray,
+    name: str,
+    style: LineStyle,
+    band: Sequence[NDArray] = (),
+    opacity: float = 0.2,
+    point_marker: str | None = "o",
+) -> None:
+    """Draw a named line, and shade the ``band`` between a lower and an upper curve, if given."""
+    marker = point_marker if np.isfinite(y).sum() == 1 else None  # one point makes no line
+    axes.plot(x, y, label=label_legend(name), marker=marker, **style)
+    if band:
+        axes.fill_between(x, band[0], band[1], color=style["color"], alpha=opacity, lw=0)
 
 
 def use_log_scale(axes: "Axes", name: Literal["x", "y"]) -> None:

@@ -12,10 +12,11 @@ from numpy.typing import NDArray
 from offbeat.core.registry import Spec, label_specs
 from offbeat.runtime.api.figure_style import (
     COLOURS,
+    LOG_AXIS_RATIO,
     LineStyle,
     add_legend,
     choose_line_styles,
-    label_legend,
+    draw_curve,
     new_figure,
     save_figure,
     use_log_scale,
@@ -56,7 +57,6 @@ TIMELINE_BARS = (
     ("job queued", QUEUE, 3, 0.15, 0.25),
     ("away", AWAY, 1, -0.1, 0.2),
 )
-LOG_AXIS_RATIO = 5.0  # the x axis is logarithmic if run lengths differ by more than this
 
 
 class PlottedRun(Protocol):
@@ -129,9 +129,7 @@ def _draw_curves(
         metric = describe(metrics[row], splits)
         curves = [result.column(metrics[row]) for result in results]
         for result, y, name, style in zip(results, curves, names, styles, strict=True):
-            marker = "o" if np.isfinite(y).sum() == 1 else None  # one point makes no line
-            x = result.column(x_key) / unit
-            axes.plot(x, y, label=label_legend(name), marker=marker, **style)
+            draw_curve(axes, result.column(x_key) / unit, y, name, style)
         values = np.concatenate(curves)
         lowest = values[np.isfinite(values)].min(initial=np.inf)
         if metric.better == LOWER and lowest > 0:

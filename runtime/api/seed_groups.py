@@ -16,7 +16,7 @@ from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.runtime.api.figure_style import (
     add_legend,
     choose_line_styles,
-    label_legend,
+    draw_curve,
     new_figure,
     save_figure,
     use_log_scale,
@@ -215,12 +215,8 @@ def draw_curves(
         if group.failed:
             label += f" ({len(group.curves)} of {group.seeds} seeds)"
         grid = grid / metrics.describe(x_key).unit
-        marker = "o" if np.isfinite(mean).sum() == 1 else None  # one point makes no line
-        axes.plot(grid, mean / y_unit, label=label_legend(label), marker=marker, **style)
-        if len(group.curves) > 1:
-            lower = (mean - deviation) / y_unit
-            upper = (mean + deviation) / y_unit
-            axes.fill_between(grid, lower, upper, color=style["color"], alpha=0.2, lw=0)
+        band = (mean - deviation) / y_unit, (mean + deviation) / y_unit
+        draw_curve(axes, grid, mean / y_unit, label, style, band if len(group.curves) > 1 else ())
     if comparison.target is not None and comparison.target[0] == metric:
         axes.axhline(comparison.target[1] / y_unit, color="grey", linestyle=":", linewidth=1)
     if log:

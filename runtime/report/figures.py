@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from offbeat.runtime.api.figure_style import (
+    LOG_AXIS_RATIO,
     MARKS,
     add_legend,
+    draw_curve,
     escape_text,
     label_legend,
     new_figure,
@@ -37,7 +39,6 @@ MAX_LEGEND_ENTRIES = 14
 GRAPH_TITLE_WIDTH = 30  # characters per line
 REDUNDANT_MEASURES = {"gradients_to_target", "epochs_to_target"}  # nearly the same as steps
 LEFT_COLOUR, RETURNED_COLOUR = "#d55e00", "#009e73"  # as in report.js
-LOG_AXIS_RATIO = 5.0  # an axis is logarithmic if its values differ by more than this
 
 
 def draw(data: ReportData, folder: Path) -> list[Path]:
@@ -104,11 +105,9 @@ def _draw_progress(data: ReportData, metric: str | None = None) -> "Figure | Non
             if curve["x"] != x:
                 continue
             setting = settings[curve["s"]]
-            median, *extremes = np.array(curve["bands"][metric], float)
-            axes.plot(curve["at"], median, label=label_legend(setting["short"]), **setting["line"])
-            if extremes:
-                colour = setting["line"]["color"]
-                axes.fill_between(curve["at"], *extremes, color=colour, alpha=0.15, lw=0)
+            median, *band = np.array(curve["bands"][metric], float)
+            at, name, line = np.array(curve["at"], float), setting["short"], setting["line"]
+            draw_curve(axes, at, median, name, line, band, opacity=0.15, point_marker=None)
         if data["target"] is not None and data["target"]["metric"] == metric:
             axes.axhline(data["target"]["level"], color="0.5", ls=":", lw=1)
         _draw_marks(axes, data["marks"], x)
