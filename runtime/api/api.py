@@ -59,8 +59,6 @@ from offbeat.runtime.formats.corrections import (
 )
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
-from offbeat.runtime.gossip.gradient_rounds import GradientRoundsLoop
-from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
 from offbeat.runtime.gossip.replayed import (
     Inputs,
     ReplayLoop,
@@ -69,6 +67,7 @@ from offbeat.runtime.gossip.replayed import (
     read_inputs,
     read_peer_inputs,
 )
+from offbeat.runtime.gossip.transfer_loop import TransferLoop
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.changed_options import apply_method_options, read_method_options
 from offbeat.runtime.run.data_check import DATA_RECORD, write_data_record
@@ -572,7 +571,7 @@ def _replay(folder: Path, objects: Objects) -> tuple[Result, NDArray]:
     engine = loop(experiment, None, None, Trace(rows, state["records"]["events"], timers))
     if engine.lifecycle is not None:
         engine.lifecycle.replay(path)
-    if isinstance(engine, OuterRoundsLoop | GradientRoundsLoop):
+    if isinstance(engine, TransferLoop):
         engine.replay(rows, read_trace_events(path))
     if "schedule_ends" in state:
         engine.length.ends = [RunEnd(*end) for end in state["schedule_ends"]]

@@ -5,21 +5,18 @@ Its trace row has the round in which it started and the one in which it was sent
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
-from offbeat.core.errors import make_divergence_error
-from offbeat.core.tensors import to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.gradient_round import Gradient, GradientRound
 from offbeat.runtime.gossip.node.shared_model import DROPPED, SharedModel
-from offbeat.runtime.gossip.outer_rounds import SCHEDULE_EVENT
 from offbeat.runtime.gossip.transfer_loop import TransferLoop
 from offbeat.runtime.run.records import Records, get_column
 from offbeat.workers.tasks.torch.buffers import BUFFERS
@@ -54,27 +51,19 @@ class GradientRoundsLoop(TransferLoop):
         super().__init__(experiment, records, backend, initial, **hooks)
         self._model = SharedModel(self.network, self.node)
         self.rounds = GradientRound(self.method, self.n, range(self.n), self._transfer)
-        self.jobs = [1] * self.n  # each node's current or next job; as always, 0 is reserved
         self.running: dict[int, RunningJob] = {}
         self.next_start = [0] * self.n  # the round from which each node may start a job
         self.job_buffers: dict[int, NDArray] = {}  # to be sent with a node's gradient
-        self._total: float | None = None  # where the schedule ends, if there is one
-        self._recorded_totals: Mapping[int, float] = {}
         # In a replay, by node and job: the rounds in which it started and in which it was sent.
         self._started_in: dict[tuple[int, int], int] | None = None
         self._sent_in: dict[tuple[int, int], int] = {}
 
-    def replay(self, trace: NDArray, events: Iterable[Mapping[str, Any]]) -> None:
-        """Take each round's members from a trace, and the schedule's end from its ``events``."""
-        if self.network.dropping:  # the recorded times and the same outages give the same rounds
-            return
+    def _read_trace(self, trace: NDArray) -> None:
         names = "worker", "job", "read_step", "step"
         nodes, numbers, started, sent = (get_column(trace, n).astype(int).tolist() for n in names)
         jobs = list(zip(nodes, numbers, strict=True))
         self._started_in = dict(zip(jobs, started, strict=True))
         self._sent_in = dict(zip(jobs, sent, strict=True))
-        ends = (event for event in events if event.get("event") == SCHEDULE_EVENT)
-        self._recorded_totals = {end["round"]: end["total"] or np.inf for end in ends}
 
     def counts(self) -> dict[str, int]:
         return super().counts() | {DROPPED: sum(self.rounds.dropped)}
@@ -202,9 +191,7 @@ class GradientRoundsLoop(TransferLoop):
         x: Any = self._model.find_point()[: len(nodes)]  # all rows are equal
         job = np.array(nodes), draws, np.ones(len(nodes), np.int64), state
         losses, gradients = update_jobs(self.work, self.task, x, *job)
-        if not (finite := np.isfinite(to_numpy(losses))).all():
-            what = f"the gradient or loss of node {nodes[finite.argmin()]}"
-            raise make_divergence_error(what, f"in round {self.round} ({self.time_s:.6g} s)")
+        self._check_losses(losses, nodes)
         for row, i in enumerate(nodes):
             end_s = float(self.timing.clock.finish(i, self.jobs[i], times_s[i], 1))
             end_s = end_s if end_s <= fails_s[i] else math.inf

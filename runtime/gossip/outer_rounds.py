@@ -4,15 +4,12 @@ All nodes that take another step compute it together, as one batch.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
 from typing import Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
-from offbeat.core.errors import make_divergence_error
-from offbeat.core.tensors import to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
@@ -25,8 +22,6 @@ from offbeat.workers.tasks.views import scale_rows
 from offbeat.workers.work.batching import update_jobs
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.contract import Work
-
-SCHEDULE_EVENT = "schedule"  # in a trace: from a "round" on, the ranks expected this "total"
 
 
 class OuterRoundsLoop(TransferLoop):
@@ -47,19 +42,11 @@ class OuterRoundsLoop(TransferLoop):
         self._round = OuterRound(self.method, self.network, steps, range(self.n), self._transfer)
         self._round.vectors = self.node
         self.pacers = list(self._round.pacers.values())
-        self.jobs = [1] * self.n  # the number of each node's next job; as always, 0 is reserved
-        self._total: float | None = None  # where the schedule ends, if there is one
         self._recorded_steps: Counter[tuple[int, ...]] | None = None
-        self._recorded_totals: Mapping[int, float] = {}
 
-    def replay(self, trace: NDArray, events: Iterable[Mapping[str, Any]]) -> None:
-        """Take the step counts from a trace, and the schedule's end from its ``events``."""
-        if self.network.dropping:  # the recorded times and the same outages give the same rounds
-            return
+    def _read_trace(self, trace: NDArray) -> None:
         columns = (get_column(trace, name).astype(int) for name in ("worker", "read_step", "step"))
         self._recorded_steps = Counter(zip(*(column.tolist() for column in columns), strict=True))
-        ends = (event for event in events if event.get("event") == SCHEDULE_EVENT)
-        self._recorded_totals = {end["round"]: end["total"] or np.inf for end in ends}
 
     def _run_round(self) -> None:
         k = self.round
@@ -151,9 +138,7 @@ class OuterRoundsLoop(TransferLoop):
             losses, updates = update_jobs(work, self.task, x, *job)
         for name, values in state.items():
             self.worker_state[name][rows] = values
-        if not (finite := np.isfinite(to_numpy(losses))).all():
-            what = f"the gradient or loss of node {nodes[finite.argmin()]}"
-            raise make_divergence_error(what, f"in round {self.round} ({self.time_s:.6g} s)")
+        self._check_losses(losses, nodes)
         self._record_jobs(nodes)
         return updates
 

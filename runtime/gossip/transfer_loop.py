@@ -5,7 +5,7 @@ This file simulates that all-reduce and the failures of nodes. The subclasses ru
 """
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Unpack
 
@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.halves import round_to_bfloat16
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import is_finite
+from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
@@ -25,6 +25,7 @@ from offbeat.runtime.gossip.simulated_members import ALL_LOST, SimulatedMembers
 from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 
+SCHEDULE_EVENT = "schedule"  # in a trace: from a "round" on, the ranks expected this "total"
 MAX_IDLE_CHANGES = 20_000  # a run fails after this many failures and returns without a job
 
 
@@ -111,6 +112,21 @@ class TransferLoop(SynchronousLoop):
         self._transfer = SimulatedTransfer(self, self.members)
         self._trace_rows: list[tuple[float, ...]] = []  # this round's rows of the trace
         self._idle_changes = 0
+        self.jobs = [1] * self.n  # the number of each node's current or next job; 0 is reserved
+        self._total: float | None = None  # where the learning-rate schedule ends, if there is one
+        self._recorded_totals: Mapping[int, float] = {}  # in a replay, that end by round
+
+    def replay(self, trace: NDArray, events: Iterable[Mapping[str, Any]]) -> None:
+        """Take each round's jobs from a trace, and the schedule's end from its ``events``."""
+        if self.network.dropping:  # the recorded times and the same outages give the same rounds
+            return
+        self._read_trace(trace)
+        ends = (event for event in events if event.get("event") == SCHEDULE_EVENT)
+        self._recorded_totals = {end["round"]: end["total"] or np.inf for end in ends}
+
+    @abstractmethod
+    def _read_trace(self, trace: NDArray) -> None:
+        """Store which jobs each round of a recorded run has had."""
 
     @abstractmethod
     def _run_round(self) -> None:
@@ -139,6 +155,11 @@ class TransferLoop(SynchronousLoop):
                 "were hardly ever up for long enough to copy the state and finish a job. Lower it, "
                 "or use longer uptimes."
             )
+
+    def _check_losses(self, losses: Array, nodes: list[int]) -> None:
+        if not (finite := np.isfinite(to_numpy(losses))).all():
+            what = f"the gradient or loss of node {nodes[finite.argmin()]}"
+            raise make_divergence_error(what, f"in round {self.round} ({self.time_s:.6g} s)")
 
     def _record_job(
         self, i: int, job: int, started_in: int, sent_in: int, start_s: float, end_s: float

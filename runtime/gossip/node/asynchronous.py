@@ -35,7 +35,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -58,7 +58,7 @@ from offbeat.runtime.gossip.node.items import (
 )
 from offbeat.runtime.gossip.node.method_node import MethodNode, copy_optimizer_state
 from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode
+from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode, NodeOptions
 from offbeat.runtime.gossip.node.synchronous import GOT
 from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
 
@@ -235,16 +235,8 @@ class AsynchronousNode(GossipNode):
 
     node: PairChannels
 
-    def __init__(
-        self,
-        network: Network,
-        i: int,
-        *,
-        incarnation: int = 0,
-        joining: bool = False,
-        closes: bool = True,
-    ) -> None:
-        super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
+    def __init__(self, network: Network, i: int, **options: Unpack[NodeOptions]) -> None:
+        super().__init__(network, i, **options)
         self.is_initialized = False  # whether the method has its initial gradient, if it needs one
         self.count = 0  # of compressed messages
         self.exact = self.method.exact

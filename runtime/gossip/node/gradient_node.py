@@ -6,7 +6,7 @@ is a recorded input, so a replay has the same gradients in each round without a 
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 from numpy.typing import NDArray
 
@@ -15,6 +15,7 @@ from offbeat.core.tensors import to_numpy
 from offbeat.runtime.gossip.node.effects import Compute, Effect, RoundDone
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.gradient_round import Gradient, GradientRound
+from offbeat.runtime.gossip.node.node import NodeOptions
 from offbeat.runtime.gossip.node.outer import MessageTransfer
 from offbeat.runtime.gossip.node.outer_round import Transfer
 from offbeat.runtime.gossip.node.shared_model import DROPPED, SharedModel
@@ -42,16 +43,8 @@ class GradientNode(SynchronousNode):
 
     network: ExperimentNetwork
 
-    def __init__(
-        self,
-        network: ExperimentNetwork,
-        i: int,
-        *,
-        incarnation: int = 0,
-        joining: bool = False,
-        closes: bool = True,
-    ) -> None:
-        super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
+    def __init__(self, network: ExperimentNetwork, i: int, **options: Unpack[NodeOptions]) -> None:
+        super().__init__(network, i, **options)
         self.read_clock: Callable[[], float] = lambda: 0.0
         assert self._all_reduce is not None
         self._messages = MessageTransfer(self, self._all_reduce)

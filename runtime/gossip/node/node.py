@@ -35,7 +35,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
@@ -110,6 +110,14 @@ class Edge:
         check_keys("a link", fields, self.dump())
         vars(self).update(fields, state=EdgeState(fields["state"]))
         self.needs_whole_value = vars(self).pop("anew")
+
+
+class NodeOptions(TypedDict, total=False):
+    """The keyword arguments of ``GossipNode``, which its subclasses pass on."""
+
+    incarnation: int
+    joining: bool
+    closes: bool
 
 
 class GossipNode(ABC, Stateful):

@@ -5,7 +5,7 @@ two jobs, and ends the round. So, as with every all-reduce, nothing travels betw
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
@@ -15,7 +15,7 @@ from offbeat.runtime.gossip.node.all_reduce import AllReduceProtocol
 from offbeat.runtime.gossip.node.effects import Effect, RoundDone, Send
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.items import Item
-from offbeat.runtime.gossip.node.node import GossipNode
+from offbeat.runtime.gossip.node.node import GossipNode, NodeOptions
 from offbeat.runtime.gossip.node.outer_round import Action, OuterRound, Result, Transfer, Update
 from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
@@ -85,16 +85,8 @@ class OuterNode(SynchronousNode):
 
     network: ExperimentNetwork
 
-    def __init__(
-        self,
-        network: ExperimentNetwork,
-        i: int,
-        *,
-        incarnation: int = 0,
-        joining: bool = False,
-        closes: bool = True,
-    ) -> None:
-        super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
+    def __init__(self, network: ExperimentNetwork, i: int, **options: Unpack[NodeOptions]) -> None:
+        super().__init__(network, i, **options)
         assert self._all_reduce is not None
         self._messages = MessageTransfer(self, self._all_reduce)
         steps = network.experiment.round_steps

@@ -18,7 +18,7 @@ back to it.
 import logging
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Unpack
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
@@ -35,7 +35,7 @@ from offbeat.runtime.gossip.node.items import (
     load_vector,
 )
 from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode
+from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode, NodeOptions
 from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
 from offbeat.runtime.gossip.node.vectors import Vectors, copy_vector
@@ -58,16 +58,8 @@ class SynchronousNode(GossipNode):
 
     node: NodeChannels
 
-    def __init__(
-        self,
-        network: Network,
-        i: int,
-        *,
-        incarnation: int = 0,
-        joining: bool = False,
-        closes: bool = True,
-    ) -> None:
-        super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
+    def __init__(self, network: Network, i: int, **options: Unpack[NodeOptions]) -> None:
+        super().__init__(network, i, **options)
         self.current: LocalView | None = None  # of the current round, once it has begun
         self.full = False  # whether all of that round's messages are mixed in
         self._has_asked = False  # whether the method has asked for that round's gradient
