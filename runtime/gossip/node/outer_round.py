@@ -20,9 +20,9 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import get_device, is_finite, to_numpy
 from offbeat.runtime.gossip.node.items import compress_message, load_vector
-from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS, RoundPacer, count_reported_steps
 from offbeat.runtime.gossip.node.vectors import stack_vectors
+from offbeat.topologies import Topology
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
@@ -82,6 +82,17 @@ class Transfer(Protocol):
         """Return the result, which has arrived."""
 
 
+class RoundNetwork(Protocol):
+    """The part of a run's ``Network`` that a round needs."""
+
+    topology: Topology
+    seed: int
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The type of the model's entries."""
+
+
 def warn_of_large_frames(
     compressor: Compressor, n: int, frame_bytes: int, whole_bytes: int
 ) -> None:
@@ -100,7 +111,7 @@ class OuterRound:
 
     Args:
         method: The update rule and its options.
-        network: The run's size, seed and task.
+        network: The run's size, seed and dtype.
         local_steps: The steps of the fastest node in a round.
         nodes: The indices of the nodes that this object handles.
         transfer: Averages their updates with those of all other nodes.
@@ -116,7 +127,7 @@ class OuterRound:
     def __init__(
         self,
         method: "OuterRounds",
-        network: Network,
+        network: RoundNetwork,
         local_steps: int,
         nodes: Sequence[int],
         transfer: Transfer,
