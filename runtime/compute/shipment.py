@@ -2,6 +2,9 @@
 
 The driver makes a ``Shipment``. A process calls its ``load``, and ``check_task`` once the task is
 on its device. The engine carries the warnings back, and ``report_warning`` shows them.
+
+The user's modules are imported and then corrected variable by variable, since pickling a module by
+value fails at its first lock.
 """
 
 from collections.abc import Callable

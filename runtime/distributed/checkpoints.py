@@ -1,4 +1,8 @@
-"""Saves and restores a replica with one of its optimisers, also on another number of ranks."""
+"""Saves and restores a replica with one of its optimisers, also on another number of ranks.
+
+Accelerate and ``torch.distributed.checkpoint`` are recognised among the callers of ``state_dict``,
+because their hooks need objects that a script does not pass to offbeat.
+"""
 
 import inspect
 import re

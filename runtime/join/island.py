@@ -1,4 +1,7 @@
-"""Islands: ``torch.distributed`` processes that hold one model and join a run as one worker."""
+"""Islands: ``torch.distributed`` processes that hold one model and join a run as one worker.
+
+The ranks compare a checksum after each job, since nothing else reveals a model that lacks DDP.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The sockets of one peer: a ROUTER to listen on, and two DEALERs per neighbour."""
+"""The sockets of one peer: a ROUTER to listen on, and two DEALERs per neighbour.
+
+With several TCP streams, each gets a message when it has room. In strict rotation, all would be as
+slow as one that has lost a packet. On a fast link, ``offbeat launch`` sends up to 8 MiB undivided,
+which saves the receiver a copy. Gossip peers always send pieces, so that their one message per
+round is encrypted, carried and decrypted at the same time.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,6 +1,9 @@
 """Which replica communicates for a model, and that no DistributedDataParallel does so too.
 
 A model keeps its owner alive, so nothing depends on who still holds an optimiser.
+
+Existing DDP wrappers are found by one scan of the garbage collector. A global forward hook would
+slow every module and make ``torch.compile`` warn, and one on the model breaks ``torch.jit.script``.
 """
 
 import gc
