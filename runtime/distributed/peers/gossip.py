@@ -1,4 +1,4 @@
-"""Gossip between machines that come and go.
+"""Runs a gossip method under ``offbeat launch``, where machines may fail and rejoin.
 
 When the members change, the machines that stay average their models, and the method begins again
 from that mean on a graph of the live members. So its trackers and public copies are consistent by
@@ -51,7 +51,7 @@ MAX_POSTS = 3  # of one round: its early, its regular and its late part
 
 
 def check_smaller_graphs(setup: Setup, min_replicas: int) -> None:
-    """Raise ConfigError if the method could not go on after the loss of some machines."""
+    """Raise ConfigError if the method could not continue after the loss of some machines."""
     topology, options = setup.network_settings.topology, Options(setup.local_steps, setup.seed)
     sizes = range(min_replicas, topology.n)
     for size in sorted({*sizes[:2], *sizes[-2:]}, reverse=True):  # both ends, odd and even
@@ -183,7 +183,7 @@ class MachineGossip(GossipTransport, RoundMethod[CallResult]):
         return is_bad
 
     def count_dropped_gradient(self) -> None:
-        if self._calls.members:  # else its batch is void, and only lets the script begin
+        if self._calls.members:  # else the batch is discarded, and only lets the script begin
             self._calls.updates.dropped += 1
 
     def start_exchange(self, node: OverlappingNode) -> Callable[[], None]:
@@ -241,14 +241,14 @@ class MachineGossip(GossipTransport, RoundMethod[CallResult]):
 
     def read_shared(self) -> dict[str, Any]:
         state, collect = self._owner.read_carried(), self._rounds.processes.collect
-        whole = {name: collect(to_numpy(one)) for name, one in state[CARRIED].items()}
+        whole = {name: collect(to_numpy(vector)) for name, vector in state[CARRIED].items()}
         return state | {CARRIED: whole}
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         if state is not None:
             self._calls.reset()
             distribute = self._rounds.processes.distribute
-            own = {name: distribute(one).numpy() for name, one in state[CARRIED].items()}
+            own = {name: distribute(vector).numpy() for name, vector in state[CARRIED].items()}
             self._owner.load_carried(state | {CARRIED: own})
 
 

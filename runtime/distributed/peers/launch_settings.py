@@ -1,4 +1,4 @@
-"""How ``offbeat launch`` tells a script's processes about their machine and the others."""
+"""The settings that ``offbeat launch`` passes to a script, in an environment variable."""
 
 import os
 from pathlib import Path
@@ -42,21 +42,21 @@ class LaunchSettings(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """That of this machine."""
+        """This machine's name."""
         return self.names[self.index]
 
     @property
     def world_size(self) -> int:
-        """The processes of all listed machines."""
+        """The number of processes on all listed machines."""
         return sum(self.processes)
 
     @property
     def first_rank(self) -> int:
-        """The place of this machine's first process among those."""
+        """The rank of this machine's first process in the whole run."""
         return sum(self.processes[: self.index])
 
     def read_endpoints(self) -> list[str]:
-        """Return where the machines are now. A driver may have moved one to another host."""
+        """Return the machines' addresses. A driver may have moved one to another host."""
         if not self.has_driver:
             return self.endpoints
         return Path(self.scratch, ENDPOINTS).read_text(encoding="utf-8").splitlines()
@@ -68,6 +68,6 @@ class LaunchSettings(msgspec.Struct, frozen=True):
 
 
 def read_launch_settings() -> LaunchSettings | None:
-    """Return None unless ``offbeat launch`` has started this process with a host file."""
+    """Return the settings; None unless this process is a machine of ``offbeat launch``."""
     text = os.environ.get(VARIABLE)
     return msgspec.json.decode(text, type=LaunchSettings) if text else None

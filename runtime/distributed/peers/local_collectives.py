@@ -17,7 +17,7 @@ WRAPPERS = {
     "torch.distributed.distributed_c10d",
     "torch.distributed.c10d_logger",
 }
-# Their calls are meant for the processes of one machine.
+# These libraries' calls are meant for the processes of one machine.
 LIBRARIES = {"torch", "offbeat", "transformers", "accelerate"}
 LIBRARIES |= {"lightning", "lightning_fabric", "pytorch_lightning"}
 # Through these functions of the libraries, a script asks for a barrier itself.

@@ -26,7 +26,7 @@ from offbeat.topologies.matchings import find_pairing_obstacle
 def apply_launch_options(
     launch: LaunchSettings, script: MethodArguments, nodes: int, has_optimizer: bool
 ) -> tuple[MethodArguments, list[str]]:
-    """Return the arguments to train with on so many ``nodes``, and a note for each change."""
+    """Return the script's arguments after the overrides, and a message for each change."""
     algorithm, topology, options = script
     notes = []
     for name, new, old in (
