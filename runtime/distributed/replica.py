@@ -29,6 +29,7 @@ from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.reporting.journal import Evaluated, journal
 from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
 from offbeat.runtime.distributed.state.state_dicts import Entry
@@ -36,7 +37,7 @@ from offbeat.runtime.distributed.steppers.background import BackgroundThread
 from offbeat.runtime.distributed.steppers.base import Closure
 from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
-BackendClass = Callable[[Setup, GroupConnection, OptimizerSet, RunPosition], Backend]
+BackendClass = Callable[[ReplicaContext], Backend]
 
 MAX_GATHERED_BYTES = 2**20  # of all ranks in one all_gather()
 
@@ -84,13 +85,12 @@ class Replica:
             old._successor = self
             self.optimizers.after_step = old.optimizers.after_step
             position = old.loop.position
-        backend = backend_class(setup, connection, self.optimizers, position)
+        context = ReplicaContext(setup, connection, self.optimizers, position)
+        backend = backend_class(context)
         self.stepper = stepper = backend.make_stepper(optimizer)
         self.monitor = monitor = ScriptMonitor(connection, parameters.device, self._leave)
-        self.meetings = Meetings(setup, connection, self.optimizers, stepper, monitor)
-        self.loop: BatchLoop = BatchLoop(
-            setup, connection, self.optimizers, stepper, self.meetings, monitor, position, backend
-        )
+        self.meetings = Meetings(context, stepper, monitor)
+        self.loop: BatchLoop = BatchLoop(context, stepper, self.meetings, monitor, backend)
         self.own_parameters: Tensor | None = None
         self.leave_averaged: Callable[[], None] | None = None
         self.is_closed = False

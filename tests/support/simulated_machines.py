@@ -26,6 +26,7 @@ from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.rounds import thread
 from offbeat.runtime.distributed.settings import Options, make_setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.network.links import CLOSED, LinkEvent
@@ -145,7 +146,8 @@ class Machine:
             names, names, [1] * n, index, "", cluster.min_replicas, scratch=str(scratch)
         )
         with patch.object(backend, "read_launch_settings", lambda: launch):
-            parts = backend.PeerBackend(setup, connection, self.optimizers, self.position)
+            context = ReplicaContext(setup, connection, self.optimizers, self.position)
+            parts = backend.PeerBackend(context)
         self.stepper = parts.make_stepper(self.optimizer)
         self.session = parts._session
         self.session.mailbox.changed = MachineCondition(self)

@@ -12,12 +12,11 @@ from torch import Tensor
 from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.model.buffer_age import BufferAge
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
+from offbeat.runtime.distributed.model.optimizer_set import is_trained
 from offbeat.runtime.distributed.reporting.first_step import (
     StepSize,
     announce,
@@ -27,8 +26,7 @@ from offbeat.runtime.distributed.reporting.first_step import (
 from offbeat.runtime.distributed.reporting.journal import FirstStep, journal
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 from offbeat.runtime.distributed.reporting.records import Recorder, RunStats, summarize_statuses
-from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.workers.work.optimizers.step_length import RATE_FACTOR
 
@@ -47,25 +45,23 @@ class BatchLoop:
 
     def __init__(
         self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
+        context: ReplicaContext,
         stepper: Stepper,
         meetings: Meetings,
         monitor: ScriptMonitor,
-        position: RunPosition,
         backend: Backend,
     ) -> None:
-        self._setup = setup
-        self._connection = connection
-        self._optimizers = optimizers
+        position = context.position
+        self._setup = context.setup
+        self._connection = context.connection
+        self._optimizers = context.optimizers
         self._stepper = stepper
         self._monitor = monitor
         self.position = position
         self.dealer = backend.open_dealer(stepper, meetings, monitor)
         self.team = backend.open_team(meetings, monitor)
-        self._status = connection.board.own
-        self.buffer_age = BufferAge(setup.parameters.module)
+        self._status = context.connection.board.own
+        self.buffer_age = BufferAge(context.setup.parameters.module)
         self._batches_at_step = 0  # the count of the status after the last step
         self._recorder = Recorder(self._status)
         self._is_run_by_trainer = False

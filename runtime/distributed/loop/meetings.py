@@ -11,12 +11,10 @@ import torch
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, poll_until_timeout
 from offbeat.runtime.distributed.comm.status import Call, RankStatus
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.steppers.base import Stepper
 
 # The store counts the ranks that have made a call. This is added once a rank has skipped the call.
@@ -55,17 +53,10 @@ class Meetings:
         after: Functions to call after each meeting, by purpose. They may make collective calls.
     """
 
-    def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        stepper: Stepper,
-        monitor: ScriptMonitor,
-    ) -> None:
-        self._setup = setup
-        self._connection = connection
-        self._optimizers = optimizers
+    def __init__(self, context: ReplicaContext, stepper: Stepper, monitor: ScriptMonitor) -> None:
+        self._setup = context.setup
+        self._connection = context.connection
+        self._optimizers = context.optimizers
         self._stepper = stepper
         self._monitor = monitor
         self._steps = 0  # the optimiser's step count at the last meeting

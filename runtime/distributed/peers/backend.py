@@ -7,9 +7,7 @@ from torch.optim import LBFGS, Optimizer
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.dealer import LedgerDealer
 from offbeat.runtime.distributed.peers.diloco import PeerDiLoCoStepper
 from offbeat.runtime.distributed.peers.driven import make_pacer, open_journal
@@ -23,7 +21,7 @@ from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.peers.team import PeerTeam
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.shards import is_sharded
 from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
 from offbeat.runtime.distributed.steppers.asgrad import AsGradStepper
@@ -45,23 +43,14 @@ class PeerBackend:
     _session: PeerSession
     _meetings: PeerMeetings
 
-    def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-    ) -> None:
+    def __init__(self, context: ReplicaContext) -> None:
         launch = _read_launch()
-        connection.pacer = make_pacer(launch, setup)
-        open_journal(launch, setup)
+        context.connection.pacer = make_pacer(launch, context.setup)
+        open_journal(launch, context.setup)
         if len(launch.names) > 1 and not dist.get_rank():
             watch_default_group()
         self._launch = launch
-        self._setup = setup
-        self._connection = connection
-        self._optimizers = optimizers
-        self._position = position
+        self._context = context
 
     @staticmethod
     def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
@@ -91,11 +80,11 @@ class PeerBackend:
         )
 
     def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
-        setup, connection, optimizers = self._setup, self._connection, self._optimizers
-        launch, position, parameters = self._launch, self._position, setup.parameters
+        setup, connection, _, position = context = self._context
+        launch, parameters = self._launch, setup.parameters
 
         def connect(method: RoundMethod) -> PeerRounds:
-            self._session = PeerSession(launch, setup, connection, optimizers, position, method)
+            self._session = PeerSession(launch, context, method)
             self._meetings = PeerMeetings(self._session, position)
             return PeerRounds(self._session, self._meetings)
 
@@ -103,32 +92,31 @@ class PeerBackend:
         if setup.is_balanced:
             divider = MicroBatchDivider(connection, parameters.device, launch.names, launch.index)
         if setup.has_job_queues:
-            return AsGradStepper(setup, connection, optimizers, position, connect, divider)
+            return AsGradStepper(context, connect, divider)
         if setup.server_method is not None:
-            return DelayedNesterovStepper(setup, connection, optimizers, position, connect, divider)
+            return DelayedNesterovStepper(context, connect, divider)
         if setup.has_late_gradients:
-            return AsyncAllReduceStepper(setup, connection, optimizers, position, connect, divider)
+            return AsyncAllReduceStepper(context, connect, divider)
         if setup.averages_gradients:
-            remote = RoundAverager(parameters, optimizers, connection, position, divider, False)
+            remote = RoundAverager(context, divider, False)
             rounds = connect(remote)
             rounds.use_updates(remote.connect(rounds, setup))
-            return AllReduceStepper(setup, connection, optimizers, divider, remote)
+            return AllReduceStepper(context, divider, remote)
         if setup.is_gossip:
             kind = GradientGossipStepper if setup.takes_gradients else LocalStepGossipStepper
             transport = MachineGossip(setup, position, divider, connect)
-            return kind(setup, connection, optimizers, optimizer, transport, divider)
+            return kind(context, optimizer, transport, divider)
         if setup.warmup_steps:
-            remote = RoundAverager(parameters, optimizers, connection, position, None, True)
-        return PeerDiLoCoStepper(setup, connection, optimizers, connect, remote)
+            remote = RoundAverager(context, None, True)
+        return PeerDiLoCoStepper(context, connect, remote)
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor
     ) -> LedgerDealer:
-        parts = stepper, monitor, self._position, self._session, self._meetings
-        return LedgerDealer(self._setup, self._connection, *parts)
+        return LedgerDealer(self._context, stepper, monitor, self._session, self._meetings)
 
     def open_team(self, meetings: Meetings, monitor: ScriptMonitor) -> PeerTeam:
-        team = PeerTeam(self._connection, self._position, self._session, self._meetings)
+        team = PeerTeam(self._context, self._session, self._meetings)
         meetings.after["status"] = lambda: team.publish(may_wait=False)
         return team
 

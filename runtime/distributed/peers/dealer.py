@@ -17,7 +17,6 @@ from torch.utils.data import DistributedSampler
 from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.data.dealers import Dealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler, merge_ranges
@@ -29,8 +28,8 @@ from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.member import MAX_WANTED_BATCHES, TakenBatch
 from offbeat.runtime.distributed.peers.session import PeerSession
 from offbeat.runtime.distributed.place import rank_was_read
-from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import MAX_LOADERS, RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
+from offbeat.runtime.distributed.state.run_position import MAX_LOADERS
 from offbeat.runtime.distributed.steppers.base import Stepper
 
 log = logging.getLogger("offbeat")
@@ -115,25 +114,23 @@ class LedgerDealer:
 
     def __init__(
         self,
-        setup: Setup,
-        connection: GroupConnection,
+        context: ReplicaContext,
         stepper: Stepper,
         monitor: ScriptMonitor,
-        position: RunPosition,
         session: PeerSession,
         meetings: PeerMeetings,
     ) -> None:
         self._meetings = meetings
-        self.epoch_lengths = EpochLengths(connection, position, session, meetings)
-        self._setup = setup
-        self._connection = connection
+        self.epoch_lengths = EpochLengths(context, session, meetings)
+        self._setup = context.setup
+        self._connection = context.connection
         self._stepper = stepper
         self._monitor = monitor
-        self.position = position
+        self.position = context.position
         self._session = session
         self._state = session.state
         self._has_had_batch = False
-        position.release_sampler_feeds()  # those of an earlier stage
+        self.position.release_sampler_feeds()  # those of an earlier stage
 
     @property
     def is_lock_step(self) -> bool:

@@ -8,13 +8,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.rounds import PeerRounds
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.outer_updates import OuterDetail
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.steppers.anchors import Anchors
 from offbeat.runtime.distributed.steppers.async_diloco import AsyncDiLoCoStepper
 from offbeat.runtime.distributed.steppers.base import Closure
@@ -34,14 +32,9 @@ class PeerDiLoCoStepper(AsyncDiLoCoStepper):
     rounds: PeerRounds
 
     def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        open_rounds: RoundsOpener,
-        remote: RoundAverager | None,
+        self, context: ReplicaContext, open_rounds: RoundsOpener, remote: RoundAverager | None
     ) -> None:
-        super().__init__(setup, connection, optimizers, open_rounds, remote)
+        super().__init__(context, open_rounds, remote)
         self._remote = remote
         self._follows_clock = True  # launch has no loop with fixed step counts
 

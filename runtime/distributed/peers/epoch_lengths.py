@@ -6,11 +6,11 @@ run's position, so a machine that returns passes through the epochs as the other
 
 import msgspec
 
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.epoch_length import count_epoch_steps, warn_of_unequal_lengths
 from offbeat.runtime.distributed.peers.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.session import PeerSession
-from offbeat.runtime.distributed.state.run_position import RunPosition, read_epoch_lengths
+from offbeat.runtime.distributed.state.context import ReplicaContext
+from offbeat.runtime.distributed.state.run_position import read_epoch_lengths
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 
@@ -25,14 +25,10 @@ class EpochLengths:
     """Finds the length of each epoch. All processes of the machine must make each call."""
 
     def __init__(
-        self,
-        connection: GroupConnection,
-        position: RunPosition,
-        session: PeerSession,
-        meetings: PeerMeetings,
+        self, context: ReplicaContext, session: PeerSession, meetings: PeerMeetings
     ) -> None:
-        self._connection = connection
-        self._position = position
+        self._connection = context.connection
+        self._position = context.position
         self._session = session
         self._meetings = meetings
         self._own: list[int] = []  # the lengths of this machine's loaders in its last epoch

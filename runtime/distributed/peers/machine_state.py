@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round, load_round
 from offbeat.runtime.distributed.peers.attempts import Attempt, encode_line, read_line
 from offbeat.runtime.distributed.peers.island import MachineProcesses
@@ -31,10 +30,9 @@ from offbeat.runtime.distributed.peers.stages import history
 from offbeat.runtime.distributed.peers.state_files import STOPPED
 from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS, parse_algorithm
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
-from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.model_state import BufferBackup
-from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.state.script_setup import (
     describe_changes,
     find_changes,
@@ -75,19 +73,18 @@ class MachineState:
     def __init__(
         self,
         launch: LaunchSettings,
-        setup: Setup,
+        context: ReplicaContext,
         island: MachineProcesses,
-        optimizers: OptimizerSet,
-        position: RunPosition,
         method: RoundMethod,
     ) -> None:
+        setup = context.setup
         self._launch = launch
         self._setup = setup
         self._island = island
-        self._optimizers = optimizers
-        self._position = position
+        self._optimizers = context.optimizers
+        self._position = context.position
         self._method = method
-        self.script = ScriptState(setup.parameters, optimizers, position)
+        self.script = ScriptState(setup.parameters, context.optimizers, context.position)
         self._buffers = BufferBackup(setup.parameters)
         self.turn_step = self.unfinished_step = -1
         self.batches = 0

@@ -19,9 +19,7 @@ import torch
 from offbeat.core import clock, system
 from offbeat.core.errors import FINAL_CODES, ComputeError
 from offbeat.core.tensors import is_tensor
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.status import RankStatus
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import copy_to_tensor
 from offbeat.runtime.distributed.peers.applied_rounds import AppliedRound, dump_round
 from offbeat.runtime.distributed.peers.driven import find_emulation
@@ -60,8 +58,7 @@ from offbeat.runtime.distributed.rounds.mailbox import (
 from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
-from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.script_setup import list_shared_settings
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.emulation.turns import EmulatedCondition
@@ -97,20 +94,15 @@ class PeerSession:
     updates: Updates
 
     def __init__(
-        self,
-        launch: LaunchSettings,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-        method: RoundMethod,
+        self, launch: LaunchSettings, context: ReplicaContext, method: RoundMethod
     ) -> None:
+        setup, connection = context.setup, context.connection
         self.launch = launch
         self.method = method
         self._connection = connection
-        self._position = position
+        self._position = context.position
         self.island = island = MachineProcesses(setup.parameters, connection.island_transport)
-        self.state = MachineState(launch, setup, island, optimizers, position, method)
+        self.state = MachineState(launch, context, island, method)
         self.script = self.state.script
         mean_bytes = island.zeros.nbytes // setup.fragments * (2 if setup.corrects_drift else 1)
         limit = choose_queue_limit(mean_bytes, len(launch.names) if launch.emulation else 1)

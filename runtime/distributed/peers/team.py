@@ -22,7 +22,6 @@ from torch import Tensor
 from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import Reminder
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.loop.backend import Scope
@@ -38,7 +37,7 @@ from offbeat.runtime.distributed.reporting.journal import Joined, journal
 from offbeat.runtime.distributed.reporting.progress import Progress
 from offbeat.runtime.distributed.reporting.records import merge_statuses, summarize_statuses
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.gossip.quorum.rounds import decode_item
 from offbeat.runtime.run.loop_folder import describe_step
 from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
@@ -53,15 +52,11 @@ class PeerTeam:
     """The ``Team`` under ``launch``. All of a machine's processes must make each blocking call."""
 
     def __init__(
-        self,
-        connection: GroupConnection,
-        position: RunPosition,
-        session: PeerSession,
-        meetings: PeerMeetings,
+        self, context: ReplicaContext, session: PeerSession, meetings: PeerMeetings
     ) -> None:
         self._meetings = meetings
-        self._connection = connection
-        self._position = position
+        self._connection = context.connection
+        self._position = context.position
         self._session = session
         self.names = session.launch.names
         launch = session.launch  # a driver keeps the records, so its folder has only the state

@@ -9,11 +9,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import LOSS
 from offbeat.runtime.distributed.comm.transport import find_share
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
@@ -30,9 +28,7 @@ class AllReduceStepper(Stepper):
     """Averages the gradients during the backward pass, so that all ranks hold the same model.
 
     Args:
-        setup: The model's parameters, the method and its settings.
-        connection: The connection to the other ranks of the process group.
-        optimizers: The script's optimisers.
+        context: The replica's settings, process group, optimisers and position.
         divider: With ``balance``, divides each step's micro-batches among the ranks.
         remote: Averages between machines under ``offbeat launch``, where the process group spans
             only one machine. None if the process group reaches all replicas.
@@ -40,13 +36,12 @@ class AllReduceStepper(Stepper):
 
     def __init__(
         self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
+        context: ReplicaContext,
         divider: MicroBatchDivider | None,
         remote: RoundAverager | None,
     ) -> None:
-        super().__init__(setup, connection, optimizers)
+        super().__init__(context)
+        setup, connection = context.setup, context.connection
         self.divider = divider
         self._remote = remote
         method = setup.method  # a DiLoCo's warm-up is not compressed
@@ -71,7 +66,7 @@ class AllReduceStepper(Stepper):
         self._own_step = None  # applies the mean if the user has no optimiser
         if not setup.has_optimizer:
             transport = GroupGossip(setup, connection, shares_speeds=False)
-            self._own_step = GradientGossipStepper(setup, connection, optimizers, None, transport)
+            self._own_step = GradientGossipStepper(context, None, transport)
 
     def expect_step(self, has_batch: bool) -> None:
         if self._remote is not None:
@@ -230,14 +225,9 @@ class WarmupStepper(AllReduceStepper):
     """Takes DiLoCo's warm-up steps by all-reduce, and calls ``on_step`` after each step."""
 
     def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        remote: RoundAverager | None,
-        on_step: Callable[[], None],
+        self, context: ReplicaContext, remote: RoundAverager | None, on_step: Callable[[], None]
     ) -> None:
-        super().__init__(setup, connection, optimizers, None, remote)
+        super().__init__(context, None, remote)
         self._on_step = on_step
 
     def end_step(self) -> None:

@@ -24,8 +24,6 @@ from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
-from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import MIN_QUEUE, Handover
@@ -37,8 +35,7 @@ from offbeat.runtime.distributed.rounds.server_updates import (
     JobReport,
     ServerDetail,
 )
-from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
@@ -63,23 +60,18 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     claims_ahead = False
 
     def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-        open_rounds: RoundsOpener,
-        divider: MicroBatchDivider | None,
+        self, context: ReplicaContext, open_rounds: RoundsOpener, divider: MicroBatchDivider | None
     ) -> None:
         from offbeat.algorithms.compression.partition import Partition, PartReducer
 
-        super().__init__(setup, connection, optimizers, position, open_rounds, divider)
+        super().__init__(context, open_rounds, divider)
+        setup, connection = context.setup, context.connection
         rounds, dtype = self.rounds, self._processes.dtype
         assert setup.server_method is not None
         if changes := find_step_changes(setup.server_method, rounds.replicas):
             warns = dist.get_rank() == 0  # all replicas measure the same
             self.changed_steps = ChangedSteps(
-                changes, optimizers, setup.parameters, connection.ranks, warns
+                changes, context.optimizers, setup.parameters, connection.ranks, warns
             )
             self.steps.changed_steps = self.changed_steps
         self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)

@@ -12,8 +12,6 @@ from torch import Tensor
 
 from offbeat.core import clock
 from offbeat.core.parameter_vector import get_local
-from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.gradient_updates import (
     GradientDetail,
@@ -22,8 +20,7 @@ from offbeat.runtime.distributed.rounds.gradient_updates import (
 )
 from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.notes import NO_INFO, UNKNOWN_SPEED
-from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
@@ -46,15 +43,10 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
     """
 
     def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-        open_rounds: RoundsOpener,
-        divider: MicroBatchDivider | None,
+        self, context: ReplicaContext, open_rounds: RoundsOpener, divider: MicroBatchDivider | None
     ) -> None:
-        super().__init__(setup, connection, optimizers, position, open_rounds, divider)
+        super().__init__(context, open_rounds, divider)
+        setup, connection = context.setup, context.connection
         method, rounds = setup.method, self.rounds
         assert has_gradient_rounds(method)
         self._method = method

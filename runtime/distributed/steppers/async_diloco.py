@@ -17,9 +17,7 @@ from torch import Tensor
 
 from offbeat.core import clock
 from offbeat.core.state import Tree, load_state
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.model.fragments import InPlaceFragment
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.outer_updates import (
@@ -30,7 +28,7 @@ from offbeat.runtime.distributed.rounds.outer_updates import (
     OuterUpdates,
 )
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry, convert_to_tensors
 from offbeat.runtime.distributed.steppers.outer import OuterStepper
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
@@ -60,14 +58,13 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod[OuterDetail]):
 
     def __init__(
         self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
+        context: ReplicaContext,
         open_rounds: RoundsOpener,
         remote: RoundAverager | None = None,
     ) -> None:
         from offbeat.algorithms.gossip.async_diloco import OuterRounds
 
+        setup = context.setup
         method = setup.method
         assert has_outer_rounds(method)
         self.rounds = rounds = open_rounds(self)
@@ -83,7 +80,7 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod[OuterDetail]):
             weights=method.weights,
         )
         self._transfer = HandedTransfer()
-        super().__init__(setup, connection, optimizers, network, exact, self._transfer, remote)
+        super().__init__(context, network, exact, self._transfer, remote)
         shapes = [fragment.list_shapes() for fragment in self._fragments]
         self._updates = OuterUpdates(
             method,

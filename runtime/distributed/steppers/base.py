@@ -25,12 +25,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.parameter_vector import get_local
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import START
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.reporting.records import AppliedUpdate
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import Anchors
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
@@ -78,11 +76,11 @@ class Stepper(ABC):
     overlaps = False
     claims_ahead = has_own_state = True
 
-    def __init__(self, setup: Setup, connection: GroupConnection, optimizers: OptimizerSet) -> None:
-        self._setup = setup
-        self._parameters = setup.parameters
-        self._connection = connection
-        self._optimizers = optimizers
+    def __init__(self, context: ReplicaContext) -> None:
+        self._setup = context.setup
+        self._parameters = context.setup.parameters
+        self._connection = context.connection
+        self._optimizers = context.optimizers
 
     @property
     def current(self) -> "Stepper":

@@ -33,8 +33,6 @@ from offbeat.algorithms.compression.contract import is_identity
 from offbeat.algorithms.server.method import StepSize
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core import clock
-from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, Speed
@@ -46,7 +44,7 @@ from offbeat.runtime.distributed.rounds.server_updates import (
     WindowUpdates,
 )
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import EditDetector
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
@@ -137,16 +135,11 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
     """
 
     def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-        open_rounds: RoundsOpener,
-        divider: MicroBatchDivider | None,
+        self, context: ReplicaContext, open_rounds: RoundsOpener, divider: MicroBatchDivider | None
     ) -> None:
-        super().__init__(setup, connection, optimizers)
-        self._position = position
+        super().__init__(context)
+        setup, connection = context.setup, context.connection
+        self._position = context.position
         self.rounds = rounds = open_rounds(self)
         self._processes = rounds.processes
         self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)

@@ -13,12 +13,10 @@ import numpy as np
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, Diverged
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.groups import connect_by_gloo, disconnect
 from offbeat.runtime.distributed.comm.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.comm.transport import Transport
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry, convert_to_tensors
 from offbeat.runtime.distributed.steppers.outer import OuterStepper
 from offbeat.runtime.gossip.node.network import Network
@@ -48,7 +46,8 @@ def _find_round_method(network: Network) -> "OuterRounds":
 class DiLoCoStepper(OuterStepper):
     """Takes DiLoCo's local steps, and averages the updates by collectives within ``step()``."""
 
-    def __init__(self, setup: Setup, connection: GroupConnection, optimizers: OptimizerSet) -> None:
+    def __init__(self, context: ReplicaContext) -> None:
+        setup, connection = context.setup, context.connection
         self._transport = connection.transport
         network = Network(setup.network_settings)
         if setup.transfers_on_host:
@@ -61,7 +60,7 @@ class DiLoCoStepper(OuterStepper):
         method = _find_round_method(network)
         self.overlaps = method.max_delay > 0 and not setup.transfers_on_host
         self._finish_opening: Callable[[], None] | None = None
-        super().__init__(setup, connection, optimizers, network, method, self._transfer, None)
+        super().__init__(context, network, method, self._transfer, None)
 
     def start(self) -> None:
         super().start()

@@ -20,13 +20,11 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode
 from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import Fragment
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import (
     AnchorState,
     Entry,
@@ -105,14 +103,13 @@ class GossipStepper(RoundStepper):
 
     def __init__(
         self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
+        context: ReplicaContext,
         optimizer: Optimizer | None,
         transport: GossipTransport,
         divider: MicroBatchDivider | None = None,
     ) -> None:
-        super().__init__(setup, connection, optimizers)
+        super().__init__(context)
+        setup = context.setup
         self._optimizer = optimizer
         self._transport = transport
         self.divider = divider
@@ -127,9 +124,9 @@ class GossipStepper(RoundStepper):
         self._carried: dict[str, Array] = {}  # the last node's vectors that the next one keeps
         nodes = setup.network_settings.topology.n
         if optimizer is not None and (changes := find_step_changes(setup.method, nodes)):
-            ranks = connection.ranks
+            ranks = context.connection.ranks
             self.changed_steps = ChangedSteps(
-                changes, optimizers, setup.parameters, ranks, ranks.leads_island
+                changes, context.optimizers, setup.parameters, ranks, ranks.leads_island
             )
         transport.attach(self)
         self._has_started = transport.can_change  # then each graph starts from the parameters

@@ -15,14 +15,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
-from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener
 from offbeat.runtime.distributed.rounds.mailbox import DetailT
 from offbeat.runtime.distributed.rounds.notes import DENSE, MISSING, OVERFLOW, BatchInfo
-from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import ROUNDING
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
@@ -36,28 +33,20 @@ class LateGradientStepper(Stepper, RoundMethod[DetailT]):
     """Hands each gradient to the round thread, and steps on the gradients that rounds return.
 
     Args:
-        setup: The model's parameters, the method and its settings.
-        connection: The connection to the other ranks of the process group.
-        optimizers: The script's optimisers.
-        position: The script's position in the run, whose step is sent with each gradient.
+        context: The replica's settings, process group, optimisers and position.
         open_rounds: Returns the back end's rounds for this stepper.
         divider: With ``balance``, divides each step's micro-batches among the ranks.
     """
 
     def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-        open_rounds: RoundsOpener,
-        divider: MicroBatchDivider | None,
+        self, context: ReplicaContext, open_rounds: RoundsOpener, divider: MicroBatchDivider | None
     ) -> None:
-        super().__init__(setup, connection, optimizers)
-        self._position = position
+        super().__init__(context)
+        setup = context.setup
+        self._position = context.position
         self._trainable = setup.parameters.parameters()
         self.divider = divider
-        self.steps = MeanSteps(setup.parameters, optimizers, max_grad_norm=None)
+        self.steps = MeanSteps(setup.parameters, context.optimizers, max_grad_norm=None)
         self.rounds = open_rounds(self)
         self._processes = self.rounds.processes
         self._copy = GradientCopy(setup.parameters)

@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING
 
 from offbeat.core.errors import ComputeError
 from offbeat.core.state import Tree
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.model.fields import Fields
 from offbeat.runtime.distributed.model.fragments import InPlaceFragment
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry, convert_to_arrays, migrate_round
 from offbeat.runtime.distributed.steppers.all_reduce import WarmupStepper
 from offbeat.runtime.distributed.steppers.anchors import Anchors
@@ -37,9 +35,7 @@ class OuterStepper(RoundStepper):
     """Base class of the DiLoCo steppers: it runs the warm-up, and counts the local steps.
 
     Args:
-        setup: The model's parameters, the method and its settings.
-        connection: The connection to the other ranks of the process group.
-        optimizers: The script's optimisers, which take the local steps.
+        context: The replica's settings, process group, optimisers and position.
         network: Specifies the number of nodes and the seed.
         method: The arithmetic of the rounds.
         transfer: Carries the updates to the other replicas.
@@ -50,21 +46,19 @@ class OuterStepper(RoundStepper):
 
     def __init__(
         self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
+        context: ReplicaContext,
         network: Network,
         method: "OuterRounds",
         transfer: InPlaceTransfer,
         remote: RoundAverager | None,
     ) -> None:
-        super().__init__(setup, connection, optimizers)
-        self._index = connection.transport.index
-        self._nodes = len(connection.transport.ranks)
+        super().__init__(context)
+        self._index = context.connection.transport.index
+        self._nodes = len(context.connection.transport.ranks)
         self._network = network
         self._method = method
         self._round_transfer = transfer
-        self._warmup = WarmupStepper(setup, connection, optimizers, remote, self._count_warmup_step)
+        self._warmup = WarmupStepper(context, remote, self._count_warmup_step)
         self._has_failed = self._follows_clock = False
         self._fragments: list[InPlaceFragment] = []
         self._lent: list[InPlaceFragment] = []  # whose parameters the round may read, but has not

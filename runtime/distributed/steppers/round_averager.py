@@ -16,9 +16,6 @@ from torch import Tensor
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_finite
-from offbeat.runtime.distributed.comm.connection import GroupConnection
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, Rounds, UpdateSource
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.lock_step_updates import LockStepPayload, LockStepUpdates
@@ -33,7 +30,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     describe_layouts,
 )
 from offbeat.runtime.distributed.settings import Setup, may_share_device
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
@@ -59,18 +56,12 @@ class RoundAverager(RoundMethod[GradientDetail]):
     _early: EarlySender
 
     def __init__(
-        self,
-        parameters: LoopParameters,
-        optimizers: OptimizerSet,
-        connection: GroupConnection,
-        position: RunPosition,
-        divider: MicroBatchDivider | None,
-        is_warmup: bool,
+        self, context: ReplicaContext, divider: MicroBatchDivider | None, is_warmup: bool
     ) -> None:
-        self._parameters = parameters
-        self._optimizers = optimizers
-        self._connection = connection
-        self._position = position
+        self._parameters = parameters = context.setup.parameters
+        self._optimizers = context.optimizers
+        self._connection = context.connection
+        self._position = context.position
         self._copy = GradientCopy(parameters)
         self._divider = divider
         self._is_warmup = is_warmup

@@ -8,11 +8,9 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.steppers.all_reduce import AllReduceStepper
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Stepper
@@ -39,17 +37,8 @@ class StoreBackend:
 
     iterate_epoch = staticmethod(iterate_epoch)
 
-    def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        optimizers: OptimizerSet,
-        position: RunPosition,
-    ) -> None:
-        self._setup = setup
-        self._connection = connection
-        self._position = position
-        self._optimizers = optimizers
+    def __init__(self, context: ReplicaContext) -> None:
+        self._context = context
 
     @staticmethod
     def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
@@ -72,33 +61,32 @@ class StoreBackend:
         """Allow it, since no rank comes or goes."""
 
     def make_stepper(self, optimizer: Optimizer | None) -> Stepper:
-        setup, connection, optimizers = self._setup, self._connection, self._optimizers
-        position, device, divider = self._position, setup.parameters.device, None
+        setup, connection, _, position = context = self._context
+        device, divider = setup.parameters.device, None
         rounds = partial(StoreRounds, setup, connection, position)
         if setup.is_balanced:
             names = connection.ranks.gather(f"rank {dist.get_rank()} on {socket.gethostname()}")
             divider = MicroBatchDivider(connection, device, names, connection.transport.index)
         if setup.has_job_queues:
-            return StoreAsGradStepper(setup, connection, optimizers, position, rounds, divider)
+            return StoreAsGradStepper(context, rounds, divider)
         if setup.server_method is not None:
-            return StoreNesterovStepper(setup, connection, optimizers, position, rounds, divider)
+            return StoreNesterovStepper(context, rounds, divider)
         if setup.has_late_gradients:
-            return StoreGradientStepper(setup, connection, optimizers, position, rounds, divider)
+            return StoreGradientStepper(context, rounds, divider)
         if setup.averages_gradients:
-            return AllReduceStepper(setup, connection, optimizers, divider, None)
+            return AllReduceStepper(context, divider, None)
         if setup.is_asynchronous and not setup.takes_gradients:
-            return StoreDiLoCoStepper(setup, connection, optimizers, rounds)
+            return StoreDiLoCoStepper(context, rounds)
         if setup.has_outer_step:
-            return DiLoCoStepper(setup, connection, optimizers)
+            return DiLoCoStepper(context)
         kind = GradientGossipStepper if setup.takes_gradients else LocalStepGossipStepper
         transport = GroupGossip(setup, connection, shares_speeds=setup.is_balanced)
-        return kind(setup, connection, optimizers, optimizer, transport, divider)
+        return kind(context, optimizer, transport, divider)
 
     def open_dealer(
         self, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor
     ) -> TicketDealer:
-        parts = stepper, meetings, monitor, self._position
-        return TicketDealer(self._setup, self._connection, *parts)
+        return TicketDealer(self._context, stepper, meetings, monitor)
 
     def open_team(self, meetings: Meetings, monitor: ScriptMonitor) -> StoreTeam:
-        return StoreTeam(self._connection, monitor)
+        return StoreTeam(self._context.connection, monitor)

@@ -11,15 +11,14 @@ from torch.utils.data import DistributedSampler
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
-from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.data.dealers import Dealer, ReservingDealer
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings, Reason
-from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.distributed.state.run_position import MAX_LOADERS, RunPosition
+from offbeat.runtime.distributed.state.context import ReplicaContext
+from offbeat.runtime.distributed.state.run_position import MAX_LOADERS
 from offbeat.runtime.distributed.steppers.balancing import assign_slots
 from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.runtime.distributed.torchrun.claims import LockStepClaims, SharedClaims
@@ -35,25 +34,20 @@ class TicketDealer:
     _stop_step: float  # of those claims, as the first rank of the island has seen it
 
     def __init__(
-        self,
-        setup: Setup,
-        connection: GroupConnection,
-        stepper: Stepper,
-        meetings: Meetings,
-        monitor: ScriptMonitor,
-        position: RunPosition,
+        self, context: ReplicaContext, stepper: Stepper, meetings: Meetings, monitor: ScriptMonitor
     ) -> None:
-        self._setup = setup
+        connection = context.connection
+        self._setup = context.setup
         self._connection = connection
         self._stepper = stepper
         self._meetings = meetings
         self._monitor = monitor
-        self.position = position
+        self.position = context.position
         self.nodes = len(connection.ranks.members)
         self._store_numbers = itertools.count()
         self._start_lock_step()
         meetings.after["data"] = self._exchange_batches
-        self._has_jobs = setup.has_job_queues
+        self._has_jobs = context.setup.has_job_queues
         self._meetings_begun = 0
         if self._has_jobs:
             connection.store.compare_set(MEETINGS_KEY, "", "0")

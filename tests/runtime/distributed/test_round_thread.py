@@ -35,6 +35,7 @@ from offbeat.runtime.distributed.rounds.server_updates import (
     WindowUpdates,
 )
 from offbeat.runtime.distributed.settings import Options, make_setup
+from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
 from offbeat.runtime.distributed.torchrun import claims
@@ -311,7 +312,8 @@ class Rank:
             RoundMailbox=partial(RoundMailbox, changed=Condition(simulation)),
             REQUEST_KEYS=[],
         ):
-            self.stepper = StoreDiLoCoStepper(setup, connection, self.optimizers, open_rounds)
+            context = ReplicaContext(setup, connection, self.optimizers, self.position)
+            self.stepper = StoreDiLoCoStepper(context, open_rounds)
         self.stepper.follow_clock(True)
         self.events = record_events(SimpleNamespace(_replica=self))
 
