@@ -5,7 +5,7 @@ Its experiment.toml has the table ``[training_loop]``. Two files describe its ma
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
@@ -61,6 +61,17 @@ class Event(msgspec.Struct):
     machine: str
     event: str
     why: str
+
+
+def sum_costs(machines: Collection[Machine]) -> dict[str, float]:
+    """Return the gradients and the bytes of all machines, as columns of a row."""
+    gradients = sum(machine.steps for machine in machines)
+    return {"gradients": gradients, "bytes": sum(machine.bytes for machine in machines)}
+
+
+def find_row_spacing_s(time_s: float) -> float:
+    """Return the least time between two rows of metrics, ``time_s`` into a run."""
+    return min(ROW_SPACING * time_s, MAX_ROW_SPACING_S)
 
 
 def is_loop_folder(folder: Path) -> bool:

@@ -32,9 +32,7 @@ from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_evaluations import EVALUATIONS, Evaluation, EvaluationLog
 from offbeat.runtime.run.loop_folder import (
     FILES_OF_OTHER_RUNS,
-    MAX_ROW_SPACING_S,
     RESERVED,
-    ROW_SPACING,
     TRAINING,
     Event,
     LastSave,
@@ -195,7 +193,7 @@ class RunLog:
             if step and statuses:
                 self._row = self._make_row(step, statuses)
                 now_s, last = self._row["time_s"], self._written_row
-                spacing_s = min(ROW_SPACING * now_s, MAX_ROW_SPACING_S)
+                spacing_s = loop_folder.find_row_spacing_s(now_s)
                 if step != last["step"] and now_s - last["time_s"] >= spacing_s:
                     self._write_row()
             self._publish_machines()
@@ -204,12 +202,8 @@ class RunLog:
         self, statuses: Mapping[str, RankStatus], evaluation: Evaluation | None
     ) -> None:
         if evaluation is not None:
-            machines = self._machines.values()
-            costs = {
-                "time_s": evaluation.time_s - self._start_s,
-                "gradients": sum(one.steps for one in machines),
-                "bytes": sum(one.bytes for one in machines),
-            }
+            costs = {"time_s": evaluation.time_s - self._start_s}
+            costs |= loop_folder.sum_costs(self._machines.values())
             self._evaluations.begin(evaluation.step, costs)
         for name, status in statuses.items():
             for row in self._evaluations.add(name, status.evaluations):
@@ -273,8 +267,7 @@ class RunLog:
         row = {
             "time_s": clock.read_s() - self._start_s,
             "step": int(step),
-            "gradients": sum(one.steps for one in machines),
-            "bytes": sum(one.bytes for one in machines),
+            **loop_folder.sum_costs(machines),
             "seconds_waited": sum(one.seconds_waited for one in machines),
             "alive": len(present),
         }

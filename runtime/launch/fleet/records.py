@@ -219,11 +219,7 @@ class FleetRecords:
         offset = self._step_offsets.get(self._machines[index].stage, 0)
         values = [(one[0] + offset, *one[1:]) for one in status.evaluations]
         for step in self._evaluations.list_new_steps(source, values):
-            costs = {
-                "time_s": time_s,
-                "gradients": sum(one.steps for one in totals),
-                "bytes": sum(one.bytes for one in totals),
-            }
+            costs = {"time_s": time_s, **loop_folder.sum_costs(totals)}
             if step == status.step + offset:  # else it repeats an earlier evaluation
                 self._evaluations.begin(step, costs)
                 self.time_s = max(self.time_s, time_s)
@@ -258,8 +254,7 @@ class FleetRecords:
         return means | {name_evaluation(name, means): value for name, value in evaluated}
 
     def _write_row_if_due(self) -> None:
-        spacing_s = min(loop_folder.ROW_SPACING * self.time_s, loop_folder.MAX_ROW_SPACING_S)
-        if self.step and self.time_s > self._row_s + spacing_s:
+        if self.step and self.time_s > self._row_s + loop_folder.find_row_spacing_s(self.time_s):
             self._write_row()
 
     def _write_row(self) -> dict[str, float]:
@@ -268,8 +263,7 @@ class FleetRecords:
             "time_s": self.time_s,
             "step": self.step,
             **self.compute_means(),
-            "gradients": sum(one.steps for one in totals),
-            "bytes": sum(one.bytes for one in totals),
+            **loop_folder.sum_costs(totals),
             "seconds_waited": sum(one.seconds_waited for one in totals),
             "alive": sum(one.is_training for one in totals),
         }

@@ -13,11 +13,11 @@ import offbeat
 from offbeat.core.errors import ConfigError, Fenced
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.distributed.comm.status import RankStatus
-from offbeat.runtime.distributed.reporting import run_log
 from offbeat.runtime.distributed.reporting.run_log import RunLog
 from offbeat.runtime.report import recorded, report, watch
 from offbeat.runtime.report.figures import _draw_progress
 from offbeat.runtime.report.machines import list_marks
+from offbeat.runtime.run import loop_folder
 
 SETTINGS = {
     "algorithm": "async-allreduce(lr=0.1, compressor='int8', max_grad_norm=None)",
@@ -31,7 +31,7 @@ NAMES = ["paris", "oslo"]
 
 @pytest.fixture(autouse=True)
 def keep_every_row(monkeypatch):
-    monkeypatch.setattr(run_log, "ROW_SPACING", 0.0)
+    monkeypatch.setattr(loop_folder, "ROW_SPACING", 0.0)
 
 
 def make_status(steps, **values):
