@@ -32,9 +32,9 @@ import offbeat
 from offbeat.algorithms.gossip import Gossip, beer, motef
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
-from offbeat.runtime.gossip.stacked import Broadcast, RoundGraph
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.simulated.round_arithmetic import RoundArithmetic
+from offbeat.runtime.gossip.simulated.stacked import Broadcast, RoundGraph
+from offbeat.runtime.gossip.simulated.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import LeastSquares, Quadratic, Task

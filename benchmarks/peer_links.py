@@ -22,7 +22,7 @@ import zmq
 from common import arguments, finish, where
 
 from offbeat.core.system import retain_memory_of_threads
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.network.links import LinkEvent, PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.network.transport import keys

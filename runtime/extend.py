@@ -46,9 +46,9 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.contract import Engine
 from offbeat.runtime.experiment.engines import ENGINES, LoopHooks
-from offbeat.runtime.gossip.backend import GossipBackend
-from offbeat.runtime.gossip.driver import GossipDriver
-from offbeat.runtime.gossip.messages import (
+from offbeat.runtime.gossip.live.backend import GossipBackend
+from offbeat.runtime.gossip.live.driver import GossipDriver
+from offbeat.runtime.gossip.live.messages import (
     Begin,
     Command,
     Envelope,
@@ -57,7 +57,7 @@ from offbeat.runtime.gossip.messages import (
     Query,
     Transmitted,
 )
-from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.workers.fleet.availability import AVAILABILITY, Availability
 from offbeat.workers.fleet.links import LINKS, Links, Route

@@ -30,11 +30,14 @@ LAYERS = (
     "runtime/formats/",
     "runtime/run/",
     "runtime/server/",
+    "runtime/messaging/",
+    "runtime/allreduce/",
+    "runtime/allreduce/quorum/",
     "runtime/gossip/node/",
-    "runtime/gossip/quorum/",
-    "runtime/gossip/surviving/",
-    "runtime/gossip/node/make.py",
     "runtime/gossip/",
+    "runtime/gossip/simulated/",
+    "runtime/gossip/live/surviving/",
+    "runtime/gossip/live/",
     "runtime/network/protocol/",
     "runtime/network/transport/",
     "runtime/network/routes/",
@@ -55,6 +58,13 @@ LAYERS = (
     "runtime/distributed/checkpoints.py",
     "runtime/distributed/torchrun/",
     "runtime/distributed/peers/",
+    "runtime/distributed/peers/thread/",
+    "runtime/distributed/peers/disk/",
+    "runtime/distributed/peers/fleet/",
+    "runtime/distributed/peers/script/",
+    "runtime/distributed/peers/data/",
+    "runtime/distributed/peers/methods/",
+    "runtime/distributed/peers/backend.py",
     "runtime/distributed/launchers.py",
     "runtime/distributed/stages.py",
     "runtime/distributed/optimizer.py",
@@ -95,7 +105,7 @@ WALL_CLOCK_READERS = (
     "runtime/report/",
     "deploy/",
     "runtime/run/loop_folder.py",
-    "runtime/distributed/peers/saved_state.py",
+    "runtime/distributed/peers/disk/saved_state.py",
 )
 SYSTEM_MODULE = "core/system.py"
 # What Linux has and macOS or Windows lacks, or what behaves differently there.
@@ -185,7 +195,7 @@ def test_only_one_file_above_the_back_ends_knows_them():
         for path, tree in parse_sources().items()
         if path.startswith((LOOP, "integrations/"))
         for other in list_imported_files(tree)
-        if other.startswith(back_ends) and Path(other).parent != Path(path).parent
+        if any(other.startswith(folder) and not path.startswith(folder) for folder in back_ends)
     }
     assert importers == {f"{LOOP}launchers.py"}
 

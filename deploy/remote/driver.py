@@ -34,10 +34,10 @@ from offbeat.deploy.remote.probing import HostFacts, make_host_error, probe_host
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.script_files import ScriptFiles, name_entries
 from offbeat.deploy.shipping import DIGEST_LENGTH, SHIPPED
+from offbeat.runtime.allreduce.quorum.rounds import count_majority
 from offbeat.runtime.engines.zmq.hosts import Hosts
 from offbeat.runtime.experiment.files import hash_file
 from offbeat.runtime.formats.versions import HOSTS_LAUNCH_FORMAT, read_format
-from offbeat.runtime.gossip.quorum.rounds import count_majority
 from offbeat.runtime.launch.fleet.grace import GRACE_S
 from offbeat.runtime.launch.fleet.records import METRICS
 from offbeat.runtime.launch.fleet.shipping import make_keys, unpack_files

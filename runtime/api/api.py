@@ -59,7 +59,7 @@ from offbeat.runtime.formats.corrections import (
 )
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
-from offbeat.runtime.gossip.replayed import (
+from offbeat.runtime.gossip.live.replayed import (
     Inputs,
     ReplayLoop,
     ReplayStalled,
@@ -67,7 +67,7 @@ from offbeat.runtime.gossip.replayed import (
     read_inputs,
     read_peer_inputs,
 )
-from offbeat.runtime.gossip.transfer_loop import TransferLoop
+from offbeat.runtime.gossip.simulated.transfer_loop import TransferLoop
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.changed_options import apply_method_options, read_method_options
 from offbeat.runtime.run.data_check import DATA_RECORD, write_data_record

@@ -23,15 +23,15 @@ from offbeat.runtime.experiment.engines import (
     uses_process_group,
 )
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
-from offbeat.runtime.gossip.backend import GossipBackend
-from offbeat.runtime.gossip.driver import GossipDriver
-from offbeat.runtime.gossip.gradient_rounds import GradientRoundsLoop
-from offbeat.runtime.gossip.node.make import make_node
-from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
-from offbeat.runtime.gossip.replayed import RecordedClock
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
-from offbeat.runtime.gossip.vectorized.planned import build_asynchronous_loop
+from offbeat.runtime.gossip.live.backend import GossipBackend
+from offbeat.runtime.gossip.live.driver import GossipDriver
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.live.replayed import RecordedClock
+from offbeat.runtime.gossip.simulated.asynchronous import AsynchronousLoop
+from offbeat.runtime.gossip.simulated.gradient_rounds import GradientRoundsLoop
+from offbeat.runtime.gossip.simulated.outer_rounds import OuterRoundsLoop
+from offbeat.runtime.gossip.simulated.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.simulated.vectorized.planned import build_asynchronous_loop
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records, Trace
 from offbeat.runtime.run.saver import CheckpointSaver

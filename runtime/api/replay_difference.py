@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.experiment.engines import uses_process_group
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.replayed import find_peer_folders
+from offbeat.runtime.gossip.live.replayed import find_peer_folders
 from offbeat.runtime.run.environment import list_environment_changes, read_environments
 
 AMPLIFICATION = "Top-k, signs and quantisation can amplify a difference in the last bit."

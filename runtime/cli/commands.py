@@ -51,7 +51,7 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES, Torch
 from offbeat.runtime.experiment.loading import from_table, read, read_toml
 from offbeat.runtime.experiment.overrides import apply_overrides
-from offbeat.runtime.gossip.replayed import ReplayStalled
+from offbeat.runtime.gossip.live.replayed import ReplayStalled
 from offbeat.topologies import TOPOLOGIES, WEIGHTS, facts
 from offbeat.workers.data import images
 from offbeat.workers.data.datasets import ACCEPTED_SOURCES, BUNDLED

@@ -20,7 +20,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.contract import create_builtin_gossip_backend, start_builtin_backend
 from offbeat.runtime.experiment.engines import BuiltinEngine
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.backend import GossipBackend
+from offbeat.runtime.gossip.live.backend import GossipBackend
 from offbeat.runtime.network.transport.keys import SERVER
 from offbeat.runtime.run.prometheus import Exporter
 from offbeat.workers.work.contract import WorkerState

@@ -18,6 +18,7 @@ from offbeat.algorithms.server.method import Method
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
 from offbeat.core.state import hash_state, is_offbeat_class
+from offbeat.runtime.allreduce.buckets import Layout
 from offbeat.runtime.distributed.comm.ranks import find_island
 from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import divide_model
@@ -42,7 +43,6 @@ from offbeat.runtime.experiment.training import (
     has_outer_rounds,
     is_all_reduce_sgd,
 )
-from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 from offbeat.topologies import TOPOLOGIES, Topology

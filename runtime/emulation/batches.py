@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple, TypeVar
 
+from offbeat.runtime.allreduce.buckets import BUCKET_BYTES
 from offbeat.runtime.emulation.protocol import Report, to_s
 from offbeat.runtime.emulation.turns import ScriptTurns
-from offbeat.runtime.gossip.node.buckets import BUCKET_BYTES
 from offbeat.workers.fleet.speeds import Clock
 
 T = TypeVar("T")

@@ -25,7 +25,7 @@ from offbeat.runtime.emulation.protocol import (
     to_s,
 )
 from offbeat.runtime.emulation.scheduler import EmulatedEvent, Scheduler
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.messaging.effects import Send
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.speeds import Law
 

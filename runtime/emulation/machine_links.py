@@ -16,8 +16,8 @@ from offbeat.runtime.emulation.protocol import (
     ResetLink,
     to_s,
 )
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.gossip.live.messages import Envelope
+from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.network.links import CLOSED, LinkEvent
 
 BODY = msgspec.msgpack.Decoder(tuple[str, int, tuple[bytes | None, ...]])

@@ -8,7 +8,7 @@ from offbeat.core import system
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import BuiltinEngine, EngineSettings, LoopHooks, Ray, Zmq
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.backend import GossipBackend
+from offbeat.runtime.gossip.live.backend import GossipBackend
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
 

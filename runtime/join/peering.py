@@ -15,8 +15,8 @@ from offbeat.runtime.compute.source import JobSource, log
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.training import list_loop_warnings
-from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.make import make_loop_job
+from offbeat.runtime.gossip.live.make import make_loop_job
+from offbeat.runtime.messaging.effects import Compute
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.run.stored_loop_model import make_loop_model
 from offbeat.workers.tasks.external import External

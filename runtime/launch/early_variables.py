@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import psutil
 from threadpoolctl import ThreadpoolController
 
-from offbeat.runtime.distributed.peers.attempts import read_line, write_line
+from offbeat.runtime.distributed.peers.disk.attempts import read_line, write_line
 from offbeat.runtime.forking.preloading import LIBRARY_VARIABLES, Preloaded
 
 if TYPE_CHECKING:

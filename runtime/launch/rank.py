@@ -12,7 +12,7 @@ from pathlib import Path
 
 from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES
-from offbeat.runtime.distributed.peers.attempts import FINAL_CODE, write_line
+from offbeat.runtime.distributed.peers.disk.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.forking.preloading import get_preloaded, preload_modules
 from offbeat.runtime.launch.debugger import install_breakpoint_hook

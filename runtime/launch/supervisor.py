@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES, StorageError
-from offbeat.runtime.distributed.peers.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
+from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.forking.preloading import preload_modules
 from offbeat.runtime.forking.programs import (

@@ -20,8 +20,8 @@ from offbeat.core import system
 from offbeat.core.errors import PeerError, Refused
 from offbeat.core.logs import Reminder, log_event
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.gossip.live.messages import Envelope
+from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.network.peer_sockets import PeerAddress, PeerSockets
 from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.neighbour import MAX_NONCE, Neighbour

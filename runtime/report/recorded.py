@@ -20,7 +20,7 @@ from offbeat.runtime.experiment.experiment import GRAPH
 from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
-from offbeat.runtime.gossip.replayed import PEER
+from offbeat.runtime.gossip.live.replayed import PEER
 from offbeat.runtime.run.loop_folder import (
     MACHINES,
     RESERVED,

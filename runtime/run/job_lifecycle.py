@@ -5,7 +5,7 @@ delay it. At its end, its worker's new state is stored, its speed measured and i
 written. A feature that concerns every job belongs here.
 
 The loops hold their jobs in three ways, which are the sections of the class. Live gossip nodes use
-the subclass in ``gossip/node_jobs.py``.
+the subclass in ``gossip/live/node_jobs.py``.
 """
 
 import weakref

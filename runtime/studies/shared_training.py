@@ -22,8 +22,8 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.training import has_unequal_jobs
 from offbeat.runtime.gossip.node.network import RoundGraph
-from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.simulated.round_arithmetic import RoundArithmetic
+from offbeat.runtime.gossip.simulated.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.studies.cell import CellJob, build_experiment, round_curve, summarize_result
 from offbeat.runtime.studies.lines import Line, encode_line, start_line

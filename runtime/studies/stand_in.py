@@ -14,6 +14,8 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.fast_paths import reference_path
 from offbeat.core.randomness import rng
+from offbeat.runtime.allreduce.gradient_round import Report
+from offbeat.runtime.allreduce.pacing import REPORT_FIELDS
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.experiment.fitting import fit_settings
 from offbeat.runtime.experiment.stand_in_fleet import scale_bandwidths
@@ -22,8 +24,6 @@ from offbeat.runtime.experiment.training import (
     has_gradient_rounds,
     has_outer_rounds,
 )
-from offbeat.runtime.gossip.node.gradient_round import Report
-from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.studies.lines import Table
 from offbeat.workers.fleet.fleet import Fleet
 

@@ -178,7 +178,7 @@ def test_with_async_allreduce_the_trainer_weights_each_micro_batch_alike(
 ):
     def run(rank, method):
         with (
-            patch("offbeat.runtime.gossip.node.deadlines.FIRST_STEPS", 10**9),  # nobody is late
+            patch("offbeat.runtime.allreduce.deadlines.FIRST_STEPS", 10**9),  # nobody is late
             patch.object(Texts, "__getitem__", lambda _, index: sample(index)),
         ):
             settings = {"dataloader_drop_last": True, "max_grad_norm": 0.0}

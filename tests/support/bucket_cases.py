@@ -18,9 +18,9 @@ from simulated_device import simulate
 from torch import nn
 
 import offbeat
+from offbeat.runtime.allreduce import buckets, deadlines
 from offbeat.runtime.distributed.rounds import thread
 from offbeat.runtime.distributed.steppers import early_sender, gradients
-from offbeat.runtime.gossip.node import buckets, deadlines
 
 RANKS, STEPS, WIDTH, LAYERS = 3, 10, 16, 4
 ODD_RANK, ODD_STEP = 1, 6  # at which a script does something for the first time

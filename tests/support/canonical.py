@@ -27,12 +27,12 @@ from offbeat.algorithms.gossip import (
 from offbeat.runtime.experiment.components import make_work
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
 from offbeat.runtime.gossip.node.asynchronous import ANSWERED
 from offbeat.runtime.gossip.node.channels import NodeChannels
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.network import LocalView
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.simulated.asynchronous import AsynchronousLoop
+from offbeat.runtime.gossip.simulated.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet

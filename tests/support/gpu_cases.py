@@ -21,9 +21,9 @@ from covering import choose_cover
 from strict_group import Request, on_host, simulate_cuda, use_strict_backend
 from torch.nn.parallel import DistributedDataParallel
 
+from offbeat.runtime.allreduce import buckets
 from offbeat.runtime.distributed.place import find_place
 from offbeat.runtime.distributed.steppers import gradients, step_timer
-from offbeat.runtime.gossip.node import buckets
 
 GPU = "cuda:1"
 ACCUMULATE = 3

@@ -11,9 +11,9 @@ import numpy as np
 from simulated import experiment
 
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Compute, Send
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.live.messages import Envelope
+from offbeat.runtime.messaging.effects import Compute, Send
 from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.messages import Stage
 from offbeat.runtime.network.protocol.neighbour import MAX_NONCE, get_incarnation

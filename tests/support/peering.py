@@ -21,7 +21,7 @@ from offbeat.runtime.cli.status import StatusClient
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import make_standalone
 from offbeat.runtime.experiment.loading import from_table
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.network.transport import keys

@@ -269,5 +269,5 @@ def train_with_added_group(name, length):
 
 
 def train_with_rare_loader_notes(name, **options):
-    with patch("offbeat.runtime.distributed.peers.loader_positions.MAX_TIME_SHARE", 1e-9):
+    with patch("offbeat.runtime.distributed.peers.disk.loader_positions.MAX_TIME_SHARE", 1e-9):
         train(name, **options)

@@ -14,11 +14,11 @@ import numpy as np
 from offbeat.runtime.experiment.components import make_work
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
+from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.node.asynchronous import IDLE
 from offbeat.runtime.gossip.node.channels import LinkCopyChannel, PairEnd, PublicCopyChannel
-from offbeat.runtime.gossip.node.effects import Compute, RoundDone, Send
-from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
+from offbeat.runtime.messaging.effects import Compute, RoundDone, Send
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
 

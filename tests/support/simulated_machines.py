@@ -21,14 +21,16 @@ from offbeat.core import clock, system
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.loop.backend import StepRequest
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.peers import backend, exchange, joining, session
+from offbeat.runtime.distributed.peers import backend
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.distributed.peers.stages import history
+from offbeat.runtime.distributed.peers.script import joining, session
+from offbeat.runtime.distributed.peers.thread import exchange
+from offbeat.runtime.distributed.peers.thread.stages import history
 from offbeat.runtime.distributed.rounds import thread
 from offbeat.runtime.distributed.settings import Options, make_setup
 from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.run_position import RunPosition
-from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.gossip.live.messages import Envelope
 from offbeat.runtime.network.links import CLOSED, LinkEvent
 
 WIDTH, SAMPLES = 6, 100_000

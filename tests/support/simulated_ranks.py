@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooResult
-from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.gossip.live.messages import Envelope
 from offbeat.runtime.network.links import LinkEvent
 
 LIMIT_S = 1e4

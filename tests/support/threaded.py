@@ -4,9 +4,9 @@ import queue
 import threading
 
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.gossip.backend import GossipBackend
-from offbeat.runtime.gossip.driver import GossipDriver
-from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.gossip.live.backend import GossipBackend
+from offbeat.runtime.gossip.live.driver import GossipDriver
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
 
 
 class Threaded(GossipBackend):

@@ -17,7 +17,7 @@ import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.gossip.replayed import ReplayLoop, read_inputs
+from offbeat.runtime.gossip.live.replayed import ReplayLoop, read_inputs
 from offbeat.runtime.network.protocol.wire import PIECE_BYTES
 from offbeat.runtime.network.transport import keys
 from offbeat.runtime.run.records import Records

@@ -15,7 +15,7 @@ from machines import OFFBEAT, Machines, find_free_ports
 from safetensors.torch import load_file
 from straggling_script import REPLAY, read_steps
 
-from offbeat.runtime.distributed.peers.dealer import LOOKAHEAD_ROUNDS
+from offbeat.runtime.distributed.peers.data.dealer import LOOKAHEAD_ROUNDS
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "porting"
 RESULT = re.compile(r"^step (\d+), lr (\S+), loss (\S+)$", re.MULTILINE)

@@ -23,7 +23,7 @@ from offbeat.runtime.engines.ray.actors import ActorSupervisor
 from offbeat.runtime.engines.ray.gossip import GossipActor, RayGossip
 from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.gossip.driver import GossipDriver
+from offbeat.runtime.gossip.live.driver import GossipDriver
 
 NOISY = canonical(noise=0.1)
 # One method for each kind of message: dense, with two channels, sparse and overlapped, quantised,

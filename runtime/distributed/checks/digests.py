@@ -9,9 +9,9 @@ import torch
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
+from offbeat.runtime.allreduce.quorum.fingerprints import HALF_TOLERANCE, TOLERANCE
 from offbeat.runtime.distributed.comm.connection import GroupConnection
 from offbeat.runtime.distributed.model.parameters import LoopParameters, compute_checksums
-from offbeat.runtime.gossip.quorum.fingerprints import HALF_TOLERANCE, TOLERANCE
 
 
 class Digest(msgspec.Struct, array_like=True):

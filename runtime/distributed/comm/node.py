@@ -17,12 +17,12 @@ from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
 from offbeat.runtime.distributed.comm.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.comm.transport import PostedTransfers, Transport, WireItem
-from offbeat.runtime.gossip.node.effects import Effect, Send
-from offbeat.runtime.gossip.node.items import EMPTY_ITEM, DecodedItem, PackedVector
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.outer import OuterNode
 from offbeat.runtime.gossip.node.parts import REGULAR, MessagePart
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
+from offbeat.runtime.messaging.effects import Effect, Send
+from offbeat.runtime.messaging.items import EMPTY_ITEM, DecodedItem, PackedVector
 
 Outgoing = Mapping[int, Sequence[WireItem]]
 

@@ -11,11 +11,11 @@ from offbeat.core.array_types import Array
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.distributed.comm.node import DistributedNode, NodeTransport
 from offbeat.runtime.gossip.node.channels import NodeChannels
-from offbeat.runtime.gossip.node.effects import Effect, RoundDone
 from offbeat.runtime.gossip.node.formulas import SLICE_SIZE, Formula, is_sliced
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
-from offbeat.runtime.gossip.node.vectors import NOTHING
+from offbeat.runtime.messaging.effects import Effect, RoundDone
+from offbeat.runtime.messaging.vectors import NOTHING
 
 MIN_SUMMED_SIZE = 2**17  # a smaller model keeps a copy of each neighbour, as the simulator does
 

@@ -20,9 +20,9 @@ from torch import Tensor
 
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
+from offbeat.runtime.allreduce.buckets import StagingBuffer, upload_bytes, view_on_host
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import PostedTransfers, Transport
-from offbeat.runtime.gossip.node.buckets import StagingBuffer, upload_bytes, view_on_host
 
 if TYPE_CHECKING:
     from offbeat.algorithms.compression.partition import Partition

@@ -8,17 +8,17 @@ from torch.optim import LBFGS, Optimizer
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.peers.dealer import LedgerDealer
-from offbeat.runtime.distributed.peers.diloco import PeerDiLoCoStepper
-from offbeat.runtime.distributed.peers.driven import make_pacer, open_journal
-from offbeat.runtime.distributed.peers.epochs import iterate_steps
-from offbeat.runtime.distributed.peers.gossip import MachineGossip, check_smaller_graphs
+from offbeat.runtime.distributed.peers.data.dealer import LedgerDealer
+from offbeat.runtime.distributed.peers.data.epochs import iterate_steps
+from offbeat.runtime.distributed.peers.fleet.driven import make_pacer, open_journal
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
-from offbeat.runtime.distributed.peers.local_collectives import watch_default_group
-from offbeat.runtime.distributed.peers.meetings import PeerMeetings
-from offbeat.runtime.distributed.peers.rounds import PeerRounds
-from offbeat.runtime.distributed.peers.session import PeerSession
-from offbeat.runtime.distributed.peers.team import PeerTeam
+from offbeat.runtime.distributed.peers.methods.diloco import PeerDiLoCoStepper
+from offbeat.runtime.distributed.peers.methods.gossip import MachineGossip, check_smaller_graphs
+from offbeat.runtime.distributed.peers.script.local_collectives import watch_default_group
+from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
+from offbeat.runtime.distributed.peers.script.rounds import PeerRounds
+from offbeat.runtime.distributed.peers.script.session import PeerSession
+from offbeat.runtime.distributed.peers.script.team import PeerTeam
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.state.context import ReplicaContext

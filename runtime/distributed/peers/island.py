@@ -17,12 +17,12 @@ from torch import Tensor
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import dtype_of, is_tensor
+from offbeat.runtime.allreduce.quorum.fingerprints import Fingerprint, make_fingerprint
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.groups import open_host_group
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
-from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint, make_fingerprint
 
 T = TypeVar("T")
 

@@ -9,6 +9,10 @@ import msgspec
 import numpy as np
 
 from offbeat.core.array_types import Array
+from offbeat.runtime.allreduce.buckets import Layout, MeanMemory, WeightedSum
+from offbeat.runtime.allreduce.gradient_round import MAX_UNSENT, Gradient, GradientRound, Report
+from offbeat.runtime.allreduce.outer_round import Result
+from offbeat.runtime.allreduce.quorum.rounds import decode_item
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import (
     UNKNOWN_SPEED,
@@ -19,10 +23,6 @@ from offbeat.runtime.distributed.rounds.notes import (
     merge_batches,
 )
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer, RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory, WeightedSum
-from offbeat.runtime.gossip.node.gradient_round import MAX_UNSENT, Gradient, GradientRound, Report
-from offbeat.runtime.gossip.node.outer_round import Result
-from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce

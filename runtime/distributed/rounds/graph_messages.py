@@ -15,9 +15,9 @@ import msgspec
 from numpy.typing import NDArray
 
 from offbeat.core.errors import PeerError
-from offbeat.runtime.gossip.node.effects import Send
-from offbeat.runtime.gossip.node.items import Item
-from offbeat.runtime.gossip.quorum.rounds import decode_item
+from offbeat.runtime.allreduce.quorum.rounds import decode_item
+from offbeat.runtime.messaging.effects import Send
+from offbeat.runtime.messaging.items import Item
 
 GOSSIP = "gossip"  # the kind of these messages on a link
 NO_GRAPH = -1

@@ -27,13 +27,13 @@ import msgspec
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.allreduce.buckets import Layout, WeightedSum
+from offbeat.runtime.allreduce.quorum.attempt import RoundValues
+from offbeat.runtime.allreduce.quorum.rounds import decode_item
 from offbeat.runtime.distributed.rounds.graph_messages import NeighbourMessages
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, GraphNote, RoundNote, Speed
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
-from offbeat.runtime.gossip.quorum.attempt import RoundValues
-from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 
 class CallMismatch(ConfigError):

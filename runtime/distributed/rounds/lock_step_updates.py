@@ -14,6 +14,8 @@ import msgspec
 
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_device
+from offbeat.runtime.allreduce.buckets import Layout, WeightedSum
+from offbeat.runtime.allreduce.quorum.rounds import decode_item
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import (
@@ -24,9 +26,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     merge_batches,
 )
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
-from offbeat.runtime.gossip.node.items import load_vector
-from offbeat.runtime.gossip.quorum.rounds import decode_item
+from offbeat.runtime.messaging.items import load_vector
 
 
 class LockStepPayload(NamedTuple):

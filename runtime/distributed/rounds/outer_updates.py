@@ -10,16 +10,16 @@ from torch import Tensor
 
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, to_numpy
+from offbeat.runtime.allreduce.buckets import Layout, WeightedSum
+from offbeat.runtime.allreduce.deadlines import MIN_SLACK_S
+from offbeat.runtime.allreduce.outer_round import warn_of_large_frames
+from offbeat.runtime.allreduce.pacing import REPORT_FIELDS
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.lock_step_updates import LockStepUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
-from offbeat.runtime.gossip.node.deadlines import MIN_SLACK_S
-from offbeat.runtime.gossip.node.items import add_vector, compress_message, decode_items
-from offbeat.runtime.gossip.node.outer_round import warn_of_large_frames
-from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
+from offbeat.runtime.messaging.items import add_vector, compress_message, decode_items
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds

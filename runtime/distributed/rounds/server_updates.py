@@ -16,6 +16,9 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
+from offbeat.runtime.allreduce.buckets import Layout, WeightedSum
+from offbeat.runtime.allreduce.quorum.attempt import RoundValues
+from offbeat.runtime.allreduce.quorum.rounds import decode_item
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import (
     UNKNOWN_SPEED,
@@ -25,9 +28,6 @@ from offbeat.runtime.distributed.rounds.notes import (
     Speed,
 )
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
-from offbeat.runtime.gossip.quorum.attempt import RoundValues
-from offbeat.runtime.gossip.quorum.rounds import decode_item
 
 NO_JOB = -1
 

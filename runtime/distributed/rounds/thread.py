@@ -15,13 +15,13 @@ from typing import Protocol
 from offbeat.core import clock
 from offbeat.core.errors import OffbeatError
 from offbeat.core.tensors import is_tensor
+from offbeat.runtime.allreduce.buckets import WeightedSum
+from offbeat.runtime.allreduce.quorum.attempt import RoundValues
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
-from offbeat.runtime.gossip.node.buckets import WeightedSum
-from offbeat.runtime.gossip.quorum.attempt import RoundValues
 
 log = logging.getLogger("offbeat")
 

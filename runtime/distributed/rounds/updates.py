@@ -7,11 +7,11 @@ from typing import Any, Generic, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.allreduce.buckets import Layout, WeightedSum
+from offbeat.runtime.allreduce.outer_round import Result, Update
+from offbeat.runtime.allreduce.quorum.attempt import RoundValues
 from offbeat.runtime.distributed.rounds.mailbox import DetailT, Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
-from offbeat.runtime.gossip.node.outer_round import Result, Update
-from offbeat.runtime.gossip.quorum.attempt import RoundValues
 
 
 class RoundTimes(NamedTuple):

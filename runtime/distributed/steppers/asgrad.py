@@ -23,6 +23,7 @@ from torch import Tensor
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
+from offbeat.runtime.allreduce.buckets import view_on_host
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
@@ -44,7 +45,6 @@ from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
 from offbeat.runtime.experiment.momentum import find_step_changes
-from offbeat.runtime.gossip.node.buckets import view_on_host
 
 
 class JobStart(NamedTuple):

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from offbeat.core import clock
 from offbeat.core.parameter_vector import get_local
+from offbeat.runtime.allreduce.gradient_round import Gradient
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.gradient_updates import (
     GradientDetail,
@@ -32,7 +33,6 @@ from offbeat.runtime.distributed.torch_internals import (
 )
 from offbeat.runtime.experiment.training import has_gradient_rounds
 from offbeat.runtime.gossip.node.formulas import compute, defer
-from offbeat.runtime.gossip.node.gradient_round import Gradient
 
 
 class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):

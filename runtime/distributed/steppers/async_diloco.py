@@ -17,6 +17,8 @@ from torch import Tensor
 
 from offbeat.core import clock
 from offbeat.core.state import Tree, load_state
+from offbeat.runtime.allreduce.outer_round import Result, Update
+from offbeat.runtime.allreduce.pacing import REPORT_FIELDS
 from offbeat.runtime.distributed.model.fragments import InPlaceFragment
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
@@ -34,8 +36,6 @@ from offbeat.runtime.distributed.steppers.outer import OuterStepper
 from offbeat.runtime.distributed.steppers.round_averager import RoundAverager
 from offbeat.runtime.experiment.training import has_outer_rounds
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.runtime.gossip.node.outer_round import Result, Update
-from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 
 # After this share of the next round's local steps, a rank asks late ranks to join without updates.
 REQUEST_SHARE = 0.25
@@ -53,7 +53,7 @@ class Access(Enum):
 class AsyncDiLoCoStepper(OuterStepper, RoundMethod[OuterDetail]):
     """Takes local steps for "async-diloco", while the round thread averages the updates.
 
-    ``torchrun/steppers.py`` and ``peers/diloco.py`` each complete it with a subclass.
+    ``torchrun/steppers.py`` and ``peers/methods/diloco.py`` each complete it with a subclass.
     """
 
     def __init__(

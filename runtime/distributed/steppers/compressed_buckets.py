@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from offbeat.core.tensors import dtype_of
+from offbeat.runtime.allreduce.buckets import Layout
 from offbeat.runtime.distributed.comm.partitioned import (
     BucketPipeline,
     IslandPipeline,
@@ -21,7 +22,6 @@ from offbeat.runtime.distributed.comm.partitioned import (
 )
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import PostedTransfers, Transport
-from offbeat.runtime.gossip.node.buckets import Layout
 
 
 class CompressedBuckets:

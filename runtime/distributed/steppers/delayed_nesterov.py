@@ -33,6 +33,7 @@ from offbeat.algorithms.compression.contract import is_identity
 from offbeat.algorithms.server.method import StepSize
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core import clock
+from offbeat.runtime.allreduce.buckets import Layout
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, Speed
@@ -55,7 +56,6 @@ from offbeat.runtime.distributed.steppers.replicated_server import Job, Replicat
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.step_timer import make_step_timer
 from offbeat.runtime.experiment.training import corrects_drift
-from offbeat.runtime.gossip.node.buckets import Layout
 from offbeat.runtime.gossip.node.formulas import Formula, compute_together, load_program_loop
 
 VECTORS = "x", "m", "total"

@@ -13,6 +13,7 @@ import numpy as np
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, Diverged
+from offbeat.runtime.allreduce.outer_round import Action
 from offbeat.runtime.distributed.comm.groups import connect_by_gloo, disconnect
 from offbeat.runtime.distributed.comm.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.comm.transport import Transport
@@ -20,7 +21,6 @@ from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry, convert_to_tensors
 from offbeat.runtime.distributed.steppers.outer import OuterStepper
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.runtime.gossip.node.outer_round import Action
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds

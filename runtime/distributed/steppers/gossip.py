@@ -50,8 +50,8 @@ from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.tracked_step import TrackedStep
 from offbeat.runtime.experiment.momentum import find_step_changes
 from offbeat.runtime.gossip.node.formulas import Formula, join_pieces, list_vectors
-from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.settings import NetworkSettings
+from offbeat.runtime.messaging.items import load_vector
 
 # These methods step from ``node.x``, which is also their gradient's point, unless their order is
 # combine-then-adapt. Others step from further vectors, and would lose or repeat a change to it.

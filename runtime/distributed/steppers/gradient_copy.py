@@ -18,8 +18,8 @@ from torch import Tensor
 
 from offbeat.core.parameter_vector import get_dense
 from offbeat.core.tensors import PIECE
+from offbeat.runtime.allreduce.buckets import Layout
 from offbeat.runtime.distributed.model.parameters import LoopParameters
-from offbeat.runtime.gossip.node.buckets import Layout
 
 MAX_PAUSE_STEPS = 1024  # the longest pause of the forecasts, after many wrong forecasts
 FORGIVING_STEPS = 32  # after this many right forecasts, the count of mistakes is halved

@@ -22,13 +22,13 @@ from torch import Tensor
 
 from offbeat.core.errors import ComputeError
 from offbeat.core.parameter_vector import get_dense, get_local
+from offbeat.runtime.allreduce.buckets import Layout, divide_into_buckets
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import PendingSum, Transport
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.compressed_buckets import CompressedBuckets
 from offbeat.runtime.distributed.torch_internals import call_after_backward, get_autograd_node
-from offbeat.runtime.gossip.node.buckets import Layout, divide_into_buckets
 
 BUCKET_BYTES = 2**24  # saved states have the rounding errors of each bucket
 

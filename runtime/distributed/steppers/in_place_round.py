@@ -14,10 +14,10 @@ from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.array_types import Array
 from offbeat.core.state import Tree, dump_state, load_state, move_arrays
 from offbeat.core.tensors import get_device, get_namespace, to_numpy
+from offbeat.runtime.allreduce.outer_round import OuterRound, Result, Transfer
 from offbeat.runtime.distributed.model.fragments import InPlaceFragment, divide_model
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.gossip.node.network import Network
-from offbeat.runtime.gossip.node.outer_round import OuterRound, Result, Transfer
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from offbeat.algorithms.compression.contract import is_identity
 from offbeat.core.array_types import Array
+from offbeat.runtime.allreduce.buckets import Layout, MeanMemory, WeightedSum
 from offbeat.runtime.distributed.comm.partitioned import (
     BucketPipeline,
     PartitionedMean,
@@ -17,7 +18,6 @@ from offbeat.runtime.distributed.comm.partitioned import (
     merge_errors,
 )
 from offbeat.runtime.distributed.comm.transport import Transport, find_share
-from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory, WeightedSum
 
 LARGE_BYTES = 2**22  # from here on, copying exact values costs more than a further collective
 BUCKETS = "buckets"  # the key of their errors, if a layout has several

@@ -16,14 +16,14 @@ import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
 
+from offbeat.runtime.allreduce.buckets import WeightedSum
+from offbeat.runtime.allreduce.quorum.attempt import RoundValues
 from offbeat.runtime.distributed.checks.digests import Digest
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooResult, GlooRounds, RankNote
-from offbeat.runtime.gossip.node.buckets import WeightedSum
-from offbeat.runtime.gossip.quorum.attempt import RoundValues
 
 MIN_POLL_S, MAX_POLL_S = 0.002, 0.1
 # Ranks are at most two rounds apart, so an old request cannot overwrite a newer one.

@@ -14,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from offbeat.runtime.allreduce.buckets import Layout, WeightedSum
 from offbeat.runtime.distributed.checks.digests import Digest
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.partitioned import (
@@ -22,7 +23,6 @@ from offbeat.runtime.distributed.comm.partitioned import (
 from offbeat.runtime.distributed.comm.transport import PendingGather, Transport
 from offbeat.runtime.distributed.rounds.notes import RoundNote, Settings
 from offbeat.runtime.distributed.torchrun.all_reduce import GlooAttempt, GlooMean
-from offbeat.runtime.gossip.node.buckets import Layout, WeightedSum
 
 LENGTH_BYTES = 4
 SPARE_BYTES = 16

@@ -27,12 +27,12 @@ from offbeat.runtime.engines.ray.gpus import choose_actor_device
 from offbeat.runtime.engines.ray.loops import ActorLoops, adopt_initial_model, finish_loops
 from offbeat.runtime.engines.ray.server import INLINE_BYTES
 from offbeat.runtime.engines.ray.start import copy_if_mutable, load
-from offbeat.runtime.gossip.backend import GossipBackend, States
-from offbeat.runtime.gossip.messages import Command, Envelope, NodeReport, Notify, Query
-from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.items import Item, count_item_bytes
-from offbeat.runtime.gossip.node.make import make_loop_job
-from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.gossip.live.backend import GossipBackend, States
+from offbeat.runtime.gossip.live.make import make_loop_job
+from offbeat.runtime.gossip.live.messages import Command, Envelope, NodeReport, Notify, Query
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
+from offbeat.runtime.messaging.effects import Compute
+from offbeat.runtime.messaging.items import Item, count_item_bytes
 from offbeat.workers.work.contract import OwnLoop
 
 if TYPE_CHECKING:

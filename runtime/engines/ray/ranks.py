@@ -35,7 +35,7 @@ from offbeat.runtime.engines.ray.gpus import choose_actor_device
 from offbeat.runtime.engines.ray.start import last_line, load
 from offbeat.runtime.engines.torch.group import Failure, RankGroup, RankLost
 from offbeat.runtime.engines.torch.rank import RankNode, choose_backend
-from offbeat.runtime.gossip.recovery import MAX_ROLLBACKS, NodeLost
+from offbeat.runtime.gossip.live.recovery import MAX_ROLLBACKS, NodeLost
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -20,10 +20,10 @@ from offbeat.core.tensors import to_numpy
 from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
 from offbeat.runtime.experiment.engines import LoopHooks, Ray
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.live.recovery import NodeLost, RecoveringLoop
 from offbeat.runtime.gossip.loop import stack_buffers
-from offbeat.runtime.gossip.node.make import make_node
-from offbeat.runtime.gossip.recovery import NodeLost, RecoveringLoop
-from offbeat.runtime.gossip.transfer_loop import SCHEDULE_EVENT
+from offbeat.runtime.gossip.simulated.transfer_loop import SCHEDULE_EVENT
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.records import Records
 from offbeat.workers.work.optimizers.step_length import RATE_FACTOR

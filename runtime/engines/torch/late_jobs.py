@@ -14,11 +14,11 @@ import numpy as np
 from offbeat.core.tensors import use_device
 from offbeat.runtime.distributed.comm.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.comm.transport import Transport
-from offbeat.runtime.gossip.node.effects import Compute
+from offbeat.runtime.gossip.live.node_jobs import JobResult, NodeJobs
+from offbeat.runtime.gossip.live.node_loop import JobThread
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.gradient_node import GradientNode
-from offbeat.runtime.gossip.node_jobs import JobResult, NodeJobs
-from offbeat.runtime.gossip.node_loop import JobThread
+from offbeat.runtime.messaging.effects import Compute
 
 POLL_S = 0.0005  # between two looks at a transfer, while a job may end first
 

@@ -21,8 +21,8 @@ from offbeat.runtime.engines.torch.group import RankLost
 from offbeat.runtime.engines.torch.late_jobs import RankGradientNode
 from offbeat.runtime.engines.torch.link_probe import measure_ranks
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.live.node_jobs import NodeJobs, Speeds
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
-from offbeat.runtime.gossip.node_jobs import NodeJobs, Speeds
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.torch.device import get_task_device
 from offbeat.workers.tasks.torch.execution import use_cores

@@ -21,10 +21,10 @@ from offbeat.runtime.compute.watchdog import MIN_REPORT_S
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT, RoundCheckpoints
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
 from offbeat.runtime.engines.zmq.policy_host import PolicyHost
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
-from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Network, Uplink
-from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.agreement import Agreement, choose_start
 from offbeat.runtime.network.protocol.messages import EXACT_START, Holdings, Stage, Vote

@@ -38,8 +38,8 @@ from offbeat.runtime.engines.zmq.local_objects import (
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT
 from offbeat.runtime.engines.zmq.reports import decode_report
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.backend import GossipBackend, States
-from offbeat.runtime.gossip.messages import Command, NodeReport, encode_command
+from offbeat.runtime.gossip.live.backend import GossipBackend, States
+from offbeat.runtime.gossip.live.messages import Command, NodeReport, encode_command
 from offbeat.runtime.network.protocol.messages import REPORT_KINDS, ReportChunk, ReportRequest
 from offbeat.runtime.network.protocol.wire import Buffer, Reader, pack, split_message
 from offbeat.runtime.network.transport import sockets

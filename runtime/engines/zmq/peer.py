@@ -47,11 +47,11 @@ from offbeat.runtime.formats.corrections import (
     describe_resume,
     find_corrections,
 )
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.live.messages import Envelope
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
 from offbeat.runtime.gossip.node.node import GossipNode
-from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.messaging.effects import Compute
 from offbeat.runtime.network.peer_sockets import PeerAddress, PeerSockets
 from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.messages import Stage

@@ -25,11 +25,11 @@ from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.settings import stamp_settings
-from offbeat.runtime.gossip.messages import Begin, NodeReport, decode_command
+from offbeat.runtime.gossip.live.messages import Begin, NodeReport, decode_command
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
+from offbeat.runtime.gossip.live.progress import ProgressCommands
+from offbeat.runtime.gossip.live.surviving.faults import report_rejections
 from offbeat.runtime.gossip.node.outer import RUN_STEPS
-from offbeat.runtime.gossip.node_loop import NodeLoop
-from offbeat.runtime.gossip.progress import ProgressCommands
-from offbeat.runtime.gossip.surviving.faults import report_rejections
 from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.messages import Stage
 from offbeat.runtime.network.protocol.peer import StartMode

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.network.protocol.peer import PeerProtocol
 from offbeat.runtime.network.protocol.wire import Buffer

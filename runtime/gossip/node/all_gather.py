@@ -16,8 +16,8 @@ from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import get_namespace
 from offbeat.runtime.gossip.node.all_reduce import MAX_EARLY_ROUNDS
-from offbeat.runtime.gossip.node.effects import Send
-from offbeat.runtime.gossip.node.items import Item, decode_items
+from offbeat.runtime.messaging.effects import Send
+from offbeat.runtime.messaging.items import Item, decode_items
 
 if TYPE_CHECKING:
     import torch

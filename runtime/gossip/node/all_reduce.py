@@ -25,8 +25,8 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import get_device, to_numpy
-from offbeat.runtime.gossip.node.effects import Send
-from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
+from offbeat.runtime.messaging.effects import Send
+from offbeat.runtime.messaging.items import Item, decode_items, load_vector
 from offbeat.topologies.all_reduce import AllReduceSchedule
 
 PIECES = "pieces"  # the kind of its messages

@@ -45,8 +45,12 @@ from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
 from offbeat.core.state import MovedArrays, check_keys, dump_state, load_state, move_arrays
 from offbeat.core.tensors import dtype_of, get_namespace, to_numpy
-from offbeat.runtime.gossip.node.effects import Effect, Send
-from offbeat.runtime.gossip.node.items import (
+from offbeat.runtime.gossip.node.method_node import MethodNode, copy_optimizer_state
+from offbeat.runtime.gossip.node.network import LocalView, Network
+from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode, NodeOptions
+from offbeat.runtime.gossip.node.synchronous import GOT
+from offbeat.runtime.messaging.effects import Effect, Send
+from offbeat.runtime.messaging.items import (
     ChannelValues,
     CodedVector,
     Item,
@@ -56,11 +60,7 @@ from offbeat.runtime.gossip.node.items import (
     decode_items,
     load_vector,
 )
-from offbeat.runtime.gossip.node.method_node import MethodNode, copy_optimizer_state
-from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode, NodeOptions
-from offbeat.runtime.gossip.node.synchronous import GOT
-from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
+from offbeat.runtime.messaging.vectors import NOTHING, copy_vector
 
 if TYPE_CHECKING:
     import torch

@@ -34,7 +34,9 @@ from offbeat.runtime.gossip.node.formulas import (
     is_sliced,
     load_program_loop,
 )
-from offbeat.runtime.gossip.node.items import (
+from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
+from offbeat.runtime.gossip.node.network import LocalView, Network
+from offbeat.runtime.messaging.items import (
     DecodedItem,
     Item,
     PackedVector,
@@ -43,9 +45,7 @@ from offbeat.runtime.gossip.node.items import (
     decode_items,
     load_vector,
 )
-from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
-from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
+from offbeat.runtime.messaging.vectors import NOTHING, copy_vector
 
 WEIGHT_STEPS = 2**22  # multiples of its inverse add up exactly in float32
 

@@ -12,14 +12,14 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import to_numpy
-from offbeat.runtime.gossip.node.effects import Compute, Effect, RoundDone
+from offbeat.runtime.allreduce.gradient_round import Gradient, GradientRound
+from offbeat.runtime.allreduce.outer_round import Transfer
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
-from offbeat.runtime.gossip.node.gradient_round import Gradient, GradientRound
 from offbeat.runtime.gossip.node.node import NodeOptions
 from offbeat.runtime.gossip.node.outer import MessageTransfer
-from offbeat.runtime.gossip.node.outer_round import Transfer
 from offbeat.runtime.gossip.node.shared_model import DROPPED, SharedModel
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
+from offbeat.runtime.messaging.effects import Compute, Effect, RoundDone
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 
 

@@ -18,6 +18,7 @@ from offbeat.core.capabilities import get_declared
 from offbeat.core.instances import copy_instance
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.state import Stateful
+from offbeat.runtime.allreduce.pacing import REPORT_FIELDS
 from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.training import (
     count_warmup_rounds,
@@ -26,7 +27,6 @@ from offbeat.runtime.experiment.training import (
     is_all_reduce_sgd,
 )
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
-from offbeat.runtime.gossip.node.pacing import REPORT_FIELDS
 from offbeat.runtime.gossip.node.parts import divide_message
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 from offbeat.runtime.gossip.node.slices import FormulaStepper

@@ -46,13 +46,13 @@ from offbeat.core.state import Stateful, check_keys
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
-from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.formulas import is_sliced
-from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
 from offbeat.runtime.gossip.node.method_node import OPTIMIZER_STATE, MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.slices import call_in_slices
-from offbeat.runtime.gossip.node.vectors import Vectors
+from offbeat.runtime.messaging.effects import Compute, Effect, Send
+from offbeat.runtime.messaging.items import Item, decode_items, load_vector
+from offbeat.runtime.messaging.vectors import Vectors
 from offbeat.workers.fleet.balance import BatchPlan
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.contract import Task

@@ -18,9 +18,9 @@ from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.gossip.node.all_reduce import MAX_EARLY_ROUNDS, PIECES
-from offbeat.runtime.gossip.node.effects import Send
-from offbeat.runtime.gossip.node.items import Item, load_vector
 from offbeat.runtime.gossip.node.network import Network
+from offbeat.runtime.messaging.effects import Send
+from offbeat.runtime.messaging.items import Item, load_vector
 
 if TYPE_CHECKING:
     from offbeat.algorithms.compression.partition import PartReducer

@@ -4,8 +4,8 @@ from typing import Any
 
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_device, get_namespace
-from offbeat.runtime.gossip.node.items import load_vector
 from offbeat.runtime.gossip.node.network import Network
+from offbeat.runtime.messaging.items import load_vector
 from offbeat.workers.run_progress import RunProgress
 
 DROPPED = "gradients_dropped"  # a run's count of those that were older than ``max_delay``

@@ -23,7 +23,7 @@ from offbeat.runtime.gossip.node.formulas import (
     list_vectors,
 )
 from offbeat.runtime.gossip.node.method_node import MethodNode
-from offbeat.runtime.gossip.node.vectors import Vectors
+from offbeat.runtime.messaging.vectors import Vectors
 
 
 class RecordingNode:

@@ -25,8 +25,12 @@ from offbeat.core.errors import ConfigError, PeerError
 from offbeat.runtime.gossip.node.all_reduce import PIECES, AllReduceProtocol
 from offbeat.runtime.gossip.node.channels import NodeChannels
 from offbeat.runtime.gossip.node.drift import DriftDetector, measure_norm
-from offbeat.runtime.gossip.node.effects import Effect, RoundDone, Send
-from offbeat.runtime.gossip.node.items import (
+from offbeat.runtime.gossip.node.network import LocalView, Network
+from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode, NodeOptions
+from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
+from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
+from offbeat.runtime.messaging.effects import Effect, RoundDone, Send
+from offbeat.runtime.messaging.items import (
     EMPTY_ITEM,
     DecodedItem,
     Item,
@@ -34,11 +38,7 @@ from offbeat.runtime.gossip.node.items import (
     encode_item,
     load_vector,
 )
-from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode, NodeOptions
-from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
-from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
-from offbeat.runtime.gossip.node.vectors import Vectors, copy_vector
+from offbeat.runtime.messaging.vectors import Vectors, copy_vector
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 
 log = logging.getLogger("offbeat")

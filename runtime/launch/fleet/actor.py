@@ -7,8 +7,8 @@ import time
 from enum import Enum, auto
 from pathlib import Path
 
-from offbeat.runtime.distributed.peers import state_files
-from offbeat.runtime.distributed.peers.state_files import STATE_FILE, SavePoint
+from offbeat.runtime.distributed.peers.disk import state_files
+from offbeat.runtime.distributed.peers.disk.state_files import STATE_FILE, SavePoint
 from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.nodes import list_draining_nodes
 from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News

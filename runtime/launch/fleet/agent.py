@@ -12,9 +12,9 @@ from typing import IO, Any, NamedTuple
 import psutil
 
 from offbeat.core import system
-from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, read_line, write_line
+from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, Attempt, read_line, write_line
+from offbeat.runtime.distributed.peers.disk.state_files import SavePoint
 from offbeat.runtime.distributed.peers.launch_settings import ENDPOINTS
-from offbeat.runtime.distributed.peers.state_files import SavePoint
 from offbeat.runtime.distributed.reporting.journal import JOURNAL, START
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
 from offbeat.runtime.forking.programs import Process, Program, spawn_program

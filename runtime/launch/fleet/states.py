@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from offbeat.core import system
 from offbeat.core.errors import StorageError
-from offbeat.runtime.distributed.peers.state_files import (
+from offbeat.runtime.distributed.peers.disk.state_files import (
     FROZEN_FILES,
     STATE_FILE,
     STOPPED,

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from offbeat.core import system
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.distributed.peers.attempts import CURRENT_BATCH
+from offbeat.runtime.distributed.peers.disk.attempts import CURRENT_BATCH
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.reporting.journal import Died, Journal
 from offbeat.runtime.launch.start_method import StartMethod

@@ -12,14 +12,14 @@ from types import ModuleType
 from typing import Any
 
 from offbeat.core.errors import StorageError
-from offbeat.runtime.distributed.peers.launch_settings import SAVE_EVERY_S
-from offbeat.runtime.distributed.peers.state_files import (
+from offbeat.runtime.distributed.peers.disk.state_files import (
     FROZEN_FILES,
     STOPPED,
     SavePoint,
     list_notes,
     list_state_files,
 )
+from offbeat.runtime.distributed.peers.launch_settings import SAVE_EVERY_S
 from offbeat.runtime.engines.ray.actors import describe_death
 from offbeat.runtime.launch.fleet.actor import CHUNK_BYTES, Place
 from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan

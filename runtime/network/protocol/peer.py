@@ -51,8 +51,8 @@ from offbeat.core import errors
 from offbeat.core.errors import ConfigError, OldIncarnation, PeerError
 from offbeat.core.logs import LogEvent
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.items import Item
+from offbeat.runtime.gossip.live.messages import Envelope
+from offbeat.runtime.messaging.items import Item
 from offbeat.runtime.network.protocol import messages, wire
 from offbeat.runtime.network.protocol.channel import (
     WINDOW,

@@ -21,9 +21,9 @@ from offbeat.algorithms.gossip import (
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
+from offbeat.runtime.messaging.effects import Compute
 from offbeat.topologies import TOPOLOGIES, from_matrix
 from offbeat.workers.fleet.fleet import Fleet, Outage
 

@@ -9,9 +9,9 @@ import offbeat
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip import beer, choco, dsgt, motef, noloco
 from offbeat.algorithms.gossip.choco import safe_gamma
-from offbeat.runtime.gossip.round_arithmetic import RoundArithmetic
-from offbeat.runtime.gossip.stacked import Broadcast
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.simulated.round_arithmetic import RoundArithmetic
+from offbeat.runtime.gossip.simulated.stacked import Broadcast
+from offbeat.runtime.gossip.simulated.synchronous import SynchronousLoop
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.graphs import from_networkx
 from offbeat.workers.tasks import LeastSquares, Quadratic, logistic

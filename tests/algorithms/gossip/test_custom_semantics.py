@@ -11,7 +11,7 @@ import offbeat
 from offbeat.algorithms.compression.identity import Identity
 from offbeat.algorithms.gossip.dsgd import DSGD
 from offbeat.extend import Capabilities, Channel, Gossip, Node
-from offbeat.runtime.gossip.vectorized.waves import ExchangeWaves
+from offbeat.runtime.gossip.simulated.vectorized.waves import ExchangeWaves
 from offbeat.testing import verify_capabilities
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import Quadratic

@@ -12,7 +12,7 @@ from torch import nn
 import offbeat
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.extend import Task, select_window
-from offbeat.runtime.gossip.node_jobs import decode_speeds, encode_speeds
+from offbeat.runtime.gossip.live.node_jobs import decode_speeds, encode_speeds
 from offbeat.workers.fleet.balance import Balance, Balancer, BatchPlan
 
 SLOW = "4 1.0 stragglers=1x4"

@@ -20,9 +20,9 @@ from torch.optim import SGD, AdamW, lr_scheduler
 from torch.utils.data import DataLoader
 
 import offbeat
+from offbeat.runtime.allreduce import deadlines
 from offbeat.runtime.distributed.comm.groups import get_group_store
 from offbeat.runtime.distributed.rounds import mailbox
-from offbeat.runtime.gossip.node import deadlines
 
 LATE = "async-allreduce"
 

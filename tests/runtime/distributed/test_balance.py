@@ -371,7 +371,7 @@ def without_deadlines():
     """No gradient is late, however busy the machine is."""
     with (
         Clock.installed(),
-        patch("offbeat.runtime.gossip.node.deadlines.FIRST_STEPS", 10**9),
+        patch("offbeat.runtime.allreduce.deadlines.FIRST_STEPS", 10**9),
     ):
         yield
 

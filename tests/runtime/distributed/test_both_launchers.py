@@ -16,7 +16,7 @@ from launcher_cases import BATCH, CASES, EPOCHS, LOOP_CASES, SAMPLES, TRAINER_CA
 from machines import OFFBEAT, Machines, find_free_ports
 from torch.utils.data import default_collate
 
-from offbeat.runtime.distributed.peers.dealer import LOOKAHEAD_ROUNDS
+from offbeat.runtime.distributed.peers.data.dealer import LOOKAHEAD_ROUNDS
 
 RANKS = 2
 WIDE = pytest.mark.wide

@@ -10,7 +10,7 @@ import torch
 from bucket_cases import CASES, EXACT_CASES, ODD_RANK, ODD_STEP, RANKS, STEPS
 from machines import OFFBEAT, Machines, find_free_ports
 
-from offbeat.runtime.gossip.node.buckets import Layout, MeanMemory
+from offbeat.runtime.allreduce.buckets import Layout, MeanMemory
 
 LAUNCHERS = [pytest.param(name, marks=pytest.mark.wide) for name in ("torchrun", "launch")]
 

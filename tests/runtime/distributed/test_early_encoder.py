@@ -11,7 +11,7 @@ import offbeat
 from offbeat.algorithms.compression import compiled
 from offbeat.algorithms.compression.partition import PartReducer
 from offbeat.core.fast_paths import reference_path
-from offbeat.runtime.gossip.node import buckets
+from offbeat.runtime.allreduce import buckets
 
 STEPS = 10
 

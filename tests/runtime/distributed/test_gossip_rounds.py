@@ -12,7 +12,7 @@ from simulated_ranks import Simulation
 
 from offbeat.core.errors import ConfigError, Diverged, PeerError
 from offbeat.runtime.distributed.comm import overlapping_node
-from offbeat.runtime.distributed.peers.member import RunMember
+from offbeat.runtime.distributed.peers.thread.member import RunMember
 from offbeat.runtime.distributed.rounds.graph_messages import NeighbourMessages, OpenPost
 from offbeat.runtime.distributed.settings import make_topology
 from offbeat.runtime.distributed.steppers.gossip_transport import estimate_largest_lead

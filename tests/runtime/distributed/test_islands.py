@@ -14,11 +14,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.allreduce import buckets, deadlines
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.rounds import outer_updates
 from offbeat.runtime.distributed.steppers import gradients
-from offbeat.runtime.gossip.node import buckets, deadlines
 
 pytestmark = pytest.mark.wide
 

@@ -54,7 +54,7 @@ def run_command(*words):
 
 
 # No machine is ever late then, however busy this one is.
-PATIENT = "import offbeat.runtime.gossip.node.deadlines as d; d.FIRST_STEPS = 10**9"
+PATIENT = "import offbeat.runtime.allreduce.deadlines as d; d.FIRST_STEPS = 10**9"
 ABORTS_AT_EXIT = "import atexit; atexit.register(os.abort); "
 
 

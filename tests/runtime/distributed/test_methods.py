@@ -9,7 +9,7 @@ from gossip_ranks import METHODS, TABLE, N, Trainer, flatten, make_problem, trai
 from torch import nn
 
 import offbeat
-from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.simulated.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.topologies.convert import from_networkx
 

@@ -23,10 +23,10 @@ from torch import nn
 import offbeat
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.compression.partition import Partition
+from offbeat.runtime.allreduce import buckets
 from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
 from offbeat.runtime.distributed.comm.transport import Transport
 from offbeat.runtime.distributed.steppers import gradients
-from offbeat.runtime.gossip.node import buckets
 
 GPU = "cuda:1"
 PLACES = ["host", "GPU with NCCL's rules", "GPU with gloo"]

@@ -12,11 +12,11 @@ import torch
 from typer.testing import CliRunner
 
 from offbeat.core.errors import ConfigError, PeerError
+from offbeat.runtime.allreduce.quorum.fingerprints import Fingerprint
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.distributed.comm.status import RankStatus
-from offbeat.runtime.distributed.peers.ledger import NEVER, Distance, Ledger, MemberNote
+from offbeat.runtime.distributed.peers.thread.ledger import NEVER, Distance, Ledger, MemberNote
 from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
-from offbeat.runtime.gossip.quorum.fingerprints import Fingerprint
 
 
 def make_note(**fields):

@@ -17,13 +17,16 @@ from simulated_ranks import Condition, Gloo, Links, Simulation, Store, run_ranks
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core import clock
+from offbeat.runtime.allreduce.buckets import Layout
+from offbeat.runtime.allreduce.gradient_round import Gradient
+from offbeat.runtime.allreduce.quorum.views import Position
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
-from offbeat.runtime.distributed.peers import exchange as peer_exchange
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.distributed.peers.ledger import Ledger
-from offbeat.runtime.distributed.peers.member import HandoverLabel, RunMember
+from offbeat.runtime.distributed.peers.thread import exchange as peer_exchange
+from offbeat.runtime.distributed.peers.thread.ledger import Ledger
+from offbeat.runtime.distributed.peers.thread.member import HandoverLabel, RunMember
 from offbeat.runtime.distributed.rounds import thread
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientPayload, GradientUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox
@@ -43,9 +46,6 @@ from offbeat.runtime.distributed.torchrun import exchange as store_exchange
 from offbeat.runtime.distributed.torchrun import rounds as store_rounds
 from offbeat.runtime.distributed.torchrun.steppers import StoreDiLoCoStepper
 from offbeat.runtime.experiment.components import make_part
-from offbeat.runtime.gossip.node.buckets import Layout
-from offbeat.runtime.gossip.node.gradient_round import Gradient
-from offbeat.runtime.gossip.quorum.views import Position
 
 SEEDS = [
     pytest.param(range(2), marks=pytest.mark.brief),

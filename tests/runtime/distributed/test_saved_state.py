@@ -11,23 +11,23 @@ import torch
 from torch import nn
 
 from offbeat.core.errors import is_raised_by_script
+from offbeat.runtime.allreduce.quorum.views import Position
 from offbeat.runtime.distributed.model import parameters
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
-from offbeat.runtime.distributed.peers import note_files, saved_state
-from offbeat.runtime.distributed.peers.attempts import ATTEMPT, Attempt, write_line
+from offbeat.runtime.distributed.peers.disk import note_files, saved_state
+from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, Attempt, write_line
+from offbeat.runtime.distributed.peers.disk.note_files import CrashLog, NoteFiles
+from offbeat.runtime.distributed.peers.disk.saved_state import DamagedState, StateFolder
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.distributed.peers.ledger import Ledger
-from offbeat.runtime.distributed.peers.member import RunMember
-from offbeat.runtime.distributed.peers.note_files import CrashLog, NoteFiles
-from offbeat.runtime.distributed.peers.saved_state import DamagedState, StateFolder
+from offbeat.runtime.distributed.peers.thread.ledger import Ledger
+from offbeat.runtime.distributed.peers.thread.member import RunMember
 from offbeat.runtime.distributed.rounds.mailbox import RoundMailbox
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.model_state import BufferBackup, ModelState
 from offbeat.runtime.distributed.state.script_setup import read_setup
 from offbeat.runtime.distributed.state.state_codec import StateLayout, decode_state, encode_state
 from offbeat.runtime.formats.versions import NewerFormatError
-from offbeat.runtime.gossip.quorum.views import Position
 from offbeat.runtime.launch.run_folder import claim_run_folder
 from offbeat.runtime.launch.supervisor import Supervisor
 

@@ -5,7 +5,7 @@ import sys
 
 SCRIPT = """
 import ctypes, os, signal, threading
-from offbeat.runtime.distributed.peers.sigterm import watch_sigterm
+from offbeat.runtime.distributed.peers.script.sigterm import watch_sigterm
 
 libc, mutex, events = ctypes.CDLL(None), ctypes.create_string_buffer(128), []
 

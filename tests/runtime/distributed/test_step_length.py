@@ -20,7 +20,7 @@ from transfers import ignore_queued_copies
 import offbeat
 from offbeat.runtime.distributed.comm.ranks import Ranks, list_island_groups
 from offbeat.runtime.distributed.model.parameters import LoopParameters
-from offbeat.runtime.distributed.peers.saved_state import StateFolder
+from offbeat.runtime.distributed.peers.disk.saved_state import StateFolder
 from offbeat.runtime.distributed.steppers.changed_steps import ShardSampler
 from offbeat.workers.work import torch_steps
 from offbeat.workers.work.mean_optimizer import MeanOptimizer

@@ -16,7 +16,7 @@ import torch
 from compat.tools.write_script_states import STOPPED_RUNS
 from forked_launches import launch_functions
 
-from offbeat.runtime.distributed.peers.saved_state import StateFolder
+from offbeat.runtime.distributed.peers.disk.saved_state import StateFolder
 from offbeat.workers.work.optimizers.step_length import READINGS, Readings
 
 COMPAT = Path(__file__).parents[2] / "compat"

@@ -205,7 +205,7 @@ def test_the_check_of_memory_counts_about_what_gossip_takes(tmp_path):
     """The reference is the growth of a machine's peak, for a model of 16 MB."""
     body = """
         import psutil
-        from offbeat.runtime.distributed.peers.driven import estimate_host_bytes
+        from offbeat.runtime.distributed.peers.fleet.driven import estimate_host_bytes
 
         small = torch.nn.Linear(8, 1)
         train(small, wrap(small), 1)

@@ -148,7 +148,7 @@ def test_a_run_ends_with_one_trained_model(seed, tmp_path):
 
 
 SKIP_A_BATCH = """
-from offbeat.runtime.distributed.peers import ledger
+from offbeat.runtime.distributed.peers.thread import ledger
 iterate_gaps = ledger._iterate_gaps
 ledger._iterate_gaps = lambda used: (number for number in iterate_gaps(used) if number != 30)
 """

@@ -16,12 +16,12 @@ from gradient_reference import (
 import offbeat
 from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
 from offbeat.core.state import deserialize_tree, serialize_tree
-from offbeat.runtime.gossip.gradient_rounds import GradientRoundsLoop
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.allreduce.gradient_round import GradientRound
+from offbeat.runtime.gossip.live.node_jobs import NodeJobs
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.gradient_node import GradientNode
-from offbeat.runtime.gossip.node.gradient_round import GradientRound
-from offbeat.runtime.gossip.node_jobs import NodeJobs
+from offbeat.runtime.gossip.simulated.gradient_rounds import GradientRoundsLoop
+from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.run.records import Records
 
 UNEVEN = "4 lognormal(0.6) stragglers=1x6 latency_s=0.05"

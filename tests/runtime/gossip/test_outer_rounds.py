@@ -18,9 +18,9 @@ from torch_models import build
 import offbeat
 from offbeat.algorithms.gossip import async_diloco
 from offbeat.core.errors import PeerError
-from offbeat.runtime.gossip.node.effects import Compute, Send
-from offbeat.runtime.gossip.node.make import make_node
-from offbeat.runtime.gossip.outer_rounds import OuterRoundsLoop
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.simulated.outer_rounds import OuterRoundsLoop
+from offbeat.runtime.messaging.effects import Compute, Send
 from offbeat.runtime.run.records import Records, get_column
 from offbeat.workers.tasks import LeastSquares
 from offbeat.workers.work import local_steps

@@ -15,9 +15,9 @@ from offbeat.algorithms.gossip.motef import MoTEF
 from offbeat.core.errors import PeerError
 from offbeat.runtime.api import api
 from offbeat.runtime.experiment.settings import Stop
-from offbeat.runtime.gossip.all_reduce_timing import AllReduceTiming
-from offbeat.runtime.gossip.node.effects import Compute, Send
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.simulated.all_reduce_timing import AllReduceTiming
+from offbeat.runtime.messaging.effects import Compute, Send
 from offbeat.topologies import all_reduce
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.workers.fleet.fleet import Fleet

@@ -12,8 +12,8 @@ from torch_models import build
 import offbeat
 from offbeat.algorithms.gossip import ALGORITHMS, allreduce
 from offbeat.core.errors import PeerError
-from offbeat.runtime.gossip.node.gradient_round import Report
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.allreduce.gradient_round import Report
+from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.node.network import GRADIENT_REPORT_FIELDS
 
 

@@ -16,8 +16,8 @@ from offbeat import ConfigError
 from offbeat.core import system
 from offbeat.core.errors import StorageError
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.distributed.peers.saved_state import write_state_file
-from offbeat.runtime.distributed.peers.state_files import SavePoint
+from offbeat.runtime.distributed.peers.disk.saved_state import write_state_file
+from offbeat.runtime.distributed.peers.disk.state_files import SavePoint
 from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.engines.ray.job import JOB_CONFIG
 from offbeat.runtime.launch.fleet import shipping

@@ -18,8 +18,8 @@ from offbeat.core.errors import PeerError
 from offbeat.runtime.compute.backend import ProcessLost
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.gossip.live.messages import Envelope
+from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.network.links import LinkEvent, PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.network.protocol import messages

@@ -12,8 +12,8 @@ from sites import Proxy
 from offbeat.core import system
 from offbeat.core.errors import BadArray, PeerError
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.effects import Send
+from offbeat.runtime.gossip.live.messages import Envelope
+from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.network.links import PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.network.protocol import channel, messages, wire

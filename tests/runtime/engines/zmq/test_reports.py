@@ -10,7 +10,7 @@ from offbeat.core.state import dump_state, hash_tree
 from offbeat.runtime.engines.zmq.policies import DrivenPolicy
 from offbeat.runtime.engines.zmq.reports import decode_report, encode_report
 from offbeat.runtime.experiment.loading import from_table
-from offbeat.runtime.gossip.messages import NodeReport, Notify, encode_command
+from offbeat.runtime.gossip.live.messages import NodeReport, Notify, encode_command
 from offbeat.runtime.network.protocol.messages import ReportRequest
 from offbeat.runtime.network.protocol.wire import PIECE_BYTES
 

@@ -15,7 +15,7 @@ from offbeat.algorithms.gossip import ALGORITHMS, allreduce, relaysgd
 from offbeat.core.errors import PeerError
 from offbeat.runtime.api import api
 from offbeat.runtime.experiment.settings import Stop
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.live.make import make_node
 from offbeat.workers.tasks import Quadratic
 
 NOISY = canonical(noise=0.1)

@@ -17,9 +17,9 @@ import offbeat
 from offbeat.algorithms.gossip import dsgd, motef
 from offbeat.core.state import deserialize_tree, hash_tree, serialize_tree
 from offbeat.runtime.experiment.engines import zmq
-from offbeat.runtime.gossip.node.effects import Compute, Send
-from offbeat.runtime.gossip.node.make import make_node
-from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.gossip.live.make import make_node
+from offbeat.runtime.gossip.live.node_loop import NodeLoop
+from offbeat.runtime.messaging.effects import Compute, Send
 from offbeat.runtime.run import checkpoint
 from offbeat.workers.tasks import quadratic
 

@@ -20,7 +20,7 @@ from simulated import (
 from offbeat.algorithms.gossip import ad_psgd, dsgt, motef
 from offbeat.algorithms.gossip.push import RESERVE
 from offbeat.core.errors import PeerError
-from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.node.node import MAX_OPENINGS, OPEN, OPENING
 from offbeat.runtime.gossip.node.synchronous import MAX_EARLY
 from offbeat.workers.fleet.fleet import Fleet

@@ -8,8 +8,8 @@ from simulated import experiment
 from offbeat.algorithms.compression.compiled import LOADING_ENTRIES
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.state import deserialize_tree, serialize_tree
+from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.node.channels import NodeChannels, SummedCopyChannel
-from offbeat.runtime.gossip.node.make import make_node
 from offbeat.workers.tasks import quadratic
 
 N = 4

@@ -10,7 +10,7 @@ from simulated import put_in
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import ConfigError, Fenced, Refused
-from offbeat.runtime.gossip.messages import Envelope
+from offbeat.runtime.gossip.live.messages import Envelope
 from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.channel import MAX_QUEUED
 from offbeat.runtime.network.protocol.membership import MAX_OFFENCES

@@ -1,0 +1,1 @@
+"""Divides batches and epochs among machines that may fail and rejoin."""

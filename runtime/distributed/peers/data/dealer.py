@@ -1,0 +1,397 @@
+"""Decides when a machine takes a batch under ``offbeat launch``, and which batch it gets.
+
+With an asynchronous method, a machine takes batches until the run has had enough for the script's
+step. It knows their count from the last round, and estimates the rest. So the others make up for a
+failed machine automatically. With a synchronous method, each live machine takes one batch per step.
+"""
+
+import itertools
+import logging
+import math
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+from typing import Any, NamedTuple
+
+from torch.utils.data import DistributedSampler
+
+from offbeat.core import clock
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
+from offbeat.runtime.distributed.data.dealers import Dealer
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
+from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler, merge_ranges
+from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
+from offbeat.runtime.distributed.peers.data.epoch_lengths import EpochLengths
+from offbeat.runtime.distributed.peers.disk.loader_positions import keeping_place
+from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
+from offbeat.runtime.distributed.peers.script.session import PeerSession
+from offbeat.runtime.distributed.peers.thread.ledger import NEVER
+from offbeat.runtime.distributed.peers.thread.member import MAX_WANTED_BATCHES, TakenBatch
+from offbeat.runtime.distributed.place import rank_was_read
+from offbeat.runtime.distributed.state.context import ReplicaContext
+from offbeat.runtime.distributed.state.run_position import MAX_LOADERS
+from offbeat.runtime.distributed.steppers.base import Stepper
+
+log = logging.getLogger("offbeat")
+
+LOOKAHEAD_ROUNDS = 3  # a machine reserves batches for this many rounds
+ROUNDING = 1e-4  # the tolerance of a count of batches, which has fractions with ``balance``
+
+
+class ListDealer(Dealer):
+    """Lets a loader prefetch the batches that are reserved for this process."""
+
+    def __init__(self) -> None:
+        self.upcoming: list[int] = []
+
+    def predict(self, requested: Sequence[int]) -> int:
+        upcoming, last = self.upcoming, requested[-1]
+        later = upcoming[upcoming.index(last) + 1 :] if last in upcoming else []
+        return later[0] if later else last  # repeating a batch only advances the loader
+
+    def holds(self, batch: int) -> bool:
+        return batch in self.upcoming
+
+
+class DealtFeed(SamplerFeed):
+    """Reads those batches of a ``SharedBatchSampler`` that the ledger reserves for a machine."""
+
+    def __init__(
+        self, loader: Iterable[Any], sampler: SharedBatchSampler, session: PeerSession
+    ) -> None:
+        super().__init__(loader, sampler)
+        self._session = session
+        self._start: Ranges | None = None
+        self._list = ListDealer()
+        self.fetches_ahead = getattr(loader, "num_workers", 0) * (
+            getattr(loader, "prefetch_factor", None) or 0
+        )
+
+    @property
+    def key(self) -> str:
+        """The sampler's name in the ledger, with the settings that its batch numbers need."""
+        sampler = self.sampler
+        return f"{self.name}, batch_size={sampler.batch_size}, drop_last={sampler.drop_last}"
+
+    def _update_plan(self) -> None:
+        start = self._session.applied.starts.get(self.name, [])
+        if start != self._start:
+            self.restore({"used": start})
+            self._start, self.dealer = start, self._list
+
+    def expect(self, upcoming: list[int]) -> None:
+        """Set the batches that this process will fetch next."""
+        self._update_plan()
+        self._list.upcoming = upcoming
+        self._own.clear()  # the ledger records which batches were used
+
+    def name_batch(self, number: int) -> str:
+        """Return a name for a batch that stays valid after a restart of all machines."""
+        self._update_plan()
+        return f"place {self.plan.find_place(number)} of {self.key}"
+
+    def state(self) -> dict[str, Any]:
+        self._update_plan()
+        session = self._session
+        used = session.applied.used.get(self.key, [])
+        if session.updates.has_rare_rounds and session.has_started and not session.island.rank:
+            with session.mailbox.changed:
+                recent = session.member.predict_used(self.key, session.state.is_in_batch)
+            used = merge_ranges([*used, *recent])
+        return {"used": self.plan.find_used(used)}
+
+
+class Turn(NamedTuple):
+    """Whether the machine takes a batch now, its reserved batches, and the step of a stop."""
+
+    is_due: bool
+    reserved: list[int]
+    stop_step: int
+
+
+class LedgerDealer:
+    """The ``StepDealer`` that gives a machine its batches, from reservations in the ``Ledger``."""
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        stepper: Stepper,
+        monitor: ScriptMonitor,
+        session: PeerSession,
+        meetings: PeerMeetings,
+    ) -> None:
+        self._meetings = meetings
+        self.epoch_lengths = EpochLengths(context, session, meetings)
+        self._setup = context.setup
+        self._connection = context.connection
+        self._stepper = stepper
+        self._monitor = monitor
+        self.position = context.position
+        self._session = session
+        self._state = session.state
+        self._has_had_batch = False
+        self.position.release_sampler_feeds()  # those of an earlier stage
+
+    @property
+    def is_lock_step(self) -> bool:
+        """Whether the next step of the optimiser waits for every live machine."""
+        return not self._setup.is_timed or self._stepper.current is not self._stepper
+
+    def deal_step(self, request: StepRequest) -> Deal:
+        if not self._monitor.is_out_of_step:  # since the last meeting
+            self._stepper.follow_clock(True)
+        self._monitor.loop = "batches()"
+        self._monitor.is_out_of_step = True
+        self._session.has_dealt = True
+        self._session.script.begin_step()
+        with self._session.requesting() as requests:
+            requests.step = self.position.step
+            requests.place = self._meetings.pass_place(is_last=True)
+        feed = self.position.find_feed(request.loader) or self._add_loader(request.loader)
+        return Deal(feed, self._iterate_shares(feed, request), self.is_lock_step)
+
+    def _iterate_shares(self, feed: Feed, request: StepRequest) -> Shares:
+        session, state, transport = self._session, self._state, self._connection.transport
+        step, has_stepped = self.position.step, False
+        if not self._has_had_batch and self._has_missed_step():
+            yield from self._yield_discarded_batch(feed, request.size)
+        while (numbers := self._take_batch(feed, request)) is not None:
+            began_s, version = clock.read_s() - transport.waited_s, session.applied.version
+            self._has_had_batch, state.turn_step = True, step
+            self._stepper.expect_step(True)
+            try:
+                yield numbers
+            except GeneratorExit:
+                if self.is_lock_step:
+                    self._stepper.expect_step(False)
+                    if session.applied.version == version:
+                        state.turn_step, state.unfinished_step = step - 1, step
+                    session.script.end_step(state.turn_step == step, is_interrupted=True)
+                raise
+            has_stepped = True
+            self._stepper.expect_step(False)
+            state.finish_batch()
+            with session.requesting() as requests:
+                requests.durations_s.append(clock.read_s() - transport.waited_s - began_s)
+        session.script.end_step(has_stepped, is_interrupted=False)
+
+    def _has_missed_step(self) -> bool:
+        """Return whether the model that the machine has copied is beyond the script's step."""
+        session, step = self._session, self.position.step
+        if session.is_skipped or session.script.pending is None:
+            return session.is_skipped
+        if self.is_lock_step:
+            return session.script.is_behind or self._state.turn_step >= step
+        # A batch now would take the model past a meeting, at which all must evaluate the same.
+        has_met = session.island.share(lambda: session.member.ledger.met > step)
+        has_stopped = session.island.share(lambda: session.member.ledger.stop_step < NEVER)
+        return session.script.is_behind or session.script.repeats_step or has_met or has_stopped
+
+    def _yield_discarded_batch(self, feed: Feed, count: int) -> Shares:
+        """Yield a batch whose result is undone, since a script may need one in its first step."""
+        island, files, numbers = self._session.island, self._state.files, [0] * count
+        if isinstance(feed, DealtFeed):
+            sound = (n for n in itertools.count() if feed.name_batch(n) not in files.fatal_batches)
+            numbers = list(itertools.islice(sound, count * island.size))
+            files.note_batches(list(map(feed.name_batch, numbers)))
+            feed.expect(numbers := numbers[island.rank :: island.size])
+        self._has_had_batch = True
+        self._stepper.expect_step(True)
+        with keeping_place(feed) if self._session.script.repeats_step else nullcontext():
+            yield numbers
+        self._stepper.expect_step(False)
+        files.note_batches(())
+
+    def _take_batch(self, feed: Feed, request: StepRequest) -> list[int] | None:
+        """Return the numbers of this process's next batches; None if the step is over."""
+        session, position, island = self._session, self.position, self._session.island
+        wants_stop, is_terminated = island.find_maxima(
+            position.wants_stop, session.terminated_s < math.inf
+        )
+        if is_terminated:
+            self._leave_after_round()
+        elif wants_stop:
+            with session.requesting() as requests:
+                requests.wants_stop = True
+        session.is_lock_step = self.is_lock_step
+        turn = session.wait(lambda: self._find_turn(feed, request.size), is_turn=True)
+        count = request.size
+        if turn is not None and turn.is_due:
+            if request.is_divided:
+                count = self._stepper.divide_step(request.size)[session.launch.index]
+            key, needed = "", 0
+            if isinstance(feed, DealtFeed):
+                key, needed = feed.key, count * island.size
+            if len(turn.reserved) < needed:
+                session.flush()
+                with session.requesting() as requests:
+                    requests.needs = key, needed
+            batch = TakenBatch(position.step, key, [], count / request.size)
+            turn = session.wait(
+                lambda: self._claim_turn(feed, count, batch, needed),
+                is_for_batch=True,
+                is_turn=True,
+            )
+        if turn is None:
+            position.should_stop = is_terminated > 0 or not session.is_skipped
+            return None
+        position.should_stop = position.step + 1 >= turn.stop_step
+        if not turn.is_due:
+            return None
+        if isinstance(feed, LoaderFeed):
+            self._begin_own_batches(feed, count)
+            return [0] * count
+        assert isinstance(feed, DealtFeed)
+        numbers = turn.reserved[: count * island.size]
+        self._state.files.note_batches(list(map(feed.name_batch, numbers)))
+        upcoming = turn.reserved[island.rank :: island.size]
+        feed.expect(upcoming)
+        return upcoming[:count]
+
+    def _begin_own_batches(self, feed: LoaderFeed, count: int) -> None:
+        files = self._state.files
+        if (place := feed.describe_place()) in files.fatal_batches:
+            self._connection.warn_on_first_rank(
+                f"the script has died twice in {place}, which is skipped."
+            )
+            for _ in range(count):
+                feed.skip_batch()
+        self._state.write_loader_positions()
+        files.note_batches([feed.describe_place()])
+
+    def _skip_fatal_batches(self, feed: DealtFeed) -> None:
+        """Mark as used each reserved batch in which this script has crashed too often."""
+        member, fatal = self._session.member, self._state.files.fatal_batches
+        for number in member.list_reserved(feed.key) if fatal else ():
+            if feed.name_batch(number) in fatal:
+                skipped = TakenBatch(self.position.step, feed.key, [number], share=0)
+                member.requests.batches.append(skipped)
+                text = "the script has died twice in a batch, which is skipped. Its samples are %s."
+                log.warning(text, feed.plan.list_samples(number))
+
+    def _is_batch_due(self, run_batches: float | None) -> bool:
+        """Return whether to take a batch, during which all machines take ``run_batches``."""
+        session, step = self._session, self.position.step
+        ledger = session.member.ledger
+        if session.script.pending is not None:
+            return False
+        if self.is_lock_step:
+            return self._state.turn_step < step < ledger.stop_step
+        if not self._has_had_batch:  # a script may need one in its first step
+            return True
+        uncounted = sum(batch.share > 0 for batch in session.member.requests.batches)
+        estimate = ledger.batches + uncounted * (run_batches or session.round_batches)
+        is_short = estimate + ROUNDING < (step + 1) * session.launch.world_size
+        return is_short and ledger.met <= step and ledger.stop_step == NEVER
+
+    def _find_turn(self, feed: Feed, count: int) -> Turn | None:
+        session, step = self._session, self.position.step
+        member, ledger = session.member, session.member.ledger
+        member.requests.lacks_job = False
+        if ledger.has_ended and ledger.stop_step == NEVER:
+            last_step = max(status.run_step for status in ledger.statuses.values())
+            if step >= last_step:
+                raise ConfigError(
+                    f"batches(): the other machines have ended the run at step {last_step}. Take "
+                    "the same steps on all, and leave early by optimizer.request_stop()."
+                )
+        if (member.is_announcing_stop or ledger.is_choosing_stop) and not ledger.has_ended:
+            return None
+        round_steps, run_batches = session.method.estimate_pace()
+        reserved = []
+        if isinstance(feed, DealtFeed):
+            for other in ledger.reserved.keys() - {feed.key}:
+                if other.startswith(f"{feed.name}, "):
+                    raise ConfigError(
+                        f"loader: it has {feed.key} here, but the run has {other}. Use the same on "
+                        "all machines, and give a second sampler another seed."
+                    )
+            if (divider := self._stepper.divider) is not None:
+                count = max(count, divider.taken)
+            ahead = max(feed.fetches_ahead, count) if feed.fetches_ahead else 0
+            batches = (count * LOOKAHEAD_ROUNDS * round_steps + ahead) * session.island.size
+            member.requests.wants[feed.key] = min(batches, MAX_WANTED_BATCHES // MAX_LOADERS)
+            self._skip_fatal_batches(feed)
+            reserved = member.list_reserved(feed.key)
+        is_due = self._is_batch_due(run_batches) and not ledger.has_ended
+        if is_due and self._has_had_batch and not self._stepper.has_job:
+            # Machines in a later step may keep their jobs until this one has come there too.
+            if all(ledger.statuses[node].run_step <= step for node in ledger.sources):
+                member.requests.lacks_job = True
+                return None
+            is_due = False
+        return Turn(is_due, reserved, ledger.stop_step)
+
+    def _claim_turn(self, feed: Feed, count: int, batch: TakenBatch, needed: int) -> Turn | None:
+        requests, turn = self._session.member.requests, self._find_turn(feed, count)
+        if turn is None:
+            return None
+        if turn.is_due and len(turn.reserved) < needed:
+            requests.needs = batch.sampler, needed
+            return None
+        requests.needs = "", 0
+        if turn.is_due:
+            requests.batches.append(batch._replace(numbers=turn.reserved[:needed]))
+            self._session.mailbox.batch_began_s = clock.read_s()
+        return turn
+
+    def _add_loader(self, loader: Iterable[Any]) -> Feed:
+        feed, size = make_feed(loader), self._session.launch.world_size
+        sampler = feed.sampler
+        if isinstance(sampler, SharedBatchSampler | DistributedSampler):
+            if sampler.num_replicas != size:
+                raise ConfigError(
+                    f"loader: its sampler is for {sampler.num_replicas} ranks, but the machines "
+                    f"have {size}; torch.distributed knows only this machine. Use "
+                    "offbeat.SharedBatchSampler without num_replicas, or give DistributedSampler "
+                    "offbeat.get_world_size() and offbeat.get_rank()."
+                )
+        elif not (self._session.knows_rank or rank_was_read.is_set()):
+            self._connection.warn_on_first_rank(
+                "loader: every machine has a rank 0 of torch.distributed, so all may read the same "
+                "batches. Use offbeat.SharedBatchSampler, or split the data by offbeat.get_rank()."
+            )
+        if isinstance(feed, SamplerFeed):
+            feed = DealtFeed(loader, sampler, self._session)
+        self.position.add_feed(feed, MAX_LOADERS)
+        if isinstance(feed, LoaderFeed) and self._state.has_loaded:
+            self._restore_own_loader(feed)
+        return feed
+
+    def _restore_own_loader(self, feed: LoaderFeed) -> None:
+        """Restore a loader's position from this machine's disk, since a peer cannot know it."""
+        state = self._state
+        if any(registered is feed.loader for registered in self.position.objects.values()):
+            return
+        run, script = state.applied.position.run, state.script
+        if state.files.loaders.restore(feed, run, script.step, script.repeats_step):
+            return
+        feed.is_restored = state.has_checkpoint
+        if feed.has_loader_state and state.has_checkpoint:
+            self._connection.warn_on_first_rank(
+                "loader: it continues from the script's checkpoint, which is older than the model, "
+                "so it repeats batches. To keep its place, pass a run folder as --out."
+            )
+
+    def move_feed(self, loader: Iterable[Any], samples: int, keeps_saved: bool) -> None:
+        """Set a loader's position, unless the machine has joined and the ledger decides it."""
+        if samples and not (self._session.has_started or self.position.history):
+            self.position.set_used_samples(make_feed(loader).name, samples)
+
+    def check_step(self, warns: bool) -> None:
+        if not self.position.is_in_step:
+            raise ConfigError(
+                "step(): under offbeat launch, machines come and go, so the optimiser has to give "
+                'out the batches. Train in "for batch in optimizer.batches(loader)", or start the '
+                "script with torchrun."
+            )
+
+    def restore(self) -> None:
+        pass
+
+    def _leave_after_round(self) -> None:
+        session = self._session
+        session.terminated_s = min(session.terminated_s, clock.read_s())
+        session.flush()
+        session.wait(lambda: not session.mailbox.handovers or None)
+        session.leave_for_sigterm()

@@ -1,0 +1,1 @@
+"""A machine's journal and emulated costs under ``offbeat launch --fleet``."""

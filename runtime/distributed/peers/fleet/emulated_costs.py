@@ -1,0 +1,58 @@
+"""The emulated time of compression and optimiser steps, from a fleet's ``rates``."""
+
+from offbeat.algorithms.compression.contract import is_identity
+from offbeat.runtime.distributed.peers.thread.applied_rounds import AppliedRound
+from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
+from offbeat.runtime.distributed.settings import Setup
+from offbeat.runtime.emulation.batches import WorkCosts
+from offbeat.runtime.experiment.exchange_paths import PATHS, Steps, count_seconds, count_vectors
+from offbeat.workers.fleet.fleet import Fleet
+
+ADAPTIVE_PASSES, SGD_PASSES = 7, 1  # over the model, in a step of the optimiser
+
+
+def find_value_scale(fleet: Fleet, setup: Setup) -> float:
+    """Return the size of the emulated model as a multiple of the script's model."""
+    return (fleet.parameters or 0) / _count_parameters(setup) or 1.0
+
+
+def _count_parameters(setup: Setup) -> int:
+    return sum(p.numel() for p in setup.parameters.trainable.values())
+
+
+def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
+    """Return the seconds that the method's own work takes on the model's kind of device."""
+    if (rates := fleet.rates) is None:
+        return WorkCosts()
+    compressor, parameters = setup.method.compressor, setup.parameters
+    nbytes = (fleet.parameters or _count_parameters(setup)) * parameters.dtype.itemsize
+    vectors = count_vectors(setup.server_method or setup.method)
+
+    def time_steps(steps: Steps) -> float:
+        return nbytes * count_seconds(steps, rates, compressor, parameters.device.type != "cpu")
+
+    path = PATHS[_name_path(setup)][not is_identity(compressor)]
+    exchange_s = vectors * (time_steps(path.blocking) + time_steps(path.staged))
+    if setup.is_gossip:
+        return WorkCosts(share_s=exchange_s / setup.round_steps)
+    if setup.has_outer_step:
+        return WorkCosts(update_s=exchange_s / setup.fragments)
+    step_s = time_steps({"own_pass": ADAPTIVE_PASSES if setup.is_adaptive else SGD_PASSES})
+    return WorkCosts(share_s=exchange_s, update_s=time_steps(path.per_worker), step_s=step_s)
+
+
+def _name_path(setup: Setup) -> str:
+    if setup.is_ddp:
+        return "allreduce"
+    if setup.server_method is not None:
+        return "asgrad in a script" if setup.has_job_queues else "delayed nesterov in a script"
+    if setup.is_gossip:
+        return "gossip"
+    return "async-diloco" if setup.has_outer_step else "all-reduces under launch"
+
+
+def count_updates(outcome: AppliedRound, has_values: bool) -> int:
+    """Return how many gradients or means a script applies one by one for a round."""
+    if isinstance(detail := outcome.detail, ServerDetail) and detail.is_encoded:
+        return sum(result.info is not None for result in detail.results)
+    return int(has_values)

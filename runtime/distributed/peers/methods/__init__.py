@@ -1,0 +1,1 @@
+"""The parts of DiLoCo and gossip that are specific to ``offbeat launch``."""

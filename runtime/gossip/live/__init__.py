@@ -1,0 +1,1 @@
+"""Runs without a server under the real clock: the nodes' processes, their driver and replays."""

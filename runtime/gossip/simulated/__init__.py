@@ -1,0 +1,1 @@
+"""Runs without a server under the virtual clock, with all nodes in one process."""
