@@ -291,7 +291,8 @@ def uses_the_default_encoding(call):
         return False
     method, count = getattr(call.func, "attr", None), len(call.args)
     if method == "open":
-        return count == 0 or getattr(call.args[0], "value", None) in ("r", "w", "a", "x")
+        modes = [*call.args[:1], *(word.value for word in call.keywords if word.arg == "mode")]
+        return not modes or getattr(modes[0], "value", None) in ("r", "w", "a", "x")
     return (method, count) in (("read_text", 0), ("write_text", 1))
 
 
