@@ -259,6 +259,16 @@ class Script:
             self.scheduler.step()
         return self
 
+    def miss_rounds(self, count):
+        """Hold the last rank's batch until the others have finished so many rounds without it."""
+        if dist.get_rank() < N - 1 or len(self.batches) < FIRST_STEPS + 2:  # these wait for all
+            return
+        mailbox, end_s = self.optimizer._replica.stepper.rounds.mailbox, time.monotonic() + 120
+        until = min(mailbox.rounds + count, STEPS - 2)  # later, the others may have no batch left
+        while mailbox.rounds < until:
+            assert time.monotonic() < end_s, "the others wait for this batch"
+            time.sleep(0.005)
+
     def finish(self):
         """Return the batches of each step."""
         self.run_until(STEPS).optimizer.close()
@@ -290,17 +300,7 @@ def replay(rounds, look_ahead=0, max_norm=np.inf, width=8):
 def train_with_straggler(rank, options, reference):
     width = reference.get("width", 8)
     script = Script(f"{LATE}(max_delay=999, {options})", Tagged(width))
-    mailbox = script.optimizer._replica.stepper.rounds.mailbox
-
-    def miss_rounds():
-        """Hold the last rank's batch until the others have finished three rounds without it."""
-        is_held = len(script.batches) == FIRST_STEPS + 2  # earlier rounds wait for all
-        until, end_s = mailbox.rounds + 3, time.monotonic() + 120
-        while rank == N - 1 and is_held and mailbox.rounds < until:
-            assert time.monotonic() < end_s, "the others wait for this batch"
-            time.sleep(0.01)
-
-    rounds = script.run_until(STEPS - 10, miss_rounds).finish()
+    rounds = script.run_until(STEPS, partial(script.miss_rounds, 3)).finish()
     used = [row for batches in rounds for rows, *_ in batches for row in rows]
     assert sorted(used) == list(range(SAMPLES))
     usual = "overlap" in options
@@ -368,7 +368,7 @@ def test_it_trains_a_model_on_a_gpu_by_the_rules_of_nccl(compressor, pool):
 
 def measure_influence(rank, weights):
     script = Script(f"{LATE}(weights={weights})", pauses_s=(0.04,) * (N - 1) + (0.2,))
-    script.finish()
+    script.run_until(STEPS, partial(script.miss_rounds, 3)).finish()
     total = sum(script.weights)
     share = sum(total[rows].sum() for rows, *_ in script.batches) / total.sum()
     return float(share), len(script.batches) / (STEPS * N)
