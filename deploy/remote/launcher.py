@@ -135,7 +135,7 @@ def _read_log_parts(output: IO[bytes]) -> Iterator[LogPart]:
 
 def _unpack_archive(stream: IO[bytes], folder: Path) -> None:
     """Write an archive's files. A broken transfer leaves no partial one."""
-    with tarfile.open(fileobj=stream, mode="r|") as archive:
+    with tarfile.open(fileobj=stream, mode="r|", encoding="utf-8") as archive:
         for member in archive:
             name = Path(member.name)
             if not member.isfile() or name.is_absolute() or ".." in name.parts:

@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from fleets import count_starts, launch_fleet
+from fleets import FleetRun, count_starts, launch_fleet
 from ray.cluster_utils import Cluster
 from ray_nodes import add_node
 
+from offbeat.runtime.cli.new import SCRIPT
 from offbeat.runtime.engines.ray import nodes
 from offbeat.runtime.engines.ray.actors import place_actors
 from offbeat.runtime.engines.ray.loopback import loopback_only
@@ -73,6 +74,17 @@ def test_only_the_machine_of_a_dead_node_restarts_and_all_end_with_one_model(
     models = [path.read_text() for path in run.out.glob("files/w?/*")]
     assert models == models[:1] * 3
     assert not list(tmp_path.glob("code/model-*"))
+
+
+@pytest.mark.wide
+def test_a_module_runs_in_a_copy_of_the_working_directory(cluster, tmp_path):
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project" / "sizes.py").touch()
+    (tmp_path / "project" / "train.py").write_text(f"from . import sizes\n{SCRIPT}")
+    options = "--fleet", 1, "--engine", f"ray(address='{cluster.address}')"
+    run = FleetRun(tmp_path, [*options, "--module", "project.train", "--", "--steps", 3])
+    run.check_end(0)
+    assert run.summary["step"] == 3
 
 
 def drain_node(cluster, node):

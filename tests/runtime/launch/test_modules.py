@@ -32,7 +32,11 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("project/tasks").mkdir(parents=True)
     Path("project/__init__.py").write_text("WIDTH = 64\n")
-    for name in "train.py", "__main__.py", "tasks/train.py":
+    # multiprocessing never imports the __main__.py of a package.
+    Path("project/__main__.py").write_text(
+        SHOWS.replace("class Batch", "from .train import Batch\nclass Unused")
+    )
+    for name in "train.py", "tasks/train.py":
         Path("project", name).write_text(SHOWS)
 
 
@@ -73,6 +77,8 @@ def test_a_module_with_a_relative_import_trains(place, tmp_path):
     Path("project/train.py").write_text(f"from . import WIDTH\n{SCRIPT}")
     host = f'name = "a"\naddress = "127.0.0.1"\nport = {free_port()}'
     Path("hosts.toml").write_text(f"[[hosts]]\n{host}")
-    run = FleetRun(tmp_path, [*place.split(), "-m", "project.train", "--", "--steps", 3])
+    run = FleetRun(
+        tmp_path, [*place.split(), "-m", "project.train", "--", "--steps", 3], is_cold=True
+    )
     run.check_end(0)
     assert run.summary["step"] == 3
