@@ -182,6 +182,13 @@ class Partition:
                 padded[..., place] = values[..., entries]
         return padded.reshape(-1, self.format.block)
 
+    def join_blocks(self, blocks: Array) -> Array:
+        """Invert ``split_blocks`` for one vector."""
+        padded = blocks.reshape(-1)
+        if len(self._runs) <= 1:
+            return padded[: self.d]
+        return get_namespace(padded).concatenate([padded[place] for _, place in self._runs])
+
     def list_runs(self) -> list[tuple[slice, slice]]:
         """Return each run of the vector's entries that has no padding within, and its blocks."""
         block = self.format.block

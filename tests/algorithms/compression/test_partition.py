@@ -229,8 +229,9 @@ def test_a_format_rounds_blocks_in_place_as_it_decodes_them(name):
     partition.format.decode(rows, decoded)
     np.testing.assert_array_equal(blocks, decoded)
     reducer = PartReducer(partition, 0)
-    is_entry = partition.split_blocks(np.ones_like(values)) == 1  # and not padding
-    np.testing.assert_array_equal(blocks[is_entry], reducer.decode(reducer.encode(values)))
+    np.testing.assert_array_equal(
+        partition.join_blocks(blocks), reducer.decode(reducer.encode(values))
+    )
 
 
 @pytest.mark.parametrize(
