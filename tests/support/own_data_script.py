@@ -6,7 +6,6 @@ FOLDER/RANK.jsonl.
 
 import json
 import sys
-import time
 
 import torch
 import torch.distributed as dist
@@ -14,6 +13,7 @@ from gossip_script import write_row
 from torch import nn
 
 import offbeat
+from offbeat.runtime.distributed.comm.groups import get_group_store
 
 
 def train_epochs(method, lengths, epochs=3, **options):
@@ -36,7 +36,7 @@ def train_epochs(method, lengths, epochs=3, **options):
     return {"taken": taken, "ends": ends, "final": model.weight.tolist()}
 
 
-def train_with_norm(method, steps, slow_s=0.0, **options):
+def train_with_norm(method, steps, stalls=False, **options):
     """Return BatchNorm's means. Its input is 3 on the last rank, and 1 on the others."""
     is_last = offbeat.get_rank() == offbeat.get_world_size() - 1
     model = nn.Sequential(nn.BatchNorm1d(1), nn.Linear(1, 1))
@@ -45,12 +45,16 @@ def train_with_norm(method, steps, slow_s=0.0, **options):
     inner = torch.optim.SGD(model.parameters(), 0.01)
     optimizer = offbeat.DistributedOptimizer(model, inner, method, **options)
     batch = torch.tensor([[-1.0], [1.0]]) + (3 if is_last else 1)
+    store, taken = dist.PrefixStore(f"norm {method}", get_group_store(dist.group.WORLD)), 0
     for _ in range(steps):
         for inputs in optimizer.batches(lambda: batch):
-            time.sleep(slow_s * is_last)
+            taken += 1
+            if stalls and is_last and taken == 4:  # the first rounds wait for all
+                store.wait([f"done {rank}" for rank in range(offbeat.get_rank())])
             optimizer.zero_grad()
             model(inputs).square().sum().backward()
             optimizer.step()
+    store.set(f"done {offbeat.get_rank()}", "")
     own = model[0].running_mean.item()
     with optimizer.averaged():
         averaged = model[0].running_mean.item()

@@ -106,8 +106,8 @@ def check_statistics(ends, stage):
 
 @pytest.mark.parametrize("stage", NORM_STAGES, ids=lambda stage: stage["method"])
 def test_stale_statistics_are_left_out_under_torchrun(stage, pool):
-    slow_s = 0.0 if stage["method"] == "allreduce" else 0.4
-    check_statistics(pool.run(run_stage, stage | {"slow_s": slow_s}), stage)
+    stalls = stage["method"] != "allreduce"
+    check_statistics(pool.run(run_stage, stage | {"stalls": stalls}), stage)
 
 
 @WIDE
