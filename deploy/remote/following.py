@@ -33,6 +33,8 @@ from offbeat.runtime.launch.supervisor import INTERRUPTED, MAX_RESTARTS
 from offbeat.runtime.run.loop_folder import read_machines
 from offbeat.runtime.run.records import read_lines
 
+__all__: list[str] = []
+
 RECIPE = "ssh"  # in the run folder: launch.sh, and each node's records
 RECONNECT_S = 3.0
 TICK_S = 0.2

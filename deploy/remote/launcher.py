@@ -15,6 +15,8 @@ from offbeat.core import system
 from offbeat.core.errors import OffbeatError, StorageError
 from offbeat.deploy.logins import MAX_LOGINS
 
+__all__: list[str] = []
+
 T = TypeVar("T")
 
 # A node's state is its exit code, or one of these.

@@ -15,6 +15,8 @@ from offbeat.deploy.render import FIRST_PORT, PORTS
 from offbeat.runtime.engines.zmq.hosts import PORT, Hosts, from_table
 from offbeat.runtime.launch.supervisor import LOOPBACK
 
+__all__: list[str] = []
+
 PORT_TRIES = 100
 
 

@@ -14,6 +14,8 @@ from typing import NamedTuple
 from offbeat.core.errors import ConfigError
 from offbeat.deploy.logins import MAX_LOGINS, SSH, Login
 
+__all__: list[str] = []
+
 PROBE_S = 90.0
 DESCRIBE_HOST = """
 echo

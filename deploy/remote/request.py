@@ -9,6 +9,8 @@ from offbeat.core import defaults
 from offbeat.deploy.remote.placement import NodeShare
 from offbeat.runtime.launch.modules import name_script
 
+__all__: list[str] = []
+
 
 @dataclass(frozen=True, kw_only=True)
 class HostsRequest:
