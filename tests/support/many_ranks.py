@@ -15,6 +15,7 @@ from simulated_ranks import LIMIT_S, Simulation
 from offbeat.runtime.distributed.comm import exchange_tracker, groups
 from offbeat.runtime.distributed.comm.status import StatusBoard
 from offbeat.runtime.distributed.loop.meetings import Meetings
+from offbeat.runtime.distributed.state.context import ReplicaContext
 
 LATENCY_S = 1e-3
 
@@ -61,7 +62,7 @@ class Rank:
             board=board, exchanges=self.exchanges, transport=transport, store=store, all_ranks=ranks
         )
         monitor = SimpleNamespace(loop="batches()", is_in_batch=False)
-        self.meetings = Meetings(None, connection, None, None, monitor)
+        self.meetings = Meetings(ReplicaContext(None, connection, None, None), None, monitor)
         self.kinds = []
 
     def barrier(self):
