@@ -15,6 +15,7 @@ import matplotlib
 import pytest
 import typer
 
+from offbeat.core.catalog import find_modules
 from offbeat.extend import ALGORITHMS, COMPRESSORS, INNERS, PROBES, TASKS, WORK
 from offbeat.runtime.cli import commands, start
 from offbeat.workers.data.partition import PARTITIONS
@@ -352,10 +353,27 @@ def test_a_failing_block_fails_its_page(tmp_path):
         blocks.run_page(page, tmp_path)
 
 
+def find_method_commands():
+    """Return the words of the command under each method's heading, by the method's name."""
+    found = {}
+    for page in METHOD_PAGES:
+        for section in re.split(r"^#+ ", page.read_text(), flags=re.MULTILINE):
+            if command := re.search(r"^offbeat run .*", section, re.MULTILINE):
+                found[section.partition("\n")[0]] = shlex.split(command[0])
+    return found
+
+
+METHOD_COMMANDS = find_method_commands()
+
+
+def test_every_method_has_a_heading_and_a_command():
+    assert METHOD_COMMANDS.keys() == set(find_modules(ALGORITHMS.kind))
+
+
 @pytest.mark.wide
-@pytest.mark.parametrize("page", METHOD_PAGES, ids=lambda page: page.stem)
-def test_the_command_of_a_method_page_runs(page, tmp_path, monkeypatch):
-    words = next(words for words in find_commands(page) if "--seconds" in words)
+@pytest.mark.parametrize("name", sorted(METHOD_COMMANDS))
+def test_the_command_of_a_method_runs(name, tmp_path, monkeypatch):
+    words = list(METHOD_COMMANDS[name])
     words[words.index("--seconds") + 1] = "200"
     # Drawing would take most of the time, and the other pages cover it.
     monkeypatch.setattr("offbeat.runtime.api.plots.write_overview", lambda *arguments: "")

@@ -1,21 +1,23 @@
-"""One page per method, from its docstrings, its signature, ``methods.toml`` and a run of it."""
+"""A page for each family of methods, from their docstrings, ``methods.toml`` and their runs."""
 
 import inspect
 import json
 import re
+import sys
 import tomllib
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
-from types import NoneType, UnionType
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from types import ModuleType, NoneType, UnionType
+from typing import Any, Literal, NamedTuple, get_args, get_origin, get_type_hints
 
 import jinja2
 import numpy as np
 from docstrings import to_markdown
 from drawing import COLOURS, SOFT, Panels, panel, save_panels
-from tables import escape
 
 import offbeat
 from offbeat.algorithms.gossip import Gossip
@@ -31,8 +33,6 @@ WORKERS = 8
 SPEEDS = "1..8"
 SECONDS = 2000
 RATES = (0.1, 0.03, 0.01, 0.003, 0.001)  # the picture shows the best one
-# For a module with many methods, the one page that has its docstring.
-FAMILY_PAGES = {"asgrad": "shuffled", "local_sgd": "delayed-nesterov", "motef": "motef"}
 WINDOW = 64  # the seconds that the timeline shows
 
 
@@ -48,6 +48,15 @@ class MethodRun:
     jobs: np.ndarray
     """``[jobs, 3]``: worker, start_s and end_s of the jobs that started within the window."""
     steps: int
+
+
+class Option(NamedTuple):
+    """An option of a method, with its default as Python code."""
+
+    name: str
+    default: str
+    description: str
+    """What it means, and which values it allows."""
 
 
 def find_best_run(name: str, task: str) -> MethodRun:
@@ -117,7 +126,7 @@ def draw_picture(
 
 
 def values(annotation: Any) -> str:
-    """Return a short description of the values that an option's annotation allows."""
+    """Return the choices or the range that an option's annotation allows, if it has any."""
     kind, inner = get_origin(annotation), get_args(annotation)
     if kind is Literal:
         return ", ".join(f'`"{one}"`' for one in inner)
@@ -130,13 +139,13 @@ def values(annotation: Any) -> str:
         ]
         signs = {"gt": ">", "ge": "≥", "lt": "<", "le": "≤"}
         shown = [
-            f"{sign} {getattr(limit, key):g}"
+            f"{sign}{getattr(limit, key):g}"
             for limit in limits
             for key, sign in signs.items()
             if hasattr(limit, key)
         ]
-        return ", ".join([*(["integer"] if inner[0] is int else []), *shown]) or values(inner[0])
-    return {bool: "true or false", int: "integer", float: "number", str: "text"}.get(annotation, "")
+        return ", ".join(shown) or values(inner[0])
+    return ""
 
 
 def arguments(docstring: str | None) -> dict[str, str]:
@@ -149,8 +158,18 @@ def arguments(docstring: str | None) -> dict[str, str]:
     return found
 
 
-def options(factory: Any) -> list[tuple[str, str, str, str]]:
-    """Return the name, default, allowed values and description of each option of a method."""
+def describe_option(text: str, annotation: Any) -> str:
+    """Return an option's description, followed by its allowed values unless it names them."""
+    allowed = values(annotation)
+    choices = re.findall(r'"[^"]+"', allowed)
+    names_choices = bool(choices) and all(choice in text for choice in choices)
+    text = to_markdown(text)
+    return text if not allowed or names_choices else f"{text} ({allowed})"
+
+
+def list_options(name: str) -> list[Option]:
+    """Return the options of a method."""
+    factory = ALGORITHMS[name]
     module = inspect.getmodule(factory)
     everywhere = dict(NOTES["option"])
     for other in vars(module).values():  # a factory may share options with its siblings
@@ -159,78 +178,86 @@ def options(factory: Any) -> list[tuple[str, str, str, str]]:
     everywhere |= arguments(factory.__doc__)
     hints = get_type_hints(factory, include_extras=True)
     return [
-        (key, repr(one.default), values(hints[key]), everywhere[key])
+        Option(key, repr(one.default), describe_option(everywhere[key], hints[key]))
         for key, one in inspect.signature(factory).parameters.items()
     ]
 
 
-def first(name: str) -> str:
-    """Return the first line of a method's docstring."""
-    return inspect.cleandoc(ALGORITHMS[name].__doc__ or "").split("\n")[0]
+def find_shared_options(names: Iterable[str]) -> dict[str, str]:
+    """Return the most common description of each option that several of these methods share."""
+    counts = Counter((one.name, one.description) for name in names for one in list_options(name))
+    shared: dict[str, str] = {}
+    for (option, description), count in counts.most_common():
+        if count > 1:
+            shared.setdefault(option, description)
+    return shared
 
 
-def papers(name: str) -> list[str]:
-    """Return the arXiv numbers in a method's docstring, or else in its module's."""
-    texts = (ALGORITHMS[name].__doc__, module_of(name).__doc__)
-    found = [re.findall(r"arXiv:(\d{4}\.\d{5})", text or "") for text in texts]
-    return found[0] or found[1]
-
-
-def module_of(name: str) -> Any:
+def get_module(name: str) -> ModuleType:
     """Return the module that defines a method."""
-    return inspect.getmodule(inspect.unwrap(ALGORITHMS[name]))
+    return sys.modules[inspect.unwrap(ALGORITHMS[name]).__module__]
 
 
-def find_family_page(name: str) -> str | None:
-    """Return the other method whose page has the docstring of this method's module, if any."""
-    family = FAMILY_PAGES.get(module_of(name).__name__.rpartition(".")[2])
-    return None if family == name else family
+def split_docstring(docstring: str | None) -> tuple[str, str]:
+    """Return a docstring's first paragraph and the rest up to ``Args:``, as Markdown."""
+    summary, _, rest = to_markdown(inspect.cleandoc(docstring or "")).partition("\n\n")
+    return summary, rest.partition("Args:\n")[0].strip("\n")
 
 
-def write_page(name: str, run: Mapping[str, str]) -> str:
-    """Return a method's page; ``run`` has the command-line options of the run in its picture."""
-    factory, module = ALGORITHMS[name], module_of(name)
+def describe_method(name: str, run: Mapping[str, str], shared: Mapping[str, str]) -> dict[str, Any]:
+    """Return what the template shows of a method; ``run`` has the options of its picture's run."""
+    summary, details = split_docstring(ALGORITHMS[name].__doc__)
+    options = list_options(name)
+    return {
+        "name": name,
+        "summary": summary,
+        "details": details,
+        "when": NOTES["method"][name]["when"],
+        "own_options": [one for one in options if shared.get(one.name) != one.description],
+        "shared_options": [one for one in options if shared.get(one.name) == one.description],
+        "run": run,
+    }
+
+
+def write_page(family: Mapping[str, Any], runs: Mapping[str, Mapping[str, str]]) -> str:
+    """Return a family's page, which has a section for each module of its methods."""
+    shared = find_shared_options(family["methods"])
+    sections = []
+    for module, names in groupby(family["methods"], get_module):
+        methods = [describe_method(name, runs[name], shared) for name in names]
+        file = Path(inspect.getfile(module)).resolve().relative_to(ROOT)
+        summary, rule = split_docstring(module.__doc__)
+        title = NOTES["module"][file.stem] if len(methods) > 1 else None
+        sections.append(
+            {"title": title, "summary": summary, "rule": rule, "file": file, "methods": methods}
+        )
     template = jinja2.Template(
-        (HERE / "method.jinja").read_text(),
-        undefined=jinja2.StrictUndefined,
-        keep_trailing_newline=True,
+        (HERE / "method.jinja").read_text(), undefined=jinja2.StrictUndefined
     )
-    more = inspect.cleandoc(factory.__doc__ or "").partition("\n\n")[2].partition("Args:\n")[0]
-    return template.render(
-        name=name,
-        first=to_markdown(first(name)),
-        more=to_markdown(more.strip()),
-        when=NOTES["method"][name]["when"],
-        docstring=to_markdown(inspect.cleandoc(module.__doc__ or "")),
-        family=find_family_page(name),
-        options=options(factory),
-        run=run,
-        file=Path(module.__file__).resolve().relative_to(ROOT),
-        task=TASKS["non-IID"],
-        workers=WORKERS,
-        speeds=SPEEDS,
-        seconds=SECONDS,
-    )
+    flags = f'--task "{TASKS["non-IID"]}" --fleet "{WORKERS} {SPEEDS}" --seconds {SECONDS}'
+    page = template.render(family=family, sections=sections, shared=shared, common_flags=flags)
+    return re.sub(r"\n{3,}", "\n\n", page).rstrip() + "\n"
 
 
 def write_pages() -> dict[str, str]:
-    """Return the page of each method, by its name."""
+    """Return the page of each family, by its name."""
     runs = json.loads(BEST_RUNS.read_text())
     if missing := set(ALGORITHMS) - runs.keys():
         raise ValueError(f"{sorted(missing)} have no picture yet. Run make pictures.")
-    return {name: write_page(name, runs[name]) for name in runs}
+    listed = {name for family in NOTES["family"].values() for name in family["methods"]}
+    if missing := set(ALGORITHMS) - listed:
+        raise ValueError(f"Add {sorted(missing)} to a family in docs/_make/methods.toml.")
+    return {name: write_page(family, runs) for name, family in NOTES["family"].items()}
 
 
-def contents(kind: str) -> str:
-    """Return a table of the methods with a ``server``, or of the ``gossip`` methods."""
-    link = "[{0}](https://arxiv.org/abs/{0})"
-    rows = [
-        f"| [`{name}`](methods/{name}.md) | {escape(first(name))} | "
-        f"{', '.join(map(link.format, papers(name)))} |"
-        for name in json.loads(BEST_RUNS.read_text())
-        if is_gossip(name) == (kind == "gossip")
-    ]
-    return "\n".join(["| Method | What it is | Papers |", "|---|---|---|", *rows])
+def contents() -> str:
+    """Return a table of the families, with a link to each method."""
+    rows = ["| Family | How it works | Methods |", "|---|---|---|"]
+    for key, family in NOTES["family"].items():
+        page = f"methods/{key}.md"
+        links = ", ".join(f"[`{name}`]({page}#{name})" for name in family["methods"])
+        rows.append(f"| [{family['title']}]({page}) | {family['about']} | {links} |")
+    return "\n".join(rows)
 
 
 def draw_pictures(folder: Path) -> None:
