@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+from collections import Counter
 from collections.abc import Iterable
 from enum import IntEnum
 from importlib import import_module
@@ -134,36 +135,49 @@ def exits() -> str:
     return "\n".join(["| Exit code | Error | Meaning |", "|---|---|---|", *rows])
 
 
+def find_commands(command: Any, name: str) -> dict[str, Any]:
+    """Return the commands below a group by their full names, such as "offbeat keys new"."""
+    if not hasattr(command, "commands"):
+        return {name: command}
+    found = {}
+    for key, one in command.commands.items():
+        found |= find_commands(one, f"{name} {key}")
+    return found
+
+
+def list_arguments(command: Any) -> list[tuple[str, str]]:
+    """Return the name and the help text of each argument and option of a command."""
+    arguments = []
+    for one in command.params:
+        if one.name != "help" and not one.hidden:
+            name = ", ".join(one.opts) if one.param_type_name == "option" else one.name
+            arguments.append((name, " ".join((one.help or "").split())))
+    return arguments
+
+
 def commands() -> str:
-    """Return a section for every command, with its arguments and options."""
-    parts = []
-
-    def add(command: Any, name: str) -> None:
-        if hasattr(command, "commands"):
-            for key, one in command.commands.items():
-                add(one, f"{name} {key}")
-            return
-        given = [one for one in command.params if one.name != "help" and not one.hidden]
-        rows = [
-            f"| `{', '.join(one.opts) if one.param_type_name == 'option' else one.name}` "
-            f"| {escape(one.help or '')} |"
-            for one in given
-        ]
-        parts.extend(
-            [
-                f"## {name}",
-                "",
-                command.help or "",
-                "",
-                "| Argument | Meaning |",
-                "|---|---|",
-                *rows,
-                "",
-            ]
-        )
-
-    add(typer.main.get_command(app), "offbeat")
-    return "\n".join(parts)
+    """Return a section for every command, and one for the options that several of them share."""
+    found = find_commands(typer.main.get_command(app), "offbeat")
+    counts = Counter(argument for one in found.values() for argument in list_arguments(one))
+    shared: dict[str, str] = {}  # an option with several meanings is shared in its most common one
+    for (name, text), count in counts.most_common():
+        if count > 1 and name.startswith("--"):
+            shared.setdefault(name, text)
+    lines = []
+    for title, command in found.items():
+        lines += [f"## {title}", "", command.help or "", ""]
+        names = []
+        for name, text in list_arguments(command):
+            if shared.get(name) == text:
+                names.append(f"`{name}`")
+            else:
+                lines.append(f"- `{name}`: {text}")
+        if names:
+            lines.append(f"- [Shared](#shared-options): {', '.join(names)}")
+        lines.append("")
+    lines += ["## Shared options", ""]
+    lines += [f"- `{name}`: {text}" for name, text in sorted(shared.items())]
+    return "\n".join(lines)
 
 
 def exports(module_name: str) -> str:
