@@ -6,6 +6,19 @@ server steps. Each method uses the step size from a grid that minimises its *tai
 ||grad f|| over the last 100 steps.
 """
 
+# Results; docs/reproduced-claims.md has the verdicts.
+#
+# `python benchmarks/asgrad_w7a.py w7a.svm.bz2 --rows 24600` repeats the paper's experiment on w7a,
+# which is not bundled: 10 workers, contiguous shards, 500 steps, the best learning rate, 3 seeds.
+# The table has the mean gradient norm over the last 100 steps.
+#
+# | Job times | `pure` | `random` | `shuffled` | `minibatch` | pure / shuffled | random / shuffled |
+# |---|---|---|---|---|---|---|
+# | fixed | 0.0595 | 0.0173 | 0.0089 | 0.0066 | 6.7 | 2.0 |
+# | Poisson | 0.0704 | 0.0177 | 0.0091 | 0.0067 | 7.7 | 1.9 |
+# | normal | 0.0443 | 0.0171 | 0.0103 | 0.0067 | 4.3 | 1.7 |
+# | uniform | 0.0307 | 0.0185 | 0.0099 | 0.0065 | 3.1 | 1.9 |
+
 import numpy as np
 from common import arguments, finish, where
 

@@ -18,6 +18,27 @@ The third part compares the engine's local steps per second on the 1M model with
 that uses the same model and batch size.
 """
 
+# Results; docs/reproduced-claims.md has the verdicts.
+#
+# Later methods on the very uneven profile, with default options and one seed (`--parts later
+# --seeds 1`), at three outer learning rates:
+#
+# | Method | 0.7 | 0.3 | 0.1 | Simulated seconds |
+# |---|---|---|---|---|
+# | sync DiLoCo | 9.40 | 9.99 | 10.93 | 1,332 |
+# | MuLoCo | 9.68 | 10.56 | 11.29 | 1,332 |
+# | Streaming | 10.00 | 10.21 | 10.75 | 1,318 |
+# | Eager | 13.40 | 10.42 | 11.06 | 1,277 |
+# | Decoupled, quorum 3 | 9.25 | 9.76 | 10.61 | 602 |
+# | DyLU | 9.44 | 9.95 | 10.82 | 421 |
+# | async DN | 10.61 | 10.54 | 11.09 | 405 |
+# | async Nesterov | 156 | 22.8 | 12.7 | 405 |
+# | look-ahead (MLA) | 9.86 | 10.49 | 11.36 | 405 |
+# | HeLoCo | 9.78 | 10.46 | 11.36 | 405 |
+#
+# DyLU is within 0.5% of DiLoCo in under a third of its time. Streaming DiLoCo is synchronous, and
+# these links have no latency for it to hide. Several of these methods are known only second-hand.
+
 import statistics
 import time
 

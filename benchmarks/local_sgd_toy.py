@@ -11,6 +11,30 @@ and the server does not wait out the rest of the window. Unlike in the released 
 sampled by how far they lag instead of by fewest visits. The random numbers also differ.
 """
 
+# Results; docs/reproduced-claims.md has the verdicts.
+#
+# `python benchmarks/local_sgd_toy.py --seeds 2`, at hidden width 2,048 with 8,000 local steps. The
+# reference is an independent program written from the released code's definition, with other random
+# numbers.
+#
+# | Method | Outer step size | Loss | Reference | Simulated seconds |
+# |---|---|---|---|---|
+# | sync DiLoCo | 7.0 | 1.131 | 1.136 | 6,660 |
+# | async Nesterov, learning rate tuned | 1.4 | 1.170 | 1.175 | 1,999 |
+# | async Nesterov, matched | 7.0 | 1.122 | 1.132 | 1,999 |
+# | async buffer of 4 | 7.0 | 1.136 | 1.140 | 1,999 |
+# | async DN | 7.0 | 1.136 | 1.141 | 1,999 |
+# | async DN + DyLU | 7.0 | 1.129 | 1.135 | 2,004 |
+# | sync SGD | 0.7 | 1.189 | 1.192 | 6,660 |
+# | async SGD | 1.4 | 1.169 | 1.173 | 1,999 |
+# | async SGD, matched | 0.7 | 1.189 | 1.192 | 1,999 |
+#
+# At equal outer step sizes, asynchronous and synchronous training reach the same loss, and
+# asynchronous training takes under a third of the time. At width 16,384 (`--hidden 16384`, one
+# seed), asynchronous momentum overshoots: the loss peaks at 1.820 with Nesterov and at 1.393 with
+# DN. The final losses are 1.080, 1.060 for DN, 1.051 with DyLU and 1.019 for DiLoCo; the reference
+# has 1.092, 1.070, 1.074 and 1.028. The published width of 65,000 was not run.
+
 import time
 
 import numpy as np
