@@ -1,8 +1,6 @@
 """Docstrings as Markdown."""
 
-import inspect
 import re
-from importlib import import_module
 
 
 def to_markdown(docstring: str) -> str:
@@ -14,8 +12,3 @@ def to_markdown(docstring: str) -> str:
             line = line.replace("``", "`")
         lines.append(line)
     return "\n".join(lines)
-
-
-def describe(module_name: str) -> str:
-    """Return the docstring of the module ``offbeat.<module_name>``."""
-    return to_markdown(inspect.getdoc(import_module(f"offbeat.{module_name}")) or "")

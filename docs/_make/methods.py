@@ -159,12 +159,13 @@ def arguments(docstring: str | None) -> dict[str, str]:
 
 
 def describe_option(text: str, annotation: Any) -> str:
-    """Return an option's description, followed by its allowed values unless it names them."""
+    """Return an option's description, followed by its allowed values if those add to it."""
     allowed = values(annotation)
     choices = re.findall(r'"[^"]+"', allowed)
     names_choices = bool(choices) and all(choice in text for choice in choices)
     text = to_markdown(text)
-    return text if not allowed or names_choices else f"{text} ({allowed})"
+    is_obvious = allowed in ("", ">0", "≥0", "≥1")
+    return text if is_obvious or names_choices else f"{text} ({allowed})"
 
 
 def list_options(name: str) -> list[Option]:

@@ -1,24 +1,16 @@
 """Reference tables that are generated from the code."""
 
-import ast
 import inspect
 from collections import Counter
 from collections.abc import Iterable
-from enum import IntEnum
 from importlib import import_module
-from itertools import pairwise
-from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any
 
-import msgspec
-import numpy as np
 import typer
 
 from offbeat.core.errors import OffbeatError
 from offbeat.runtime.cli import demo, demo_script, new
 from offbeat.runtime.cli.commands import LISTS, app
-from offbeat.runtime.network.protocol import messages, wire
-from offbeat.workers.tasks import quadratic
-from offbeat.workers.work import Gradient
 
 
 def escape(text: str) -> str:
@@ -34,89 +26,18 @@ def named() -> str:
             continue
         lines += [f"## {family.capitalize()}", ""]
         lines += ["| Name | Options | Description |", "|---|---|---|"]
+        set_by_methods = []
         for name, options, summary in registry.describe():
+            if "worker side" in summary:
+                set_by_methods.append(f"`{name}`")
+                continue
             shown = f"`{escape(options)}`" if options else ""
             lines.append(f"| `{name}` | {shown} | {escape(summary)} |")
+        if set_by_methods:
+            names = ", ".join(set_by_methods)
+            lines += ["", f"These are the worker sides of methods, which select them: {names}."]
         lines.append("")
     return "\n".join(lines)
-
-
-def read_field_docstrings(struct: type) -> dict[str, str]:
-    """Return the docstring under each field of a class."""
-    (node,) = ast.parse(inspect.getsource(struct)).body
-    body = node.body
-    return {
-        field.target.id: " ".join(text.value.value.split())
-        for field, text in pairwise(body)
-        if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr)
-    }
-
-
-def describe_type(hint: Any) -> str:
-    """Return the msgpack type of a field's annotation."""
-    if get_origin(hint) is Annotated:
-        return describe_type(get_args(hint)[0])
-    if get_origin(hint) in (tuple, list):
-        return f"array of {describe_type(get_args(hint)[0])}"
-    if get_origin(hint) is Literal:
-        return " or ".join(f"`{value}`" for value in get_args(hint))
-    if isinstance(hint, type) and issubclass(hint, IntEnum):
-        return "int"
-    if inner := get_args(hint):
-        return " or ".join(map(describe_type, inner))
-    known = {int: "int", str: "str", float: "float", bool: "bool", bytes: "bin", bytearray: "bin"}
-    return known.get(hint, "nil" if hint is type(None) else hint.__name__)
-
-
-def fields(struct: type[msgspec.Struct]) -> list[str]:
-    """Return one table row per field of a struct, in wire order."""
-    hints, descriptions = get_type_hints(struct, include_extras=True), read_field_docstrings(struct)
-    rows = []
-    for index, name in enumerate(struct.__struct_fields__):
-        kind = escape(describe_type(hints[name]))
-        rows.append(f"| {index} | `{name}` | {kind} | {escape(descriptions.get(name, ''))} |")
-    return rows
-
-
-def header() -> str:
-    """Return the tables of the message header and of an array descriptor."""
-    head = ["| Index | Field | msgpack type | Meaning |", "|---|---|---|---|"]
-    return "\n".join([*head, *fields(wire.Header), "", "An array:", "", *head, *fields(wire.Array)])
-
-
-def tabulate_kinds(kinds: Iterable[tuple[str, wire.Kind]]) -> str:
-    """Return a table of message kinds, with their fields and arrays."""
-    rows = ["| Kind | Body | Arrays | Meaning |", "|---|---|---|---|"]
-    for name, kind in kinds:
-        hints = get_type_hints(kind.body, include_extras=True)
-        body = ", ".join(
-            f"`{key}` {describe_type(hints[key])}" for key in kind.body.__struct_fields__
-        )
-        arrays = ", ".join(f"`{one}`" for one in kind.arrays if not one.isdecimal() or one == "0")
-        about = " ".join((kind.body.__doc__ or "").split())
-        more = "".join(
-            f" `{key}`: {text}" for key, text in read_field_docstrings(kind.body).items()
-        )
-        rows.append(f"| `{name}` | {body} | {arrays} | {escape(about + more)} |")
-    return "\n".join(rows)
-
-
-def server_kinds() -> str:
-    """Return the table of messages between a server and its workers."""
-    kinds = messages.make_work_kinds(quadratic(8), np.zeros(8, np.float32), Gradient())
-    return tabulate_kinds((kinds | messages.make_loop_kinds(np.zeros(8, np.float32))).items())
-
-
-def peer_kinds() -> str:
-    """Return the table of messages between gossip peers."""
-    return tabulate_kinds(messages.make_peer_kinds(np.zeros(8, np.float32)).items())
-
-
-def limits() -> str:
-    """Return the table of the wire format's numeric constants."""
-    constants = {name: value for name, value in vars(wire).items() if name.isupper()}
-    rows = [f"| `{name}` | {value:,} |" for name, value in constants.items() if type(value) is int]
-    return "\n".join(["| Limit | Value |", "|---|---|", *rows])
 
 
 def exits() -> str:
@@ -180,16 +101,26 @@ def commands() -> str:
     return "\n".join(lines)
 
 
-def exports(module_name: str) -> str:
-    """Return the names that a module exports, each with the first line of its docstring."""
+def exports(module_name: str, *main_names: str) -> str:
+    """Return a module's classes and functions, each with the first line of its docstring.
+
+    With ``main_names``, only those are described, and the others are named below the table.
+    """
     module = import_module(module_name)
-    rows = []
+    lines = ["| Name | Summary |", "|---|---|"]
+    others = []
     for name in module.__all__:
         value = getattr(module, name)
-        if inspect.isclass(value) or inspect.isfunction(value):
+        if not (inspect.isclass(value) or inspect.isfunction(value)):
+            continue
+        if main_names and name not in main_names:
+            others.append(f"`{name}`")
+        else:
             summary = (inspect.getdoc(value) or "").partition("\n")[0]
-            rows.append(f"| `{name}` | {escape(summary)} |")
-    return "\n".join(["| Name | Summary |", "|---|---|", *rows])
+            lines.append(f"| `{name}` | {escape(summary)} |")
+    if others:
+        lines += ["", f"It also exports {', '.join(others)}."]
+    return "\n".join(lines)
 
 
 def quote_starter_script() -> str:

@@ -2,6 +2,15 @@
 
 A worker never runs a file because its server names it. Its operator names the worker's own copy,
 and the server sends only digests. The copies may differ in their paths and line endings.
+
+A worker compares the following with its server, or in gossip with its neighbours:
+
+* The file, and the modules that it imports from its folder.
+* The names and shapes of the trainable parameters; in gossip also their initial values.
+* The frozen parameters, by a million of their values, up to rounding errors.
+* With a server only: the number of training samples, and up to a million values from 128 of them,
+  or from all of a ``TensorDataset``, up to rounding errors. A gossip worker that loads other data
+  trains on its part of that.
 """
 
 import hashlib

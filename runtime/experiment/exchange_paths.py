@@ -2,6 +2,28 @@
 
 ``advise``, ``plan`` and ``whatif`` charge these. ``PATHS`` describes the code in ``distributed/``,
 and for a server that of the ZeroMQ engine, so it has to change with that code.
+
+On GPUs, the first three of these send during the backward pass of the last micro-batch:
+
+* DDP and "allreduce" use NCCL, with one pass on the GPU. With int8 or int4 they quantise there.
+* "async-allreduce" uses gloo, with three passes on the GPU, and a pinned copy to the host and back.
+  With int8 or int4 it quantises on the GPU, and the host adds its part.
+* Under ``launch`` both use ZeroMQ with keys, with two more passes on the GPU, and without a
+  compressor two on the host.
+* "async-diloco" uses gloo. Each round has three copies, and the outer step and any quantising on
+  the host.
+* "diloco" and gossip use NCCL, with passes and compression on the GPU.
+* In ``advise``, AsGrad sends by gloo to each other worker, with five passes and the encoding. Each
+  worker's gradient costs a decoding and a step.
+* In ``advise``, delayed Nesterov is an all-reduce by gloo, with two copies, and the outer step and
+  any quantising on the host. ``correct_drift`` doubles them and the bytes.
+* In ``plan`` and ``whatif``, a method with a server uses ZeroMQ with keys, with both copies, and
+  three passes on the server for each result.
+
+With ``--device cpu``, gloo replaces NCCL, the host does the GPU's work, and nothing is copied. NCCL
+is taken to reach the link's bandwidth. Costs that the fleet has count as a part of the path, and
+only the rest is added. A server that was calibrated keeps its measured costs. A path that takes
+less than 0.5% of a step is left out.
 """
 
 import math

@@ -1,4 +1,11 @@
-"""Connects a training loop to a server, on a background thread."""
+"""Connects a training loop to a server, on a background thread.
+
+With a method that overlaps, the server sends a *forecast* while the loop computes a job: the part
+of its next model that does not depend on that job. At the end of the job, the loop adds its own
+update and continues. The models are the simulator's, up to rounding. When a worker fails or
+rejoins, the server may assign another job than the one that the loop has begun. The loop then loads
+that job's model, as it does after a restart of the server.
+"""
 
 import sys
 import threading

@@ -4,6 +4,11 @@ With several TCP streams, each gets a message when it has room. In strict rotati
 slow as one that has lost a packet. On a fast link, ``offbeat launch`` sends up to 8 MiB undivided,
 which saves the receiver a copy. Gossip peers always send pieces, so that their one message per
 round is encrypted, carried and decrypted at the same time.
+
+A peer may open further connections to a neighbour at any time, and send each message of the channel
+over any of them. It transmits no further message while 64 MiB are unacknowledged. A message is sent
+undivided only on a direct TCP link without ``?streams=``, and only while that carries 8 MiB per
+second or more. On a slow link, a long frame would outlast the connection's timeout.
 """
 
 import time

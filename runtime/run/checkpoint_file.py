@@ -3,6 +3,11 @@
 Writing has two phases. ``capture`` runs while nothing changes the state, and writes every array
 that could change afterwards. ``commit`` may run on another thread while training continues. It
 holds only arrays that were declared constant, so it cannot see a half-updated one.
+
+A server captures the method's state, and a gossip worker its node's state while its current job
+continues. The jobs' models, the digest and the sync to the disk follow in the background. A server
+waits for its first and last checkpoints, and for those of up to 4 MiB. The next checkpoint starts
+only when the last is complete.
 """
 
 import hashlib

@@ -3,6 +3,8 @@
 Without lost messages or outages, speeds and links do not change what synchronous nodes compute.
 One cell is trained, and the sizes of its messages are recorded. For each other fleet, only the
 clocks are simulated. The results are bitwise those of separate runs.
+
+The runs must neither stop nor evaluate by time, and the study must keep no run folders.
 """
 
 import json

@@ -2,6 +2,14 @@
 
 Such cells have the same arrivals. A stack is an ordinary run whose model is the concatenation of
 their models, and whose learning rate is a vector. Its results are bitwise those of separate runs.
+
+Cells are stacked if all of these hold:
+
+* The task is "logistic", "mlp" or "quadratic", with at most 16,384 parameters.
+* The method is of the AsGrad family, or "delay-adaptive", "fedasync", "fedbuff" or "rennala".
+* The experiment sets only the task, the method, a fleet without links or bandwidth, its length and
+  its evaluation interval.
+* No run folders are kept, and there are about four or more runs per process.
 """
 
 import json

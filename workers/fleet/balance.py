@@ -6,6 +6,31 @@ so the objective is the same, and only the gradient of a slow worker is noisier.
 samples, it is multiplied by their number over the mean of the workers' planned batches.
 
 "micro-batches" leaves nothing out: it moves a slow worker's micro-batches to the fast ones.
+
+With "batch", a worker's batch is what it can compute in 1.1 times the fastest worker's time, or a
+little more if times are noisy. It is at least a sixteenth of the batch, and two samples. It stops
+shrinking once the fixed cost is two thirds of its job, unless it is still more than half of the
+whole: fewer samples would add much noise and save little time. If ``fleet.fixed_cost`` is not
+given, a real run times six small jobs of each worker that needs less than half a batch.
+
+"deadline" follows DropCompute (Giladi et al., 2023). A worker always finishes one micro-batch, and
+any that it has started, so a deadline cannot help against a worker that hangs.
+
+Speeds are measured, on every engine, as the median of a worker's last 15 jobs. The first two jobs
+have whole batches, and a change takes eight jobs to show. Workers of ``offbeat peer`` exchange
+their speeds. They cannot count each other's samples, so they refuse epochs. A run warns of a worker
+with less than a tenth of the busiest one's samples.
+
+With ``sampling="passes"``, a slow worker sees a random part of its shard in each pass. BatchNorm
+normalises each micro-batch by itself, and micro-batches are weighted by their samples, not their
+tokens. ``num_workers`` cannot load ahead when a size changes.
+
+The tasks "quadratic" and "least-squares" count a gradient as 32 samples, and scale their noise. A
+custom task sets ``resizable_batch`` to its batch size, and passes its sample indices ``[k, B]``
+through ``offbeat.extend.select_window``.
+
+There are no backup workers, which drop the last gradients of a round, because the same slow workers
+would lose theirs every time, and their classes would go untrained.
 """
 
 import math

@@ -24,11 +24,13 @@ class Costs:
 
     Args:
         step_s: A gossip node's own step, or a server's update for one result.
-        encode_s: Compressing what a node or a worker sends after one job.
+        encode_s: Compressing what a node or a worker sends after one job; in asynchronous gossip,
+            each message. Like ``decode_s``, it is charged only if the run compresses.
         decode_s: Decoding one compressed message.
         message_s: Sending or receiving one message, at each end.
-        byte_s: The same for each of its bytes, such as serialisation and the kernel's copies.
-        evaluation_s: One evaluation, during which a server handles no result.
+        byte_s: The same for each of its bytes, such as serialisation and the kernel's copies. In
+            gossip the link carries them meanwhile; in an all-reduce it carries the next segment.
+        evaluation_s: One evaluation, during which a server handles no result. ``plan`` omits it.
         backward_share: The last share of a gradient's time, during which its all-reduce may
             already run, as in DistributedDataParallel. For "async-allreduce" it needs ``pieces``.
         compute_factor: Multiplies the fleet's compute times, for a method whose gradients include

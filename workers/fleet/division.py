@@ -1,6 +1,17 @@
 """Divides the micro-batches of a step among workers by their speeds.
 
 The simulator and a training loop both call these functions, with the estimates of a ``Balancer``.
+
+The first two steps are divided equally, and a lasting change of speed counts after two steps. The
+division changes only for a gain of 10% and 10 ms, or more if times are noisy.
+
+In the simulator, each micro-batch pays ``fleet.fixed_cost``, and only the last can overlap the
+all-reduce. It differs from a script in two ways:
+
+* With shuffled data only the clock changes. Under "async-allreduce", a late worker therefore delays
+  a whole batch, where in a script it delays only its share.
+* A local step of ``delayed-nesterov-auto(correct_drift=true)`` takes the time of its share, but
+  computes at most one whole batch. A fast worker's gradient is therefore a little noisier.
 """
 
 import heapq

@@ -1,6 +1,27 @@
 """The message types between a server and its workers, and between gossip peers.
 
 Bodies are encoded as arrays, so the order of their fields is part of the wire format.
+
+``make_work_kinds``, ``make_loop_kinds`` and ``make_peer_kinds`` give each kind its name, its body
+and its arrays. The first release rejects a "hello" or "refusal" with further fields.
+
+If workers need Python files, the experiment in "welcome" has two further tables: ``code`` with the
+digests of each file and its modules, and ``built`` with a summary of the model and the data. No
+code is sent.
+
+State that a worker keeps between jobs travels as arrays "kept.NAME" of "work" and "result". If the
+optimiser's state stays on the worker, "kept.moments.stamp" and "kept.moments.lost" take its place.
+A method's further inputs are arrays "note.NAME" of "work". "note.run.progress" comes with a
+schedule that follows the run, as three float64 values: the mean local steps per shard so far, their
+growth per step of this job, and their expected number at the end.
+
+A training loop may send files ahead of a message, each cut into "attachment" messages. A loop that
+sends none can still take part.
+
+* "frozen", ahead of "ready": a JSON object with a checksum for each frozen parameter. The server
+  then sends this worker "notice" messages.
+* "constants", ahead of the "result" of a job of no steps: the frozen parameters and buffers.
+* "buffers", ahead of any other "result": the buffers that may have changed.
 """
 
 from collections.abc import Mapping

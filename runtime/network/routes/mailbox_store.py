@@ -8,6 +8,13 @@ by ZeroMQ messages, so a partly written or corrupted file is rejected.
 Files may be listed late, twice or out of order, and they may be lost. The reliable channel above
 recovers from all of these. A lease is valid while the reader sees it being renewed, by the
 reader's own clock. No timestamp from another machine is used.
+
+In gossip, each worker has a subfolder. A second server on one folder exits with an error, and a
+process warns if the store does not let it delete files.
+
+An idle poll is one listing, and a worker also reads the lease at most five times while it lasts. In
+a bucket a lease lasts at least 5 s, because Google Cloud Storage allows one write per second to an
+object.
 """
 
 import hashlib
