@@ -69,7 +69,7 @@ class DistributedTrainer(Trainer):
         offload: Whether a DiLoCo keeps its state on the host, as for ``DistributedOptimizer``.
         fragments: The number of parts in which a DiLoCo exchanges the model.
         balance: With "micro-batches", the ranks divide each step's ``gradient_accumulation_steps``
-            among them by their speeds. It is for "allreduce" and "async-allreduce".
+            among them by their speeds, with the same methods as in ``DistributedOptimizer``.
         options: Keyword arguments of ``Trainer``.
 
     Raises:

@@ -280,7 +280,8 @@ class Result:
             path: The file to write. Its suffix selects the format, such as .pdf, .svg or .png.
             others: Further results.
             metric: The metric on the y axis, such as "test_accuracy". The default is "loss".
-            x: The x axis: "time" (the default), "steps", "local-steps", "epochs" or "bytes".
+            x: The x axis: "time" (the default), "steps", "local-steps", "epochs", "bytes" or
+                "epsilon".
             labels: One label per result. In a single panel, results with equal labels are
                 averaged. Runs of a task that was made in Python are averaged only in this way.
             size: The panel's width and height in inches.

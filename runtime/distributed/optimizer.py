@@ -99,8 +99,9 @@ class DistributedOptimizer(Optimizer):
         fragments: A DiLoCo exchanges the model in so many parts, in turn: one in every
             ``local_steps / fragments`` steps. That divides its messages and their buffers.
         balance: With "micro-batches", ``batches`` divides the accumulated batches of each step
-            among the ranks by their speeds. It is for "allreduce", "async-allreduce", AsGrad and
-            gossip. With DyLU, slow ranks take fewer local steps instead.
+            among the ranks by their speeds. It is for "allreduce", "async-allreduce", AsGrad,
+            gossip and "delayed-nesterov-auto(correct_drift=true)". With other methods that have
+            DyLU it has no effect, since their slow ranks take fewer local steps instead.
 
     Raises:
         ConfigError: On all ranks, if an argument is invalid on one or differs between them.
@@ -523,6 +524,7 @@ class DistributedOptimizer(Optimizer):
 
         Unlike a collective of ``torch.distributed``, it also reaches the other machines of
         ``offbeat launch``. Call it outside the loop over the batches. It unpickles no value.
+        It waits for a slow machine, but leaves out one that is lost or still catching up.
 
         Args:
             value: Numbers, text, tensors and arrays, or lists and dictionaries of them. All ranks'

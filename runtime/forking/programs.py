@@ -1,4 +1,7 @@
-"""Starts ``python -m module``, in a new interpreter or in a fork that behaves like one."""
+"""Starts ``python -m module``, in a new interpreter or in a fork that behaves like one.
+
+A fork has its own random seeds, runs its exit handlers and flushes its open files.
+"""
 
 import gc
 import io

@@ -119,7 +119,8 @@ class StudyResult:
             path: The file to write. Its suffix selects the format, such as .pdf, .svg or .png.
             metric: The metric on the y axis. By default, the one that the study was tuned by, or
                 its target's, or the loss.
-            x: The x axis: "time" (the default), "steps", "local-steps", "epochs" or "bytes".
+            x: The x axis: "time" (the default), "steps", "local-steps", "epochs", "bytes" or
+                "epsilon".
             where: Keeps only some settings, as ``{"topology": ["ring", "complete"]}``.
             size: The width and height in inches.
             log: Whether the y axis is logarithmic. By default it is if lower values are better.

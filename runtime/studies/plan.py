@@ -1,6 +1,7 @@
 """Capacity planning: a fleet's utilisation, traffic and training time under each setting.
 
-A plan is a study of stand-ins for the real model, run by the real simulator.
+A plan is a study of stand-ins for the real model, run by the real simulator. A method without
+local steps or a compressor is planned without them.
 """
 
 from collections.abc import Mapping, Sequence

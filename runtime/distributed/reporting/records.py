@@ -53,6 +53,8 @@ class _RunStatsTuple(NamedTuple):
 class RunStats(_RunStatsTuple):
     """What the ranks have last reported, counted from the creation of the optimiser.
 
+    Under ``offbeat launch``, the lists have one entry per machine, and not per rank.
+
     Attributes:
         means: For each recorded name, the mean over all ranks' values of their last 20 run steps.
             For a name that is recorded inside ``averaged()``, the mean of its last evaluation.
@@ -68,8 +70,8 @@ class RunStats(_RunStatsTuple):
         update_shares: With those methods, the part of all updates that each rank has sent.
         arrivals: Their last 10,000 updates that this rank has applied, in that order. Each has a
             ``rank``, ``start``, ``step``, ``window``, ``local_steps`` and ``run_step``.
-        rate_factor: With "motef-auto" and "shuffled-auto", the recent mean of the measured factor
-            of the optimiser's rate. Otherwise it is None.
+        rate_factor: With "motef-auto", "motef-pairs" and "shuffled-auto", the recent mean of the
+            measured factor of the optimiser's rate. Otherwise it is None.
     """
 
     shares: Sequence[float] = ()

@@ -4,7 +4,8 @@ With ``accumulate=4``, two ranks might take 6 and 2 micro-batches in place of 4 
 micro-batches that a rank takes in one step are its *share*.
 
 Each rank times its own micro-batches. Its estimate travels with its gradient, so all ranks know all
-speeds without a further message, and derive the same division from them.
+speeds without a further message, and derive the same division from them. The time runs from
+fetching the batches to the end of the last backward pass.
 """
 
 import logging

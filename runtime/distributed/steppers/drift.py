@@ -6,6 +6,8 @@ those changes moves c. So c stays the mean of the c_i, up to rounding errors tha
 
 That no longer holds once a replica has left or joined, or has loaded a state of another round. All
 replicas then *rebase*: each sends c_i - c with its next change, which makes c their mean again.
+
+The changes of c_i double the length of a message, and a compressor applies to both halves.
 """
 
 from collections import deque

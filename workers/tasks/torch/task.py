@@ -105,6 +105,7 @@ class TorchTask(Task):
         test: A test set, for ``test_loss``, ``test_accuracy`` and ``test_`` plus each metric.
         validation: A validation set, for ``validation_loss`` and so on. Use it to stop a run or to
             choose its best model, so that the test set stays unseen. It is always evaluated whole.
+            A list or dict of data sets, here or as ``test``, is evaluated as one set.
         metrics: More metrics by name, each ``metric(outputs, targets)``. It returns a number for
             all evaluated samples, or one value per sample, token or class, whose mean is reported.
             ``["perplexity"]`` adds exp(loss).

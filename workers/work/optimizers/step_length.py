@@ -19,7 +19,8 @@ the gradients reverse their direction and grow. The rate is then limited, and th
 slowly.
 
 All norms are estimated from a fixed sample of the entries, on the host. A step's factor follows
-from the steps before it, so that the sample can leave a GPU in the meantime.
+from the steps before it, so that the sample can leave a GPU in the meantime. The factor needs no
+message between replicas. Those of AsGrad get bitwise the same, however their models are sharded.
 """
 
 import math
