@@ -16,7 +16,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
 	$(BIN)/python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true  # on all cores; pip would use one
 	touch $@
 
-demo: $(VENV)/.installed  ## the three core methods; tables, and pictures in runs/demo
+demo: $(VENV)/.installed  ## the three core methods against DDP on Ray actors; the report is in runs/demo
 	$(BIN)/offbeat demo
 
 # Three workers, even on two cores: many tests wait for other processes. Further workers take the

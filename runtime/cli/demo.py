@@ -1,6 +1,6 @@
 """``offbeat demo``: what the project is for, in about two minutes and without downloads."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from importlib.util import find_spec
@@ -11,10 +11,11 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
+from offbeat.core import system
+from offbeat.core.errors import ConfigError
 from offbeat.core.install import describe_install_command
 from offbeat.core.logs import log
 from offbeat.runtime.api import api
-from offbeat.runtime.cli import demo_script
 from offbeat.runtime.cli.demo_results import report_results
 from offbeat.runtime.cli.runs import (
     INTERRUPTED,
@@ -171,25 +172,46 @@ def demo(
         Path, typer.Option(help="The folder for its runs; an earlier demo there is replaced.")
     ] = RUNS / "demo",
     ray: Annotated[
-        bool, typer.Option("--ray/--no-ray", help="Also run on Ray actors, if Ray is installed.")
+        bool, typer.Option("--ray/--no-ray", help="Run on Ray actors, if Ray is installed.")
     ] = True,
+    all_parts: Annotated[
+        bool, typer.Option("--all", help="Also run seven comparisons of further cases and methods.")
+    ] = False,
 ) -> None:
     """Race the methods with stragglers, slow links and a failure, in about two minutes."""
-    has_ray = find_spec("ray") is not None
-    parts = [*PARTS, ON_RAY] if ray and has_ray else list(PARTS)
-    console.print(f"1. {demo_script.TITLE}", style="bold", highlight=False)
-    demo_script.race_script(out / "script", on_ray=ray and has_ray)
-    for number, part in enumerate(parts, start=2):
+    try:
+        system.require_posix("Running a training script")
+    except ConfigError as error:
+        print_plain(f"{error} The demo's simulated parts follow.")
+        _run_parts(PARTS, out, first_number=1)
+        print_plain(f"\nAn interactive report: offbeat report {quote(str(out / PARTS[0].name))}")
+        return
+    from offbeat.runtime.cli import demo_script  # its imports are slow, and need POSIX
+
+    on_ray = ray and find_spec("ray") is not None
+    if ray and not on_ray:
+        print_plain(
+            f"Ray is not installed. To run on Ray actors: {describe_install_command('ray')}"
+        )
+    folder = out / "starter"
+    console.print(("1. " if all_parts else "") + demo_script.TITLE, style="bold", highlight=False)
+    demo_script.race_script(folder, on_ray)
+    if all_parts:
+        _run_parts([*PARTS, ON_RAY] if on_ray else PARTS, out, first_number=2)
+    console.print(
+        "\nConclusion" + (" of part 1" if all_parts else ""), style="bold", highlight=False
+    )
+    demo_script.conclude_race(folder)
+    print_plain("To get this script, and a study of it with three seeds: offbeat new script")
+    print_plain(f"report: {folder / demo_script.REPORT}")
+
+
+def _run_parts(parts: Sequence[Part], out: Path, first_number: int) -> None:
+    for number, part in enumerate(parts, start=first_number):
         console.print(f"\n{number}. {part.title}", style="bold", highlight=False)
         console.print(part.setting, highlight=False)
         run_part(part, out / part.name)
         console.print(part.lesson, highlight=False)
-    if ray and not has_ray:
-        print_plain(f"\nTo see it on real Ray actors too: {describe_install_command('ray')}")
-    print_plain(f"\nAn interactive report: offbeat report {quote(str(out / 'script'))}/*/")
-    print_plain("A training script to start from: offbeat new script")
-    print_plain("The method for your cluster, from your model's size or from its file:")
-    print_plain('  offbeat advise 125M "8 200ms stragglers=2x4 bandwidth=10Gbit/s"')
 
 
 def run_part(part: Part, folder: Path) -> None:

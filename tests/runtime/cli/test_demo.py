@@ -1,16 +1,23 @@
 """The demo shows what its text claims, and the starter experiment runs."""
 
 import json
+import os
 import re
+import signal
 import tomllib
 
+import processes
+import psutil
 import pytest
 from typer.testing import CliRunner
 
+from offbeat.core import system
+from offbeat.core.errors import ConfigError
 from offbeat.core.install import format_install_command
-from offbeat.runtime.cli import demo
+from offbeat.runtime.cli import demo, demo_script
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.studies.loop_line import read_rows
 
 
 def invoke(*words):
@@ -83,18 +90,101 @@ def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
 
 
 @pytest.mark.wide
-def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monkeypatch):
+def test_each_core_method_beats_ddp_on_ray_actors_and_a_lost_worker_returns(tmp_path):
+    process = processes.start("demo", cwd=tmp_path)
+    output, errors = process.communicate()
+    assert (process.returncode, errors) == (0, "")
+    folder = tmp_path / "runs/demo/starter"
+    assert "warning" not in (output + (folder / "demo.log").read_text()).lower()
+
+    seconds = {}
+    for label, name in demo_script.FOLDERS.items():
+        settings = tomllib.loads((folder / name / "experiment.toml").read_text())
+        assert settings["launch"]["machines"] == "Ray actors"
+        seconds[label] = float(re.search(rf"^{label} +([\d.]+)", output, re.MULTILINE)[1])
+        rows = read_rows(folder / name / "evaluations.jsonl")
+        first = next(row for row in rows if row["values"]["val_loss"] <= 0.3)
+        before_s = max(row["time_s"] for row in rows if row["step"] < first["step"])
+        assert before_s - 0.05 < seconds[label] < first["time_s"] + 0.05
+    for label, least_gain in {"AsGrad": 1.4, "delayed Nesterov": 3, "MoTEF": 3}.items():
+        gain = float(re.search(rf"^{label} +[\d.]+ +([\d.]+)", output, re.MULTILINE)[1])
+        assert gain == pytest.approx(seconds["ddp"] / seconds[label], abs=0.1)
+        assert gain > least_gain
+
+    failing = folder / demo_script.FOLDERS[demo_script.WITH_OUTAGE]
+    left, joined = read_rows(failing / "events.jsonl")
+    assert (left["machine"], left["event"], left["time_s"]) == ("w1", "left", 2.0)
+    assert (joined["machine"], joined["event"]) == ("w1", "joined")
+    assert joined["step"] > left["step"] + 8
+    summary = json.loads((failing / "summary.json").read_text())
+    assert [worker["away_s"] >= 2 for worker in summary["workers"]] == [False, True, False, False]
+    assert (summary["alive"], summary["step"]) == (4, demo_script.STEPS)
+    assert f"rejoined at {joined['time_s']:.1f} s" in output
+
+    assert output.splitlines()[-1] == "report: runs/demo/starter/report.html"
+    verdict = re.search(r"The leader is [\d.]+ times as fast as ddp", output)[0]
+    assert verdict in (folder / "report.html").read_text()
+    assert len(list(tmp_path.rglob("*.html"))) == 1
+
+
+@pytest.mark.wide
+def test_ctrl_c_leaves_no_process(tmp_path):
+    process = processes.start("demo", "--out", str(tmp_path), start_new_session=True)
+    processes.wait_for((tmp_path / "starter/ddp/metrics.jsonl").exists, process, limit_s=300)
+    started = psutil.Process(process.pid).children(recursive=True)
+    assert "raylet" in {child.name() for child in started}
+    os.killpg(process.pid, signal.SIGINT)  # as a terminal does
+    output, errors = process.communicate(timeout=processes.LIMIT_S)
+    assert (process.returncode, errors) == (130, "")
+    assert "AsGrad" not in output
+    _, alive = psutil.wait_procs(started, timeout=10)
+    assert [child for child in alive if child.status() != psutil.STATUS_ZOMBIE] == []
+
+
+@pytest.fixture
+def short_part(monkeypatch):
     short = demo.PARTS[0]._replace(experiment=demo.PARTS[0].experiment | {"stop": {"steps": 20}})
     monkeypatch.setattr(demo, "PARTS", (short,))
-    runs = {name: [name, "--steps", "20"] for name in ("allreduce", "async-allreduce")}
-    monkeypatch.setattr(demo.demo_script, "RUNS", runs)
+    return short
+
+
+@pytest.mark.wide
+def test_a_second_demo_without_ray_replaces_only_the_first(tmp_path, monkeypatch, short_part):
     monkeypatch.setattr(demo, "find_spec", lambda name: None)
-    for _ in range(2):
-        output = invoke("demo", "--out", str(tmp_path))
-    assert re.search(r"allreduce reaches val_loss [\d.]+ ", output)
+    monkeypatch.setattr(demo_script, "STEPS", 10)
+    assert "pip install" not in invoke("demo", "--out", str(tmp_path), "--no-ray")
+    assert not (tmp_path / short_part.name).exists()
+    own_files = [tmp_path / name / "notes.txt" for name in ("", "starter", "starter/ddp")]
+    for path in own_files:
+        path.write_text("mine")
+
+    monkeypatch.setattr(demo_script, "STEPS", 20)
+    output = invoke("demo", "--out", str(tmp_path), "--all")
     assert "pip install" in output
-    assert "offbeat advise" in output.splitlines()[-1]
-    assert (tmp_path / short.name / "picture.png").exists()
+    assert "No setting reaches val_loss 0.3" in output  # the conclusion follows the runs
+    assert "finished before it could rejoin" in output
+    assert json.loads((tmp_path / "starter/ddp/summary.json").read_text())["step"] == 20
+    assert [path.read_text() for path in own_files] == ["mine"] * 3
+    assert (tmp_path / short_part.name / "picture.png").exists()
+
+
+@pytest.mark.wide
+def test_the_demo_leaves_a_users_folder_alone(tmp_path):
+    own = tmp_path / "starter/ddp/summary.json"
+    own.parent.mkdir(parents=True)
+    own.write_text("mine")
+    with pytest.raises(ConfigError, match="not a demo's"):
+        invoke("demo", "--out", str(tmp_path))
+    assert [path for path in tmp_path.rglob("*") if path.is_file()] == [own]
+
+
+@pytest.mark.wide
+def test_windows_gets_the_simulated_parts(tmp_path, monkeypatch, short_part):
+    monkeypatch.setattr(system, "IS_POSIX", False)
+    output = invoke("demo", "--out", str(tmp_path))
+    assert "WSL" in output
+    assert [path.name for path in tmp_path.iterdir()] == [short_part.name]
+    assert (tmp_path / short_part.name / "picture.png").exists()
 
 
 @pytest.mark.wide
