@@ -151,19 +151,19 @@ def short_part(monkeypatch):
 @pytest.mark.wide
 def test_a_second_demo_without_ray_replaces_only_the_first(tmp_path, monkeypatch, short_part):
     monkeypatch.setattr(demo, "find_spec", lambda name: None)
-    monkeypatch.setattr(demo_script, "STEPS", 10)
+    monkeypatch.setattr(demo_script, "STEPS", 20)
     assert "pip install" not in invoke("demo", "--out", str(tmp_path), "--no-ray")
     assert not (tmp_path / short_part.name).exists()
     own_files = [tmp_path / name / "notes.txt" for name in ("", "starter", "starter/ddp")]
     for path in own_files:
         path.write_text("mine")
 
-    monkeypatch.setattr(demo_script, "STEPS", 20)
+    monkeypatch.setattr(demo_script, "STEPS", 22)
     output = invoke("demo", "--out", str(tmp_path), "--all")
     assert "pip install" in output
     assert "No setting reaches val_loss 0.3" in output  # the conclusion follows the runs
     assert "finished before it could rejoin" in output
-    assert json.loads((tmp_path / "starter/ddp/summary.json").read_text())["step"] == 20
+    assert json.loads((tmp_path / "starter/ddp/summary.json").read_text())["step"] == 22
     assert [path.read_text() for path in own_files] == ["mine"] * 3
     assert (tmp_path / short_part.name / "picture.png").exists()
 
