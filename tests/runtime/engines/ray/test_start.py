@@ -1,6 +1,8 @@
 """Starting Ray."""
 
 import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import psutil
@@ -69,6 +71,32 @@ def test_ray_starts_although_its_agents_exceed_the_raylets_limit(monkeypatch, tm
     finally:
         session.stop()
     assert "Ray did not start in time" in caplog.text
+
+
+# The workers that Ray starts before ``ray.init`` returns never register. Later ones do.
+STUCK_WORKERS = """
+import os, sys, time
+if any(word.endswith("default_worker.py") for word in sys.orig_argv):
+    if not os.path.exists(os.environ["HAS_STARTED"]):
+        time.sleep(600)
+"""
+START_AND_COMPUTE = """
+import os
+from offbeat.runtime.engines.ray import start
+session, ray = start.start(), start.load()
+open(os.environ["HAS_STARTED"], "w").close()
+print(ray.get(ray.remote(lambda: 6 * 7).remote()))
+session.stop()
+"""
+
+
+@pytest.mark.wide
+def test_the_start_does_not_wait_for_workers_that_miss_the_raylets_limit(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(STUCK_WORKERS)
+    variables = {"PYTHONPATH": str(tmp_path), "HAS_STARTED": str(tmp_path / "started")}
+    command = [sys.executable, "-c", START_AND_COMPUTE]
+    output = subprocess.check_output(command, env=os.environ | variables, text=True, timeout=300)
+    assert output.split()[-1] == "42"
 
 
 @pytest.mark.parametrize("address", ["ray://127.0.0.1:10001", "http://127.0.0.1:8265"])
