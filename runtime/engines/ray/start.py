@@ -265,9 +265,14 @@ def _start_local(ray: ModuleType, tries: int = START_ATTEMPTS) -> Session:
         confinement.enter_context(loopback_only())
         if tries < START_ATTEMPTS:
             confinement.enter_context(assign_agent_ports())
-        # ray.init would wait forever for a prestarted worker that takes over 60 s to register.
-        without_prestart = _environment("RAY_prestart_worker_first_driver", "0")
-        with without_prestart, _keep_working_folder(ray), _keep_sigterm_handler():
+        with (
+            # ray.init would wait forever for a prestarted worker that takes over 60 s to register.
+            _environment("RAY_prestart_worker_first_driver", "0"),
+            # By default the raylet exits if its agent for runtime environments needs over 30 s.
+            _environment("RAY_agent_register_timeout_ms", "300000"),
+            _keep_working_folder(ray),
+            _keep_sigterm_handler(),
+        ):
             ray.init("local", include_dashboard=False, _temp_dir=folder, **_make_quiet_options())
     except BaseException as error:
         kill_unfinished_node(error)

@@ -54,7 +54,7 @@ def test_a_start_that_fails_leaves_no_process_running(monkeypatch):
 SLOW_AGENTS = """
 import sys, time
 if any(word.endswith(("dashboard/agent.py", "agent/main.py")) for word in sys.orig_argv):
-    time.sleep(16)
+    time.sleep(45)  # the raylet has limits of 15 s and 30 s
 """
 
 
@@ -67,7 +67,7 @@ def test_ray_starts_although_its_agents_exceed_the_raylets_limit(monkeypatch, tm
     try:
         read = ray.remote(lambda: os.environ["COLOUR"])
         needs_agent = read.options(runtime_env={"env_vars": {"COLOUR": "red"}})
-        assert ray.get(needs_agent.remote(), timeout=120) == "red"
+        assert ray.get(needs_agent.remote(), timeout=300) == "red"
     finally:
         session.stop()
     assert "Ray did not start in time" in caplog.text
