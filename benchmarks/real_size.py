@@ -86,7 +86,7 @@ FURTHER_FIELDS = {  # those that a full race adds
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
     "two sites": [POWER_SGD, "allreduce, int4", MOTEF],
 }
-README_FIELDS = {  # those of the README's table
+README_FIELDS = {  # those of the docs' table of offbeat launch
     "equal": [
         "launch, allreduce, int4",
         "launch, shuffled-auto, int4",
@@ -204,7 +204,7 @@ def main() -> None:
             "metavar": "CONTENDER",
             "help": "run these after DDP: " + "; ".join(CONTENDERS).replace("%", "%%"),
         },
-        readme={"action": "store_true", "help": "run the cells of the README's table"},
+        readme={"action": "store_true", "help": "run the rows of the docs' first table"},
         parameters={"type": float, "default": PARAMETERS, "help": "the links scale with it"},
         seconds={"type": float, "default": STEP_S, "help": "of computing per step"},
         optimizer={"choices": ["SGD", "AdamW"], "default": "SGD", "help": "of all contenders"},

@@ -264,11 +264,6 @@ def read_summary(run):
     return json.loads((run / "summary.json").read_text())
 
 
-def check_readme(text, output, folder):
-    stated = [one for pair in re.findall(r"# ([\d.]+) and ([\d.]+)", text) for one in pair]
-    assert split_numbers(output) == pytest.approx(list(map(float, stated)), abs=0.01)
-
-
 def check_topologies(text, output, folder):
     ring, hypercube, cycle = map(float, re.findall(r"^gap +([\d.]+)", output, re.MULTILINE))
     assert re.findall(r"the gap is (0\.\d+)", text) == [f"{ring:.3f}", f"{hypercube:.3f}"]
@@ -302,7 +297,6 @@ def check_real_processes(text, output, folder):
 
 # What a page claims outside its output blocks.
 CLAIMS = {
-    "README.md": check_readme,
     "docs/tutorials/study-topologies.md": check_topologies,
     "docs/howto/advise.md": check_prediction,
     "docs/tutorials/deploy-gpu-nodes.md": check_deployment,

@@ -70,7 +70,7 @@ def generate_part(match: re.Match[str]) -> str:
 def generate_pages() -> dict[Path, str]:
     """Return what each page should contain."""
     written = [path for path in DOCS.rglob("*.md") if path.parent.name != "methods"]
-    written.append(ROOT / "README.md")
+    written += [ROOT / "README.md", ROOT / "benchmarks" / "README.md"]
     pages = {path: PART.sub(generate_part, path.read_text()) for path in written}
     for name, text in methods.write_pages().items():
         pages[DOCS / "methods" / f"{name}.md"] = text

@@ -3,10 +3,12 @@
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import matplotlib.pyplot as plt
 import numpy as np
+import results
 from drawing import COLOURS, GROUND, INK, SOFT, Panels, panel
 
 import offbeat
@@ -214,7 +216,31 @@ def draw_script_timelines(runs: Path) -> Panels:
     return panels
 
 
+def draw_gains(panels: Panels) -> None:
+    """Draw each method's gain over DDP on each cluster of ``time_to_loss.py``."""
+    times = results.TimesToLoss()
+    for cluster, title in results.CLUSTERS.items():
+        gains = {method: times.list_gains(cluster, method) for method in times.methods}
+        longest = max(max(seeds, default=0) for seeds in gains.values())
+        with panel(panels, 3.8, 2.3) as axes:
+            for row, (method, seeds) in enumerate(gains.items()):
+                gain, text = median(seeds or [0]), "missed the target" if seeds else "not run"
+                is_winner = method in times.list_winners(cluster)
+                colour = SOFT if method == results.DDP else COLOURS[0 if is_winner else 5]
+                axes.barh(row, gain, 0.7, color=colour, alpha=1 if is_winner else 0.45)
+                text = f"{gain:.1f}x" if gain else text
+                weight = "bold" if is_winner else "normal"
+                axes.text(gain + longest / 40, row, text, va="center", weight=weight)
+            axes.set(xlim=(0, 1.2 * longest), xticks=[], xlabel="times sooner to DDP's loss")
+            axes.set_yticks(range(len(gains)), list(gains))
+            axes.invert_yaxis()
+            axes.tick_params(axis="y", length=0)
+            axes.spines["bottom"].set_visible(False)
+            axes.figure.suptitle(title, fontsize=9, weight="bold")
+
+
 PICTURES = {
+    "gains": draw_gains,
     "virtual-time": virtual_time,
     "staleness": staleness,
     "job-queues": versions,

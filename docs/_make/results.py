@@ -4,26 +4,20 @@ import csv
 import json
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from statistics import median
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 DDP = "DDP"
-METHODS = "all-reduce", "async DiLoCo", "AsGrad", "delayed Nesterov", "MoTEF"
-TIE = 1.15  # the ratio of two times below which they count as equal
-REAL_CASES = {
-    "equal": "Equal ranks, 1.6 Gbit/s",
-    "straggler": "One of four 4x slower",
-    "slow links": "200 Mbit/s",
+TIE = 1.05  # the ratio of two times below which they count as equal, as in a study's verdict
+CLUSTERS = {  # those of time_to_loss.py, as the README describes them
+    "straggler": "4 workers, one 3 times slower",
+    "slow links": "4 workers on slow links",
+    "16 workers": "16 workers on very slow links, non-IID data",
 }
-REAL_METHODS = {  # by the start of the contender's name
-    "DDP, PowerSGD hook": "DDP with PowerSGD",
-    "launch, allreduce": "`allreduce`",
-    "launch, shuffled-auto": "AsGrad",
-    "launch, delayed-nesterov-auto": "delayed Nesterov",
-    "launch, motef": "MoTEF",
-}
+
+Row = dict[str, str]
 
 
 def format_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -33,109 +27,107 @@ def format_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(lines)
 
 
-def read_csv(name: str) -> list[dict[str, str]]:
+def read_csv(name: str) -> list[Row]:
     """Return the rows of a file of results."""
     with (RESULTS / name).open(newline="") as file:
         return list(csv.DictReader(file))
 
 
 class TimesToLoss:
-    """The results of ``time_to_loss.py``. A run that has missed the target takes infinitely long.
+    """The results of ``time_to_loss.py``.
 
     Attributes:
-        seconds: The times of all seeds, by cluster, method and learning rate.
-        clusters: Their names.
-        rates: The learning rates, beginning with DDP's best.
+        runs: The run of each seed, by cluster and method.
+        methods: The names of the methods, beginning with DDP.
     """
 
     def __init__(self) -> None:
-        self.seconds: dict[tuple[str, str, float], list[float]] = defaultdict(list)
+        self.runs: dict[tuple[str, str], list[Row]] = defaultdict(list)
         for row in read_csv("time_to_loss.csv"):
-            key = row["cluster"], row["method"], float(row["lr"])
-            self.seconds[key].append(float(row["seconds_to_target"] or math.inf))
-        self.clusters = list(dict.fromkeys(cluster for cluster, _, _ in self.seconds))
-        self.rates = sorted({lr for _, _, lr in self.seconds}, reverse=True)
+            self.runs[row["cluster"], row["method"]].append(row)
+        self.methods = list(dict.fromkeys(method for _, method in self.runs))
 
-    def compute_speed(self, cluster: str, method: str, lr: float) -> float:
-        """Return how many times sooner than DDP a method reaches the target; 0 if it does not."""
-        return median(self.seconds[cluster, DDP, lr]) / median(self.seconds[cluster, method, lr])
+    def list_gains(self, cluster: str, method: str) -> list[float]:
+        """Return DDP's median time to the target over that of each seed; 0 if a seed misses it."""
+        ddp_s = self.find_median(cluster, DDP, "seconds_to_target")
+        runs = self.runs[cluster, method]
+        return [ddp_s / float(run["seconds_to_target"] or math.inf) for run in runs]
 
-    def list_winners(self, cluster: str, lr: float) -> list[str]:
-        """Return the fastest method, and those that tie with it."""
-        methods = DDP, *METHODS
-        speeds = {method: self.compute_speed(cluster, method, lr) for method in methods}
-        ranked = sorted(methods, key=lambda method: -speeds[method])
-        return [method for method in ranked if TIE * speeds[method] > speeds[ranked[0]]]
+    def find_median(self, cluster: str, method: str, column: str) -> float:
+        """Return the median over the seeds. A run that has missed the target counts as infinite."""
+        return median(float(run[column] or math.inf) for run in self.runs[cluster, method])
+
+    def list_winners(self, cluster: str) -> list[str]:
+        """Return the method with the best median gain, and those that tie with it."""
+        gains = {one: median(self.list_gains(cluster, one) or [0]) for one in self.methods}
+        ranked = sorted(self.methods, key=lambda method: -gains[method])
+        return [method for method in ranked if TIE * gains[method] >= gains[ranked[0]]]
+
+    def tabulate(self, heading: str, describe: Callable[[str, str], str]) -> str:
+        """Return a table whose cells are ``describe(cluster, method)``."""
+        rows = []
+        for method in self.methods:
+            cells = [
+                describe(cluster, method) if self.runs[cluster, method] else "not run"
+                for cluster in CLUSTERS
+            ]
+            rows.append([method, *cells])
+        return format_table([heading, *CLUSTERS], rows)
 
 
-def tabulate_speeds_to_loss() -> str:
-    """Return the README's table: each method's speed to DDP's loss, at both learning rates."""
+def format_gain(gain: float) -> str:
+    """Return a gain of ``TimesToLoss.list_gains`` as text."""
+    return f"{gain:.1f}" if gain else "missed"
+
+
+def tabulate_gains() -> str:
+    """Return the median gains in the time to DDP's loss, with their range over the seeds."""
     times = TimesToLoss()
 
-    def describe_speed(cluster: str, method: str, lr: float) -> str:
-        speed = times.compute_speed(cluster, method, lr)
-        text = f"{speed:.1f}" if speed else "never"
-        return f"**{text}**" if method in times.list_winners(cluster, lr) else text
+    def describe_gain(cluster: str, method: str) -> str:
+        gains = times.list_gains(cluster, method)
+        middle, least, most = map(format_gain, (median(gains), min(gains), max(gains)))
+        middle = f"**{middle}**" if method in times.list_winners(cluster) else middle
+        return middle if least == most else f"{middle} ({least} to {most})"
 
-    rows = []
-    for method in METHODS:
-        cells = [
-            "; ".join(describe_speed(cluster, method, lr) for lr in times.rates)
-            for cluster in times.clusters
-        ]
-        rows.append([method, *cells])
-    return format_table(["Times sooner than DDP", *times.clusters], rows)
+    return times.tabulate("Times sooner than DDP", describe_gain)
 
 
-def tabulate_seconds_to_loss() -> str:
-    """Return the median seconds to DDP's loss, with their range over the seeds."""
+def tabulate_steps_to_loss() -> str:
+    """Return the median steps to DDP's loss, and the seconds of a step."""
     times = TimesToLoss()
 
-    def describe_times(seconds: list[float]) -> str:
-        if math.isinf(min(seconds)):
-            return "never"
-        middle, least, most = (
-            f"{value:.0f}" if math.isfinite(value) else "never"
-            for value in (median(seconds), min(seconds), max(seconds))
-        )
-        return f"{middle} ({least}-{most})" if len(seconds) > 1 else middle
+    def describe_steps(cluster: str, method: str) -> str:
+        steps = times.find_median(cluster, method, "steps_to_target")
+        if math.isinf(steps):
+            return f"missed, at {times.find_median(cluster, method, 'last_loss'):.2f}"
+        return f"{steps:.0f} of {times.find_median(cluster, method, 'step_s'):.2f} s"
 
-    rows = []
-    for lr in times.rates:
-        for method in DDP, *METHODS:
-            cells = [describe_times(times.seconds[one, method, lr]) for one in times.clusters]
-            rows.append([f"{lr:g}", method, *cells])
-    return format_table(["Rate", "Method", *times.clusters], rows)
+    return times.tabulate("Steps to the target", describe_steps)
 
 
 def tabulate_winners() -> str:
-    """Return the fastest methods on each cluster."""
-    times = TimesToLoss()
-    rows = [
-        [cluster, *(", ".join(times.list_winners(cluster, lr)) for lr in times.rates)]
-        for cluster in times.clusters
-    ]
-    return format_table(["Cluster", "At DDP's best rate", "At a twentieth of it"], rows)
+    """Return the README's table: each cluster's winner, and its speed in ``emulation.py``."""
+    times, rows = TimesToLoss(), []
+    speeds = {(row["cluster"], row["method"]): row for row in read_csv("emulation.csv")}
+    for cluster, description in CLUSTERS.items():
+        method = times.list_winners(cluster)[0]
+        run = times.runs[cluster, method][0]
+        usage = f"`{run['algorithm']}`" + (" with `balance`" if run["balance"] else "")
+        if speed := speeds.get((cluster, run["algorithm"])):
+            cells = [f"{float(speed[key]):.1f}x" for key in ("emulated_gain", "real_gain")]
+        else:
+            ddp_s, own_s = (times.find_median(cluster, one, "step_s") for one in (DDP, method))
+            cells = [f"{ddp_s / own_s:.1f}x", "not run"]
+        gain = median(times.list_gains(cluster, method))
+        rows.append([description, usage, f"**{gain:.1f}x**", *cells])
+    headings = "Sooner to DDP's loss, emulated", "Faster steps, emulated", "Faster steps, real"
+    return format_table(["Cluster", "Use", *headings], rows)
 
 
 def read_real_runs(name: str = "real_size.jsonl") -> list[dict]:
     """Return the runs of ``real_size.py``."""
     return list(map(json.loads, (RESULTS / name).read_text().splitlines()))
-
-
-def tabulate_launch_speeds() -> str:
-    """Return the README's table of steps per second under ``offbeat launch``, relative to DDP."""
-    speeds = {
-        (name, run["case"]): f"{run['speed']:.1f}"
-        for run in read_real_runs()
-        for start, name in REAL_METHODS.items()
-        if run["contender"].startswith(start)
-    }
-    rows = [
-        [name, *(speeds.get((name, case), "") for case in REAL_CASES)]
-        for name in REAL_METHODS.values()
-    ]
-    return format_table(["Times DDP's steps per second", *REAL_CASES.values()], rows)
 
 
 def tabulate_real_runs(name: str = "real_size.jsonl") -> str:

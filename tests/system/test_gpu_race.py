@@ -53,7 +53,7 @@ def test_the_race_has_every_method_of_the_readme_in_all_its_settings(gpu_race):
     tables = "".join(line for line in readme.splitlines() if line.startswith("|"))
     methods = set(re.findall(r'`"?([\w-]+)', tables))
     rows = {name for name in gpu_race.CHOICES if name.split(",")[0] in methods}
-    assert "allreduce, int4, balance" in rows
+    assert "motef-pairs" in rows
     assert rows <= set(gpu_race.FIELD)
 
 

@@ -4,46 +4,65 @@ import re
 from pathlib import Path
 
 import pytest
-from test_docs import blocks
+from test_docs import blocks, find_unprinted_lines
 
 from offbeat.runtime.cli.new import new
 from offbeat.runtime.report.report import collect_data
 
 README = Path(__file__).parents[2] / "README.md"
 MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
+COMMAND_AND_OUTPUT = re.compile(f"{MARK}(```sh\n.*?```\n).*?(```text\n.*?```\n)", re.DOTALL)
 
 
-def run_marked_blocks(folder, word, method="delayed-nesterov-auto"):
-    """Return what the marked blocks with this ``word`` print, beside the starter script."""
-    text = README.read_text().replace("delayed-nesterov-auto --steps", f"{method} --steps")
+def run_command(folder, word, method="delayed-nesterov-auto"):
+    """Run the marked command with this ``word`` beside the starter, and check the shown output."""
+    ((command, shown),) = [
+        pair for pair in COMMAND_AND_OUTPUT.findall(README.read_text()) if word in pair[0]
+    ]
     new("script", str(folder / "train"))
-    marked = re.findall(f"{MARK}(```sh\n.*?```\n)", text, re.DOTALL)
     page = folder / "page.md"
-    page.write_text("\n".join(one for one in marked if word in one))
-    return blocks.run_page(page, folder)
+    page.write_text(command.replace("delayed-nesterov-auto", method))
+    output = blocks.run_page(page, folder)
+    if method == "delayed-nesterov-auto":
+        assert find_unprinted_lines(f"<!-- output: checked -->\n{shown}", output) == [], output
+    return output
 
 
 def read_losses(output):
     return [float(loss) for loss in re.findall(r"final loss ([\d.e-]+)", output)]
 
 
-def test_the_readme_shows_the_output_that_the_tutorial_checks():
-    (shown,) = re.findall(r"```text\n.*?```", README.read_text(), re.DOTALL)
-    tutorial = README.with_name("docs") / "tutorials" / "emulate-stragglers.md"
-    assert f"<!-- output: checked -->\n{shown}" in tutorial.read_text()
+def test_each_marked_command_has_its_output_and_a_test():
+    commands = [command for command, _ in COMMAND_AND_OUTPUT.findall(README.read_text())]
+    for word, command in zip(("advise", "--engine ray", "--hosts"), commands, strict=True):
+        assert word in command
 
 
 @pytest.mark.soak
-def test_the_core_methods_learn_on_emulated_ray_actors(tmp_path):
+def test_the_advice_for_the_starter_is_the_one_shown(tmp_path):
+    run_command(tmp_path, "advise")
+    assert (tmp_path / "runs" / "train-advice" / "report.html").exists()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "method",
+    [
+        "shuffled-auto --balance --non-iid",
+        "delayed-nesterov-auto",
+        "motef-auto --topology ring --balance",
+    ],
+)
+def test_the_core_methods_learn_on_emulated_ray_actors(method, tmp_path):
     pytest.importorskip("ray")
-    losses = read_losses(run_marked_blocks(tmp_path, "--engine ray"))
-    assert len(losses) == 3
-    assert max(losses) < 0.3
-    settings = dict(collect_data([tmp_path / "runs" / "asgrad"])["configuration"])
+    (loss,) = read_losses(run_command(tmp_path, "--engine ray", method))
+    assert loss < 0.3
+    settings = dict(collect_data([tmp_path / "runs" / "ray"])["configuration"])
     assert settings["clock"] == "emulated"
-    assert "lr" not in settings["algorithm"]
     assert settings["learning_rate"] == "first_step = 0.01"
-    assert "0.25 times its rate" in settings["derived"]
+    if method.startswith("shuffled-auto"):
+        assert "lr" not in settings["algorithm"]
+        assert "0.25 times its rate" in settings["derived"]
 
 
 @pytest.mark.parametrize(
@@ -55,7 +74,7 @@ def test_the_core_methods_learn_on_emulated_ray_actors(tmp_path):
     ],
 )
 def test_three_machines_finish_with_one_model(method, tmp_path):
-    output = run_marked_blocks(tmp_path, "--hosts", method)
+    output = run_command(tmp_path, "--hosts", method)
     assert re.search(r"offbeat: step [\d,]+ after [\d.]+ s, loss ", output)
     logs = "".join(path.read_text() for path in tmp_path.glob("runs/a/logs/*.log"))
     assert read_losses(logs) == 3 * read_losses(output)
