@@ -99,6 +99,10 @@ class LockStepUpdates(Updates[GradientDetail]):
 
     def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[GradientDetail] | None:
         total = self._sum
+        # A machine that copies the model no longer waits with the gradient that it has sent. All
+        # must then wait for its next one, as it does itself after ``load_state``.
+        for node in finished.without_model:
+            total.speeds.pop(node, None)
         for node, note in finished.notes.items():
             if note.report:
                 total.speeds[node] = note.speed

@@ -70,6 +70,7 @@ class FinishedRound(NamedTuple):
         is_last: Whether a meeting or the end of the run follows.
         messages: The values that are addressed to this replica alone, by sender.
         unavailable: The replicas that are copying a model, or whose scripts have paused too long.
+        without_model: The replicas that are copying a model.
     """
 
     number: int
@@ -80,6 +81,7 @@ class FinishedRound(NamedTuple):
     is_last: bool = False
     messages: Mapping[int, NDArray] = {}
     unavailable: frozenset[int] = frozenset()
+    without_model: frozenset[int] = frozenset()
 
 
 def describe_layouts(parameters: Sequence[Tensor]) -> dict[int, int]:

@@ -16,7 +16,7 @@ import tomli_w
 from fleets import launch_fleet
 
 STEPS, STEP_S = 48, 0.5
-CI_SEEDS, WIDE_SEEDS = range(4), [*range(4, 24), 39]
+CI_SEEDS, WIDE_SEEDS = range(4), [*range(4, 24), 39, 190]
 METHODS = [
     "motef-pairs",
     "shuffled-auto",

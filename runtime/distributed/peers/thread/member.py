@@ -433,6 +433,7 @@ class RunMember:
             is_last=ledger.met > met or ledger.has_ended,
             messages=result.messages,
             unavailable=frozenset(notes.keys() - ledger.sources),
+            without_model=frozenset(notes.keys() - ledger.holders),
         )
 
     def store_step(self, step: Step | None) -> None:
