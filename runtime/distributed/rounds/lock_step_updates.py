@@ -70,10 +70,11 @@ class LockStepUpdates(Updates[GradientDetail]):
         self._sum = PartialSum()
         self._values: Any = None
         self._last_senders: set[int] = set()  # the replicas that contributed to the last mean
+        self._is_restarted = False  # until a round has told the others
 
     @property
     def is_waiting(self) -> bool:
-        return self._me in self._sum.speeds
+        return self._me in self._sum.speeds and not self._is_restarted
 
     def list_missing(self, replicas: Sequence[int]) -> list[int]:
         return [node for node in replicas if node not in self._sum.speeds]
@@ -81,6 +82,7 @@ class LockStepUpdates(Updates[GradientDetail]):
     def make_values(
         self, handovers: Sequence[Handover], note: RoundNote, number: int
     ) -> WeightedSum | None:
+        note.is_restarted = self._is_restarted
         payloads: list[LockStepPayload] = [
             handover.payload for handover in handovers if handover.payload
         ]
@@ -99,11 +101,12 @@ class LockStepUpdates(Updates[GradientDetail]):
 
     def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[GradientDetail] | None:
         total = self._sum
-        # A machine that copies the model no longer waits with the gradient that it has sent. All
-        # must then wait for its next one, as it does itself after ``load_state``.
-        for node in finished.without_model:
-            total.speeds.pop(node, None)
+        self._is_restarted = False
         for node, note in finished.notes.items():
+            # Such a machine no longer waits with the gradient that it has sent, so all wait for its
+            # next one. It may have copied the model before its first round.
+            if note.is_restarted or node in finished.without_model:
+                total.speeds.pop(node, None)
             if note.report:
                 total.speeds[node] = note.speed
                 weight, averaging = note.report[:2]
@@ -143,4 +146,4 @@ class LockStepUpdates(Updates[GradientDetail]):
         values, rest = state
         self._sum, self._last_senders = decode_item(rest, tuple[PartialSum, set[int]])
         self._values = values
-        self._sum.speeds.pop(self._me, None)  # an earlier process of this machine has sent that
+        self._is_restarted = True

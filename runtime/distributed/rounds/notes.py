@@ -55,6 +55,7 @@ class RoundNote(msgspec.Struct, array_like=True):
     edited: list[int] = []  # the parameters whose anchors its script has replaced
     frozen: list[int] | None = None  # the frozen parameters; None if this note does not list them
     graph: GraphNote | None = None
+    is_restarted: bool = False  # whether it no longer waits with a gradient that it sent earlier
 
 
 class FinishedRound(NamedTuple):
