@@ -324,6 +324,11 @@ def _question_stragglers(text: str) -> None:
 
 
 def _parse_value(key: str, value: str) -> object:
+    if key == "outages":
+        raise ConfigError(
+            "fleet: outages cannot be given in a fleet's text. Write them under [fleet] in a TOML "
+            "file, as outages = [{ worker = 3, from_s = 100, to_s = 250 }], and pass that file."
+        )
     if key == "attackers":
         return [int(one) for one in re.findall(r"\d+", value)]
     if key in ("workers", "machines") and re.fullmatch(r"[0-9]{1,18}", value):

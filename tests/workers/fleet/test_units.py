@@ -52,6 +52,14 @@ def test_another_repeated_key_gets_a_warning(text, key, caplog):
     assert f"sets {key} twice" in caplog.text
 
 
+def test_outages_in_a_text_are_refused_with_the_form_that_a_file_takes(tmp_path):
+    with pytest.raises(ConfigError, match="in a TOML file") as raised:
+        Fleet.parse("4 outages=[[3,100,250]]")
+    example = str(raised.value).partition("as ")[2].partition(", and pass")[0]
+    (tmp_path / "fleet.toml").write_text(f"[fleet]\nworkers = 4\n{example}\n")
+    assert len(Fleet.parse(str(tmp_path / "fleet.toml")).outages) == 1
+
+
 def test_a_ring_crosses_each_machines_link_once():
     fleet = "4 1s machines=2 bandwidth=800B/s"
     result = offbeat.run("quadratic(100)", "allreduce", fleet, stop={"steps": 1})
