@@ -6,15 +6,16 @@ import datetime
 import json
 import os
 import platform
+import shlex
+import sys
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")
-RESULTS = Path(__file__).with_name(
-    "results"
-)  # from which ``make generate`` writes the docs' tables
+RESULTS = Path(__file__).with_name("results")  # ``make generate`` writes the docs' tables from them
+SAVE = {"action": "store_true", "help": "replace this script's table in the docs' results"}
 
 
 def arguments(
@@ -36,17 +37,44 @@ def save_rows(name: str, rows: list[dict[str, Any]]) -> None:
         writer.writerows(rows)
 
 
-def where() -> str:
-    """Return the machine, the versions and the date, for a report's header."""
+class ResultsTable:
+    """A table that is printed in Markdown as it grows, and that can be saved for the docs."""
+
+    def __init__(self, *headings: str) -> None:
+        self.rows = [list(headings)]
+        print(f"\n| {' | '.join(headings)} |\n{'|---' * len(headings)}|", flush=True)
+
+    def add_row(self, *cells: object) -> None:
+        if len(cells) != len(self.rows[0]):
+            raise ValueError(f"The row {cells} does not fit the headings {self.rows[0]}.")
+        self.rows.append(list(map(str, cells)))
+        print(f"| {' | '.join(self.rows[-1])} |", flush=True)
+
+    def save(self) -> None:
+        """Write the table under the script's name. Two comments have its command and hardware."""
+        script = Path(sys.argv[0])
+        command = shlex.join(["python", f"benchmarks/{script.name}", *sys.argv[1:]])
+        with (RESULTS / f"{script.stem}.csv").open("w", encoding="utf-8", newline="") as file:
+            file.write(f"# {command}\n# {describe_processor()}\n")
+            csv.writer(file, lineterminator="\n").writerows(self.rows)
+
+
+def describe_processor() -> str:
+    """Return the number of cores and their model."""
     cpu = platform.processor() or platform.machine()
     try:
         with open("/proc/cpuinfo") as file:
             cpu = next(line.split(":")[1].strip() for line in file if "model name" in line)
     except (OSError, StopIteration):
         pass
+    return f"{os.cpu_count()} x {cpu}"
+
+
+def where() -> str:
+    """Return the machine, the versions and the date, for a report's header."""
     threads = os.environ.get(THREADS[1], "all")
     return (
-        f"{datetime.date.today()}, {os.cpu_count()} x {cpu}, Python {platform.python_version()}, "
+        f"{datetime.date.today()}, {describe_processor()}, Python {platform.python_version()}, "
         f"numpy {np.__version__}, {threads} BLAS thread(s)"
     )
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 
 from offbeat.algorithms.compression import COMPRESSORS, decode
 from offbeat.algorithms.compression.coding import entropy_bits
@@ -119,13 +119,15 @@ def time_all_reduce(repeats: int) -> dict[str, float]:
 
 
 def main() -> None:
-    options = arguments(__doc__ or "")
+    options = arguments(__doc__ or "", save=SAVE)
     repeats = 5 if options.quick else 25
     d = 10**6
     x = np.random.default_rng(0).standard_normal(d).astype(np.float32)
     torch.set_num_threads(1)
     print(where())
-    print(f"{'':34}{'compress':>9}{'encode':>9}{'decode':>9}  ms{'bytes':>11}{'/ bound':>9}")
+    table = ResultsTable(
+        "Compressor", "Compress, ms", "Encode, ms", "Decode, ms", "Bytes", "vs. the lower bound"
+    )
     figures: dict[str, Any] = {}
     for text in TEXTS:
         compressor, rng = COMPRESSORS.parse(text), np.random.default_rng(1)
@@ -141,12 +143,14 @@ def main() -> None:
             repeats,
         )
         ratio = message.nbytes / bound(text, message)
-        cells = "".join(f"{t:9.2f}" for t in times)
-        print(f"{text:34}{cells}    {message.nbytes:11,}{ratio:9.4f}")
+        cells = [f"{milliseconds:.1f}" for milliseconds in times]
+        table.add_row(f"`{text}`", *cells, f"{message.nbytes:,}", f"{ratio:.2f}")
         figures[text] = {
             **dict(zip(("compress_ms", "encode_ms", "decode_ms"), times, strict=True)),
             "bytes": message.nbytes, "ratio": ratio,
         }  # fmt: skip
+    if options.save:
+        table.save()
     tensor, out = torch.from_numpy(x), np.empty_like(x)
     speedups = {}
     for k in (10**4, 10**3):

@@ -6,9 +6,11 @@ a cosine that ends with the run, and "allreduce" stands for DDP. Messages take n
 micro-batch has no fixed cost.
 """
 
+import argparse
 import logging
 from statistics import fmean
 
+from common import SAVE, ResultsTable
 from race_problems import PROBLEMS, compute_loss
 from torch.utils.data import TensorDataset
 
@@ -51,13 +53,19 @@ def train(method: str, balance: str | None, steps: int, seed: int) -> tuple[floa
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--save", **SAVE)
+    args = parser.parse_args()
     logging.disable(logging.WARNING)
-    print("| Method | `balance` | Held-out loss | Accuracy on the slow nodes' classes |")
-    print("|---|---|---|---|")
+    table = ResultsTable(
+        "Method", "`balance`", "Held-out loss", "Accuracy on the slow workers' classes"
+    )
     for method, balance, steps in ROWS:
         results = [train(method, balance, steps, seed) for seed in SEEDS]
         loss, accuracy = map(fmean, zip(*results, strict=True))
-        print(f"| `{method}` | {'yes' if balance else 'no'} | {loss:.3f} | {accuracy:.1%} |")
+        table.add_row(f"`{method}`", "yes" if balance else "no", f"{loss:.3f}", f"{accuracy:.1%}")
+    if args.save:
+        table.save()
 
 
 if __name__ == "__main__":

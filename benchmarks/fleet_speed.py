@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from fleet_start import measure_bytes
 
 SCRIPT = """
@@ -53,6 +53,7 @@ STEPS = {4: 128, 8: 128, 16: 64, 64: 64}
 WARM_STEPS = 5
 DAY = "8 60s availability=failures(3600,300)"
 DAY_STEPS = 1440
+PARTS = ["aims", "methods", "day"]
 POLL_S = 0.2
 LIMIT_S = 1800.0
 
@@ -93,21 +94,27 @@ def measure_run(fleet: str, method: str, steps: int, *options: str) -> Cost:
     return Cost(step_s, time.monotonic() - start_s, gigabytes, summary)
 
 
-def measure_row(method: str, workers: int, batch: str = "100ms", engine: str = "") -> Cost:
+def measure_row(
+    table: ResultsTable, method: str, workers: int, batch: str = "100ms", engine: str = ""
+) -> Cost:
     steps = WARM_STEPS + {MOTEF: STEPS[workers], NESTEROV: 32, ASGRAD: 128 // workers}[method]
     options = [f"--engine={engine}"] if engine else []
     cost = measure_run(f"{workers} {batch}", method, steps, *options)
-    print(
-        f"| `{method}` | {workers}{engine and ' on Ray'} | {batch} | {cost.step_s:.3f} s | "
-        f"{1000 * cost.step_s / workers:.1f} ms | {cost.gigabytes:.1f} GB | {cost.total_s:.0f} s |",
-        flush=True,
+    table.add_row(
+        f"`{method}`",
+        f"{workers}{engine and ' on Ray'}",
+        batch,
+        f"{cost.step_s:.3f} s",
+        f"{1000 * cost.step_s / workers:.1f} ms",
+        f"{cost.gigabytes:.1f} GB",
+        f"{cost.total_s:.0f} s",
     )
     return cost
 
 
-def measure_aims() -> tuple[dict[str, float], dict[str, bool]]:
-    costs = {workers: measure_row(MOTEF, workers) for workers in (4, 8, 16, 64)}
-    short, long = (measure_row(MOTEF, 4, batch) for batch in ("1ms", "8s"))
+def measure_aims(table: ResultsTable) -> tuple[dict[str, float], dict[str, bool]]:
+    costs = {workers: measure_row(table, MOTEF, workers) for workers in (4, 8, 16, 64)}
+    short, long = (measure_row(table, MOTEF, 4, batch) for batch in ("1ms", "8s"))
     figures = {
         "step_s": costs[64].step_s,
         "gigabytes": costs[64].gigabytes,
@@ -130,19 +137,23 @@ def measure_day() -> dict[str, float]:
 
 
 def main() -> None:
-    parts = {"choices": ["aims", "methods", "day"], "help": "run only this part"}
-    options = arguments(__doc__, "only the aims", part=parts)
-    part = "aims" if options.quick else options.part
+    parts = {"nargs": "+", "choices": PARTS, "default": PARTS, "help": "run only these parts"}
+    options = arguments(__doc__, "only the aims", part=parts, save=SAVE)
+    chosen = ["aims"] if options.quick else options.part
     os.environ["OMP_NUM_THREADS"] = "1"
-    print(f"{where()}\n\n| Method | Workers | Batch | Step | Per worker | Memory | Whole command |")
-    print("|---" * 7 + "|")
-    figures, targets = measure_aims() if part in (None, "aims") else ({}, {})
-    if part in (None, "methods"):
+    print(where())
+    table = ResultsTable(
+        "Method", "Workers", "Emulated batch", "Real step", "Per worker", "Memory", "Whole command"
+    )
+    figures, targets = measure_aims(table) if "aims" in chosen else ({}, {})
+    if "methods" in chosen:
         for method, sizes in (NESTEROV, (4, 16, 64)), (ASGRAD, (4, 16)):
             for workers in sizes:
-                figures[f"{method} {workers}"] = measure_row(method, workers).step_s
-        figures["16 on Ray"] = measure_row(MOTEF, 16, engine="ray").step_s
-    if part in (None, "day"):
+                figures[f"{method} {workers}"] = measure_row(table, method, workers).step_s
+        figures["16 on Ray"] = measure_row(table, MOTEF, 16, engine="ray").step_s
+    if options.save:
+        table.save()
+    if "day" in chosen:
         figures |= measure_day()
     finish(figures, targets)
 

@@ -15,7 +15,7 @@ from itertools import product
 from pathlib import Path
 
 import psutil
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 
 SCRIPT = """
 import time, torch, offbeat
@@ -60,7 +60,7 @@ def measure_start(workers: int, options: list[str]) -> tuple[float, float]:
         folder = Path(name)
         (folder / "train.py").write_text(SCRIPT)
         command = [sys.executable, "-m", "offbeat", "launch", "--fleet", f"{workers} 100ms"]
-        command += [*options, "--script", "train.py"]
+        command += [*options, "--grace-s=1", "--script", "train.py"]  # the script ends in a sleep
         start_s = time.monotonic()
         driver = psutil.Popen(command, cwd=folder, stdout=log, stderr=log)
         try:
@@ -77,17 +77,19 @@ def measure_start(workers: int, options: list[str]) -> tuple[float, float]:
 
 
 def main() -> None:
-    options = arguments(__doc__, "only forked workers")
+    options = arguments(__doc__, "only forked workers", save=SAVE)
     os.environ["OMP_NUM_THREADS"] = "1"
     import_s = sorted(time_import() for _ in range(3))[1]
-    print(f"{where()}\nImporting torch and torch._dynamo takes {import_s:.1f} s.\n")
-    print("| Workers | Engine | Start method | To the first step | Memory |\n|---|---|---|---|---|")
+    print(f"{where()}\nImporting torch and torch._dynamo takes {import_s:.1f} s.")
+    table = ResultsTable("Workers", "Engine", "`--start-method`", "To the first batch", "Memory")
     figures = {}
     methods = ["fork"] if options.quick else ["spawn", "fork"]
     for workers, engine, method in product([4, 16], ["processes", "ray"], methods):
         flags = [f"--start-method={method}", *(["--engine=ray"] if engine == "ray" else [])]
         seconds, gigabytes = figures[f"{workers} {engine} {method}"] = measure_start(workers, flags)
-        print(f"| {workers} | {engine} | {method} | {seconds:.1f} s | {gigabytes:.1f} GB |")
+        table.add_row(workers, engine, method, f"{seconds:.1f} s", f"{gigabytes:.1f} GB")
+    if options.save:
+        table.save()
     seconds, gigabytes = figures["16 processes fork"]
     targets = {"within two imports": seconds <= 2 * import_s, "within 2 GB": gigabytes <= 2}
     finish(figures | {"import_s": import_s}, targets)

@@ -19,11 +19,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import islice, product
 
 import numpy as np
 import psutil
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from numpy.typing import NDArray
 from scipy import sparse
 
@@ -173,25 +173,29 @@ def measure(name: str, graph: str, n: int, d: int, rounds: int) -> None:
 
 
 def main() -> None:
-    args = arguments(__doc__ or "")
+    args = arguments(
+        __doc__ or "", graphs={"nargs": "+", "choices": GRAPHS, "default": list(GRAPHS)}, save=SAVE
+    )
     print(where())
     sizes = SIZES[:3] if args.quick else SIZES
-    print("rounds a second: engine, bare loop, engine / bare; peak memory in vectors [n, d]")
+    headings = [f"`{name}`" for name in METHODS]
+    table = ResultsTable("Graph", "Workers x parameters", *headings, "Peak memory, in that order")
     figures, targets = {}, {}
-    for n, d in sizes:
-        for graph in GRAPHS:
-            for name in METHODS:
-                ours, theirs = compared(name, graph, n, d, 1.0 if args.quick else 3.0)
-                line = f"{name:6} {graph:10} n={n:<7,} d={d:<10,}"
-                line += f"{1 / ours:10.1f} {1 / theirs:10.1f} {theirs / ours:6.2f}"
-                key = f"{name} {graph} {n}x{d}"
-                figures[key] = round(theirs / ours, 3)
-                if n * d >= 10**7:
-                    vectors = peak(name, graph, n, d)
-                    line += f"   memory {vectors:5.1f} (at most {VECTORS[name] + 4})"
-                    figures[f"{key} memory"] = round(vectors, 2)
-                    targets[f"{key}: memory"] = vectors <= VECTORS[name] + 4
-                print(line, flush=True)
+    for graph, (n, d) in product(args.graphs, sizes):
+        speeds, peaks = [], []
+        for name in METHODS:
+            ours, theirs = compared(name, graph, n, d, 1.0 if args.quick else 3.0)
+            speeds.append(f"{1 / ours:,.1f} ({theirs / ours:.2f})")
+            key = f"{name} {graph} {n}x{d}"
+            figures[key] = round(theirs / ours, 3)
+            if n * d >= 10**7:
+                vectors = peak(name, graph, n, d)
+                peaks.append(f"{vectors:.1f}")
+                figures[f"{key} memory"] = round(vectors, 2)
+                targets[f"{key}: memory"] = vectors <= VECTORS[name] + 4
+        table.add_row(graph, f"{n:,} x {d:,}", *speeds, ", ".join(peaks))
+    if args.save:
+        table.save()
     finish(figures, targets)
 
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import zmq
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from zmq_engine import forked, port, reap
 
 import offbeat
@@ -138,21 +138,21 @@ def silent(endpoint: str, folder: Path | None) -> None:
 def plan(quick: bool) -> dict[str, tuple[bool, Callable[[str, Path | None], None]]]:
     """Return, by scenario name, whether the run has keys and which clients flood it."""
     found: dict[str, tuple[bool, Callable[[str, Path | None], None]]] = {
-        "1,260 silent connections of strangers": (True, silent),
-        "messages without end, no keys": (False, endless),
+        "1,260 silent connections without a key": (True, silent),
+        "endless messages, no keys": (False, endless),
     }
     for keyed, (about, saying) in itertools.product(
         (True, False),
         {
             "messages of 1,500 frames": frames,
             "messages that wait unread": large,
-            "messages that cannot be read": unreadable,
-            "beats of nobody": stale,
-            "questions": asking,
+            "malformed messages": unreadable,
+            "heartbeats of unknown workers": stale,
+            "status requests": asking,
         }.items(),
     ):
         if keyed or not quick:
-            who = "a member" if keyed else "no keys"
+            who = "with a key" if keyed else "no keys"
             found[f"{about}, {who}"] = keyed, lambda e, f, s=saying: flood(e, f, s)  # type: ignore[misc]
     return found
 
@@ -201,11 +201,14 @@ def once(steps: int, folder: Path | None, who: Callable[[str, Path | None], None
 
 
 def main() -> None:
-    given = arguments(str(__doc__).split("\n")[0], rounds={"type": int, "default": 3})
+    given = arguments(str(__doc__).split("\n")[0], rounds={"type": int, "default": 3}, save=SAVE)
     rounds, steps = (1, 200) if given.quick else (given.rounds, 500)
     print(where())
     figures: dict[str, Any] = {}
     targets = {}
+    table = ResultsTable(
+        "Flood", "Share of the undisturbed job rate", "Server memory, MB", "Final model"
+    )
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         for one in (keys.SERVER, "w0", MEMBER):
@@ -226,8 +229,10 @@ def main() -> None:
             targets[f"{about}: 0.8 of undisturbed"] = ratio >= 0.8
             targets[f"{about}: below {MAX_MB:.0f} MB"] = mb < MAX_MB
             targets[f"{about}: the same model"] = alike
-            same = "the same model" if alike else "ANOTHER MODEL"
-            print(f"{about:42s} {rate:6.1f}/s  {ratio:.2f}x  {mb:4.0f} MB  {same}", flush=True)
+            same = "the same" if alike else "DIFFERENT"
+            table.add_row(about, f"{ratio:.2f}", round(mb), same)
+    if given.save:
+        table.save()
     finish(figures, targets)
 
 

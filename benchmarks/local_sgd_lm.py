@@ -44,7 +44,7 @@ import time
 
 import numpy as np
 import torch
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from numpy.typing import NDArray
 
 import offbeat
@@ -55,14 +55,20 @@ from offbeat.workers.tasks.transformer import Transformer, next_token_loss
 
 PROFILE = np.array([0.58, 0.75, 1.51, 3.33])
 LEVELS = {"none": 0.0, "slight": 1 / 3, "moderate": 2 / 3, "very": 1.0}
+LEVEL_TITLES = {
+    "none": "Equal speeds",
+    "slight": "Slightly uneven",
+    "moderate": "Moderately uneven",
+    "very": "Very uneven",
+}
 H, LR, POINTS = 20, 0.7, 20
 ASYNC = "charged=false, sample_shards=true, grace_s="
 ARMS = {
     "sync DiLoCo": f"diloco(lr={LR}, sample_shards=true)",
     "async Nesterov": f"async-local-sgd(lr={LR / 4}, {ASYNC}0.5)",
-    "async buffer": f"async-local-sgd(lr={LR}, buffer=4, {ASYNC}0.5)",
+    "async buffer of 4": f"async-local-sgd(lr={LR}, buffer=4, {ASYNC}0.5)",
     "async DN": f"delayed-nesterov(lr={LR}, {ASYNC}0.5)",
-    "DyLU, 0.5 s": f"delayed-nesterov(lr={LR}, dylu=true, {ASYNC}0.5, seconds=%s)",
+    "DyLU, window 0.5 s": f"delayed-nesterov(lr={LR}, dylu=true, {ASYNC}0.5, seconds=%s)",
     "async DN + DyLU": f"delayed-nesterov(lr={LR}, dylu=true, {ASYNC}2.5, seconds=%s)",
 }
 
@@ -127,17 +133,17 @@ def tasks(seeds: int) -> list[LanguageModel]:
 
 
 def quality(
-    made: list[LanguageModel], budget: int, levels: list[str], picture: str
+    made: list[LanguageModel], budget: int, levels: list[str], picture: str, saves: bool
 ) -> tuple[dict[str, float], dict[str, bool]]:
     figures: dict[str, float] = {}
     print(f"# perplexity after {budget} local steps (half the spread of {len(made)} seed(s)), "
           "local steps a virtual second")  # fmt: skip
-    print(f"{'':<16}" + "".join(f"{level:>26}" for level in levels), flush=True)
     figures["start"] = float(np.mean([t.evaluate(t.initial(0))["perplexity"] for t in made]))
-    print(f"{'start':<16}{figures['start']:>13.3f}")
+    print(f"# at the start: {figures['start']:.2f}")
+    table = ResultsTable("Method", *(LEVEL_TITLES[level] for level in levels))
     drawn = {}
     for arm, method in ARMS.items():
-        line = f"{arm:<16}"
+        cells = []
         for level in levels:
             times = seconds(level)
             text = method % times if "%s" in method else method
@@ -147,9 +153,11 @@ def quality(
             figures[f"{arm}, {level}"] = float(np.mean(found))
             figures[f"{arm}, {level}, steps/s"] = rate
             half = (max(found) - min(found)) / 2
-            line += f"{np.mean(found):>13.3f} ({half:.3f}) {rate:>4.2f}"
+            cells.append(f"{np.mean(found):.2f} ± {half:.2f}, {rate:.1f}/s")
         drawn[arm] = runs  # from the last level
-        print(line, flush=True)
+        table.add_row(arm, *cells)
+    if saves:
+        table.save()
     print(f"# perplexity on the way, {levels[-1]}: by local step, and by virtual second")
     at = {"gradients": [budget * k // 8 for k in (1, 2, 4, 6, 8)], "time_s": [50, 100, 200, 400]}
     print(f"{'':<16}" + "".join(f"{n:>8}" for n in at["gradients"])
@@ -276,6 +284,7 @@ def main() -> None:
         picture={"default": "", "help": "file to draw the curves in"},
         later={"default": ";".join(LATER), "help": "which later methods, with semicolons between"},
         parts={"default": "throughput,quality,later", "help": "which of them"},
+        save=SAVE,
     )
     torch.set_num_threads(1)
     print(f"# local-SGD, language model, {where()}")
@@ -288,7 +297,7 @@ def main() -> None:
     made = tasks(seeds)
     if "quality" in parts:
         levels = ["very"] if quick else options.levels.split(",")
-        found, met = quality(made, budget, levels, options.picture)
+        found, met = quality(made, budget, levels, options.picture, options.save)
         figures, targets = figures | found, targets | ({} if quick else met)
     if "later" in parts and not quick:
         figures |= later(made[0], budget, options.later.split(";"))

@@ -31,6 +31,7 @@ import scipy.sparse.csgraph  # noqa: F401 (or every rank would import it)
 import torch
 import torch._dynamo  # an optimiser would import it in every rank
 import torch.distributed as dist
+from common import SAVE, ResultsTable
 from torch import nn
 
 from offbeat import DistributedOptimizer
@@ -216,14 +217,16 @@ def main():
     parser.add_argument("--cpu-only", action="store_true")
     parser.add_argument("--bfloat16", action="store_true")
     parser.add_argument("--torchft", action="store_true")
+    parser.add_argument("--save", **SAVE)
     arguments = parser.parse_args()
     os.environ.update(GLOO_SOCKET_IFNAME="lo", TORCHFT_USE_OTEL="false")
     torch.set_num_threads(1)
     gc.freeze()  # or each rank would scan, and so copy, all that was imported
     logging.getLogger("offbeat").setLevel(logging.ERROR)
     dtype = torch.bfloat16 if arguments.bfloat16 else torch.float32
-    print("| Method | Parameters | GPU | CPU | s per round | Estimate: GPU + host |")
-    print("|---|---|---|---|---|---|", flush=True)
+    table = ResultsTable(
+        "Method", "Size", "Estimate: GPU + host", "Simulated GPU", "s per round", "CPU"
+    )
     for method, options in ROWS:
         name = ", ".join([method, *(f"{key}={value}" for key, value in options.items())])
         if not re.search(arguments.only, name) or (method == "torchft" and not arguments.torchft):
@@ -233,10 +236,12 @@ def main():
         for parameters in map(int, arguments.parameters):
             row = arguments.ranks, method, options, parameters
             skips_gpu = method == "DDP" or arguments.cpu_only
-            gpu = "" if skips_gpu else f"{measure(*row, 'cuda', dtype)[0]:.2f}"
+            gpu = "" if skips_gpu else f"{measure(*row, 'cuda', dtype)[0]:.1f}"
             host, seconds = measure(*row, "cpu", dtype)
-            cells = name, f"{parameters:,}", gpu, f"{host:.2f}", f"{seconds:.3f}", expected
-            print(f"| {' | '.join(cells)} |", flush=True)
+            size = f"{parameters / 1e6:g}M"
+            table.add_row(f"`{name}`", size, expected, gpu, f"{seconds:.2f}", f"{host:.1f}")
+    if arguments.save:
+        table.save()
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import tomli_w
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 
 COLUMNS = 1000
 RING = 3
@@ -234,25 +234,24 @@ def main() -> None:
         job={"type": float, "default": 5.0, "help": "seconds that a job sleeps"},
         rounds={"type": int, "default": 12, "help": "jobs per worker"},
         task={"action": "store_true", "help": "a torch task with AdamW, instead of loops"},
+        save=SAVE,
     )
     if args.quick:
         args.parameters, args.job, args.rounds, args.workers = 2e6, 0.1, 5, [2]
     parameters = int(args.parameters)
-    print(f"{where()}; {parameters:,} parameters\n")
-    print("| Process | Models | Aim | Peak, GB | Estimate, GB | Checkpoints | Stall |")
-    print("|---|---|---|---|---|---|---|")
+    print(f"{where()}; {parameters:,} parameters")
+    table = ResultsTable(
+        "Process", "Models", "Aim", "Peak, GB", "Estimate, GB", "Checkpoints", "Stall"
+    )
     figures: dict[str, Any] = {}
     targets: dict[str, bool] = {}
 
     def report(name: str, rows: list[dict[str, float]], aim: int | None, estimate: int) -> None:
         worst = figures[name] = {key: max(row[key] for row in rows) for key in rows[0]}
         aim = None if args.task else aim
-        print(
-            f"| {name} | {worst['models']:.1f} | {aim or ''} | "
-            f"{worst['peak_bytes'] / 1e9:.2f} | {estimate / 1e9:.2f} | {worst['saves']} | "
-            f"{worst['stall']:.1%} |",
-            flush=True,
-        )
+        gigabytes = [f"{nbytes / 1e9:.2f}" for nbytes in (worst["peak_bytes"], estimate)]
+        models, stall = f"{worst['models']:.1f}", f"{worst['stall']:.1%}"
+        table.add_row(name, models, aim or "", *gigabytes, worst["saves"], stall)
         if not args.quick:  # buffers of a fixed size dominate a small model
             targets[f"{name}: memory"] = aim is None or worst["models"] <= aim
             targets[f"{name}: stall"] = worst["stall"] < MAX_STALL
@@ -273,6 +272,8 @@ def main() -> None:
                 server, *rows = run_server(setup, file, n)
                 report(f"{method} server, {n} workers", [server], n + 6, estimates["server"])
                 report(f"{method} worker, one of {n}", rows, None, estimates["worker"])
+    if args.save:
+        table.save()
     finish(figures, targets)
 
 

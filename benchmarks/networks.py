@@ -22,7 +22,7 @@ from functools import partial
 
 import numpy as np
 import torch
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector
@@ -252,6 +252,7 @@ def main():
         models={"nargs": "+", "choices": MODELS},
         methods={"nargs": "+", "choices": METHODS, "default": list(METHODS)},
         repeats={"type": int, "default": 3},
+        save=SAVE,
     )
     train, test = (
         TensorDataset((torch.tensor(part.pixels) / 255 - 0.286) / 0.353, torch.tensor(part.labels))
@@ -260,8 +261,8 @@ def main():
     print(f"{where()}, torch {torch.__version__}, {torch.get_num_threads()} torch threads")
     if "OMP_NUM_THREADS" in os.environ:
         print("OMP_NUM_THREADS is set, and limits both sides")
-    print("| model | method | offbeat, ms a gradient | same method | one model | pfl |")
-    print("|---|---|---|---|---|---|")
+    baselines = ["same method", "one model"] + (["pfl"] if importlib.util.find_spec("pfl") else [])
+    table = ResultsTable("Model", "Method", "ms per gradient", *(f"vs. {one}" for one in baselines))
     figures, targets = {}, {}
     for name in args.models or (["mlp"] if args.quick else MODELS):
         build, rounds, aim = MODELS[name]
@@ -276,7 +277,7 @@ def main():
             peers = {"same method": loop}
             if method == "dsgd":
                 peers["one model"] = one_model
-            if method == "fedavg" and importlib.util.find_spec("pfl"):
+            if method == "fedavg" and "pfl" in baselines:
                 peers["pfl"] = fedavg_in_pfl
             best |= {f: find_best_threads(f, *parts) for f in peers.values() if f not in best}
             own, ratios = [], {peer: [] for peer in peers}
@@ -285,12 +286,14 @@ def main():
                 for peer, function in peers.items():
                     ratios[peer].append(time_loop(function, *parts, best[function]) / own[-1])
             medians = {peer: round(statistics.median(ratios[peer]), 2) for peer in peers}
-            cells = [str(medians.get(peer, "")) for peer in ("same method", "one model", "pfl")]
+            cells = [medians.get(peer, "") for peer in baselines]
             milliseconds = np.median(own) / (rounds * N) * 1e3
-            print(f"| {name} | {method} | {milliseconds:.2f} | {' | '.join(cells)} |", flush=True)
+            table.add_row(name, method, f"{milliseconds:.2f}", *cells)
             figures[f"{name} {method}"] = medians
             if method != "fedavg":
                 targets[f"{name} {method}"] = medians["same method"] >= aim
+    if args.save:
+        table.save()
     finish(figures, targets)
 
 

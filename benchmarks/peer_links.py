@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 import zmq
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.messaging.effects import Send
@@ -127,9 +127,16 @@ def main() -> None:
         __doc__,
         machines={"type": int, "nargs": "+", "default": [2, 4]},
         repeats={"type": int, "default": 3},
+        save=SAVE,
     )
     print(where())
-    print(f"{'':24}{'ns per byte':>12}{'plain':>7}{'MB/s':>7}{'plain':>7}")
+    table = ResultsTable(
+        "Links",
+        "Nanoseconds per byte",
+        "Plain sockets",
+        "MB per second of all machines",
+        "Plain sockets",
+    )
     figures = {}
     for machines in args.machines:
         rounds = max(2, 24 // (machines * (machines - 1)))
@@ -140,8 +147,10 @@ def main() -> None:
             ]
             (cost, rate), (plain_cost, plain_rate) = np.median(runs, axis=0).tolist()
             name = f"{machines} machines, {'keys' if has_keys else 'no keys'}"
-            print(f"{name:24}{cost:12.2f}{plain_cost:7.2f}{rate:7.0f}{plain_rate:7.0f}", flush=True)
+            table.add_row(name, f"{cost:.1f}", f"{plain_cost:.1f}", round(rate), round(plain_rate))
             figures[name] = {"ns": cost, "plain ns": plain_cost, "MB/s": rate}
+    if args.save:
+        table.save()
     finish(figures, {})
 
 

@@ -22,7 +22,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 import psutil
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from numpy.typing import NDArray
 
 import offbeat
@@ -146,7 +146,7 @@ def private(process: psutil.Process) -> float:
 
 
 def main() -> None:
-    options = arguments(str(__doc__))
+    options = arguments(str(__doc__), save=SAVE)
     repeats = 3 if options.quick else 5
     retain_freed_memory()
     print(f"# Ray engine, {where()}, Ray {load().__version__}")
@@ -158,8 +158,7 @@ def main() -> None:
     sizes = {1_000: 2000, 1_000_000: 150} | ({} if options.quick else {10_000_000: 40})
     figures: dict[str, Any] = {}
     host = ray.remote(num_cpus=0)(Bare)
-    print("# updates/s, medians")
-    print(f"{'n':>4} {'d':>10} {'engine':>8} {'bare':>8} {'ratio':>6}")
+    table = ResultsTable("Actors", "Parameters", "Updates per second", "vs. a minimal loop")
     for n in counts:
         actors = [host.remote() for _ in range(n)]
         ray.get([actor.ready.remote() for actor in actors])
@@ -181,16 +180,15 @@ def main() -> None:
             figures[key] = {name: round(rate, 1) for name, rate in rates.items()} | {
                 "ratio": round(ratio, 3)
             }
-            print(
-                f"{n:>4} {d:>10,} {rates['engine']:8.1f} {rates['bare']:8.1f} {ratio:6.2f}",
-                flush=True,
-            )
+            table.add_row(n, f"{d:,}", round(rates["engine"]), f"{ratio:.2f}")
         for actor in actors + Lending.held:
             ray.kill(actor)
         Lending.held.clear()
     for n in counts:
         figures[f"start n={n}"] = starting(n)
     session.stop()
+    if options.save:
+        table.save()
     finish(figures, {})
 
 

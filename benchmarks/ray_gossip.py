@@ -20,7 +20,7 @@ from collections import defaultdict
 from typing import Any
 
 import numpy as np
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from ray_engine import Copy
 
 import offbeat
@@ -104,12 +104,13 @@ def ours(n: int, d: int, seconds: float) -> float:
 
 
 def main() -> None:
-    given = arguments(str(__doc__).split("\n")[0], seconds={"type": float, "default": 4.0})
+    given = arguments(
+        str(__doc__).split("\n")[0], seconds={"type": float, "default": 4.0}, save=SAVE
+    )
     seconds, repeat = (1.0, 1) if given.quick else (given.seconds, 3)
     ray, session = load(), start()
     print(f"# Ray gossip, {where()}, Ray {ray.__version__}")
-    print("# rounds/s, medians")
-    print(f"{'n':>4} {'d':>9} {'engine':>8} {'bare':>8} {'ratio':>6}")
+    table = ResultsTable("Actors", "Parameters", "Rounds per second", "vs. a minimal exchange")
     figures: dict[str, Any] = {}
     try:
         for n in (2, 8):
@@ -117,12 +118,14 @@ def main() -> None:
                 pairs = [(ours(n, d, seconds), bare(ray, n, d, seconds)) for _ in range(repeat)]
                 engine, plain = (statistics.median(rates) for rates in zip(*pairs, strict=True))
                 ratio = statistics.median(a / b for a, b in pairs)
-                print(f"{n:4} {d:9,} {engine:8.1f} {plain:8.1f} {ratio:6.2f}", flush=True)
+                table.add_row(n, f"{d:,}", f"{engine:.1f}", f"{ratio:.2f}")
                 name = f"n={n} d={d:,}"
                 figures[name] = {"engine": round(engine, 1), "bare": round(plain, 1),
                                  "ratio": round(ratio, 3)}  # fmt: skip
     finally:
         session.stop()
+    if given.save:
+        table.save()
     finish(figures, {})
 
 

@@ -19,7 +19,7 @@ import tomli_w
 import torch
 from common import RESULTS, arguments, save_rows, where
 from race_problems import PROBLEMS
-from time_to_loss_training import DDP_STEPS, STEP_SAMPLES, build_model, scale_rate
+from time_to_loss_training import DDP_STEPS, MAX_STEPS, STEP_SAMPLES, build_model, scale_rate
 from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import LambdaLR
 
@@ -55,6 +55,12 @@ class Setting(NamedTuple):
     algorithm: str
     is_balanced: bool = False
 
+    @property
+    def max_steps(self) -> int:
+        """The step at which a run gives up, which must not be before the winner has arrived."""
+        has_short_steps = self.cluster == OWN_DATA and self.method in ("async DiLoCo", "MoTEF")
+        return 2 * MAX_STEPS if has_short_steps else MAX_STEPS
+
 
 def list_settings(cluster: str) -> list[Setting]:
     """Return the methods with the settings that the guides recommend for a cluster."""
@@ -70,8 +76,8 @@ def list_settings(cluster: str) -> list[Setting]:
         ("delayed Nesterov", f"delayed-nesterov-auto(compressor=int4{correction})", False),
         ("MoTEF", "motef-pairs", has_straggler),
     ]
-    if has_own_data:  # AsGrad suits few workers, since each sends every gradient to all others
-        methods = [method for method in methods if method[0] != "AsGrad"]
+    if has_own_data:  # these two need twice DDP's steps, with messages between all pairs in each
+        methods = [one for one in methods if one[0] not in ("overlapped all-reduce", "AsGrad")]
     return [Setting(cluster, *method) for method in methods]
 
 
@@ -118,6 +124,7 @@ def describe_study(stored: Path, settings: list[Setting], lr: float) -> dict[str
     """Return a study of these settings, and write their fleets beside the ``stored`` data."""
     command = shlex.join([str(SCRIPT), str(stored), "--lr", str(lr)])
     command += " {algorithm} {balance} --accumulate {accumulate} --data {data} --seed {seed}"
+    command += " --max-steps {max_steps}"
     axes = [
         {
             "label.cluster": setting.cluster,
@@ -127,6 +134,7 @@ def describe_study(stored: Path, settings: list[Setting], lr: float) -> dict[str
             "balance": "--balance" if setting.is_balanced else "",
             "accumulate": MICRO_BATCHES if setting.cluster == STRAGGLER else 1,
             "data": "non-IID" if setting.cluster == OWN_DATA else "shuffled",
+            "max_steps": setting.max_steps,
         }
         for setting in settings
     ]

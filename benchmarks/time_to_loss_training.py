@@ -54,6 +54,7 @@ def main() -> None:
     parser.add_argument("--accumulate", type=int, default=1)
     parser.add_argument("--lr", type=float, required=True)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--max-steps", type=int, default=MAX_STEPS)
     args = parser.parse_args()
 
     torch.distributed.init_process_group("gloo")
@@ -67,7 +68,7 @@ def main() -> None:
     )
     scheduler = LambdaLR(optimizer, scale_rate)
     held_out_inputs, held_out_targets = stored["held out"]
-    for step in range(optimizer.run_step, MAX_STEPS):
+    for step in range(optimizer.run_step, args.max_steps):
         for micro_batches in optimizer.batches(loader, accumulate=args.accumulate):
             optimizer.zero_grad()
             for index, (inputs, targets) in enumerate(micro_batches):

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 from numpy.typing import NDArray
 from scipy.special import expit
 
@@ -140,12 +140,15 @@ def timed(call: Callable[[], object]) -> float:
 
 def main() -> None:
     fleets: dict[str, Any] = {"type": int, "nargs": "+", "default": [10, 100, 1000, 10_000]}
-    options = arguments(str(__doc__), workers=fleets)
+    options = arguments(str(__doc__), workers=fleets, save=SAVE)
     repeats, base = (3, 10_000) if options.quick else (7, 40_000)
     print(f"# virtual engine, {where()}")
-    print("# k arrivals/s, medians; then us an arrival where gradients cost nothing, by method")
-    print(f"{'n':>6} {'spread':>7} {'engine':>8} {'ideal':>8} {'single':>8} "
-          f"{'/ideal':>7} {'/single':>8} {'pure':>6} {'random':>6} {'shuffled':>8}")  # fmt: skip
+    table = ResultsTable(
+        "Workers, spread of speeds",
+        "Thousand updates per second",
+        "vs. a batched loop",
+        "vs. an unbatched loop",
+    )
     a, y = data()
     figures = {}
     for n in options.workers:
@@ -178,11 +181,11 @@ def main() -> None:
                 "to_single": round(to_single, 3),
                 **{f"{name}_us": round(value, 2) for name, value in overhead.items()},
             }
-            print(f"{n:>6} {label:>7} {rate['engine'] / 1e3:8.1f} {rate['ideal'] / 1e3:8.1f} "
-                  f"{rate['single'] / 1e3:8.1f} {to_ideal:7.2f} {to_single:8.2f} "
-                  f"{overhead['pure']:6.2f} {overhead['random']:6.2f} {overhead['shuffled']:8.2f}",
-                  flush=True)  # fmt: skip
+            thousands = round(rate["engine"] / 1e3)
+            table.add_row(f"{n:,}, {label}", thousands, f"{to_ideal:.2f}", f"{to_single:.2f}")
     print(f"# peak memory {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB")
+    if options.save:
+        table.save()
     finish(figures, {})
 
 

@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 import zmq
-from common import arguments, finish, where
+from common import SAVE, ResultsTable, arguments, finish, where
 
 from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.compute.backend import ProcessReady
@@ -243,11 +243,14 @@ def gloo(d: int, jobs: int) -> float:
 
 
 def main() -> None:
-    given = arguments(str(__doc__).split("\n")[0], rounds={"type": int, "default": 3})
+    given = arguments(str(__doc__).split("\n")[0], rounds={"type": int, "default": 3}, save=SAVE)
     quick, rounds = given.quick, 1 if given.quick else given.rounds
     print(where())
     retain_freed_memory()  # every run does this, so the hand-written loops do too
     figures: dict[str, Any] = {}
+    table = ResultsTable(
+        "Messages", "Workers", "Security", "Throughput", "vs. a minimal pyzmq loop", "gloo"
+    )
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         for one in (keys.SERVER, "w", *(f"w{i}" for i in range(16))):
@@ -263,11 +266,7 @@ def main() -> None:
                 rates = [statistics.median(column) for column in zip(*pairs, strict=True)]
                 ratio = statistics.median(b / a for a, b in pairs)
                 figures[f"tiny, {n} workers, {told}"] = [*rates, ratio]
-                print(
-                    f"tiny, {n:2d} workers, {told}: bare {rates[0]:8,.0f}/s  "
-                    f"ours {rates[1]:8,.0f}/s  {ratio:.2f}x",
-                    flush=True,
-                )
+                table.add_row("tiny", n, told, f"{rates[1]:,.0f} jobs/s", f"{ratio:.2f}", "")
             for size, d in LARGE.items():
                 if quick and d > LARGE["10 MB"]:
                     continue
@@ -280,15 +279,14 @@ def main() -> None:
                 rates = [mb * statistics.median(column) for column in zip(*pairs, strict=True)]
                 ratio = statistics.median(b / a for a, b in pairs)
                 figures[f"{size}, {told}"] = [*rates, ratio]
-                line = (
-                    f"{size:>6}, 2 workers, {told}: bare {rates[0]:6,.0f} MB/s  "
-                    f"ours {rates[1]:6,.0f} MB/s  {ratio:.2f}x"
-                )
+                gloo_rate = ""
                 if secure is None:
                     other = mb * statistics.median(gloo(d, jobs) for _ in range(rounds))
                     figures[f"{size}, gloo"] = other
-                    line += f"  gloo {other:6,.0f} MB/s"
-                print(line, flush=True)
+                    gloo_rate = f"{other:,.0f} MB/s"
+                table.add_row(size, 2, told, f"{rates[1]:,.0f} MB/s", f"{ratio:.2f}", gloo_rate)
+    if given.save:
+        table.save()
     finish(figures, {})
 
 

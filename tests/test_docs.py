@@ -30,6 +30,8 @@ PAGES = sorted(
 )
 EXAMPLES = sorted([*ROOT.glob("examples/**/*.py"), *ROOT.glob("examples/**/*.toml")])
 
+MAX_TYPED_FIGURES = 5  # a table with fewer decimal numbers may list defaults
+
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE_CODE = re.compile(r"`([^`]+)`")
 # The target of [text](target), or of a definition "[name]: target".
@@ -72,6 +74,23 @@ def test_generated_pages_are_up_to_date():
     command = [sys.executable, str(DOCS / "_make" / "generate.py"), "--check"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
+
+
+def find_typed_tables(text):
+    """Return the headings of the tables of measurements that are not generated."""
+    text = re.sub(r"<!-- generated: .*?<!-- end -->", "", FENCED.sub("", text), flags=re.DOTALL)
+    tables = re.findall(r"^(\|.*)\n((?:\|.*\n)+)", text, re.MULTILINE)
+    figure = re.compile(r"(?<=\| )\**\d[\d,]*\.\d+\**(?: ?[%a-zA-Z]{1,2}| [(±].*?)? \|")
+    return [heading for heading, rows in tables if len(figure.findall(rows)) >= MAX_TYPED_FIGURES]
+
+
+def test_tables_of_measurements_are_generated():
+    table = "| Method | Speed |\n|---|---|\n" + "| ddp | 1.25 (0.9) |\n" * MAX_TYPED_FIGURES
+    assert find_typed_tables(table) == ["| Method | Speed |"]
+    assert find_typed_tables(f"<!-- generated: x -->\n{table}<!-- end -->") == []
+    pages = [page for page in PAGES if page.name != "upgrading.md"]  # it lists changed defaults
+    found = [(relative(page), one) for page in pages for one in find_typed_tables(page.read_text())]
+    assert found == []
 
 
 def test_the_version_is_that_of_the_changelogs_first_entry(monkeypatch, capsys):

@@ -33,6 +33,14 @@ def read_csv(name: str) -> list[Row]:
         return list(csv.DictReader(file))
 
 
+def tabulate_saved(script: str) -> str:
+    """Return the table that a benchmark has saved, after its command and hardware."""
+    command, processor, *lines = (RESULTS / f"{script}.csv").read_text("utf-8").splitlines()
+    headings, *rows = csv.reader(lines)
+    hardware = processor.removeprefix("# ").replace("(R)", "").replace(" Processor", "")
+    return f"`{command.removeprefix('# ')}`, on {hardware}:\n\n{format_table(headings, rows)}"
+
+
 class TimesToLoss:
     """The results of ``time_to_loss.py``.
 
@@ -86,6 +94,8 @@ def tabulate_gains() -> str:
 
     def describe_gain(cluster: str, method: str) -> str:
         gains = times.list_gains(cluster, method)
+        if not median(gains):
+            return f"missed in {gains.count(0)} of {len(gains)}"
         middle, least, most = map(format_gain, (median(gains), min(gains), max(gains)))
         middle = f"**{middle}**" if method in times.list_winners(cluster) else middle
         return middle if least == most else f"{middle} ({least} to {most})"
@@ -144,11 +154,6 @@ def tabulate_real_runs(name: str = "real_size.jsonl") -> str:
     return format_table(headings, rows)
 
 
-def tabulate_one_bit_speeds() -> str:
-    """Return the runs of ``real_size.py`` with one bit on a changing graph."""
-    return tabulate_real_runs("one_bit_speed.jsonl")
-
-
 def tabulate_preset_losses() -> str:
     """Return the results of ``preset_loss.py``, with a column for each method."""
     results = read_csv("preset_loss.csv")
@@ -173,7 +178,7 @@ def tabulate_one_bit_losses() -> str:
         settings = [row[key] for key in ("problem", "optimizer", "lr", "nodes", "steps")]
         cells = [f"{loss:.3f} ({loss / ddp_loss - 1:+.1%})" for loss in losses]
         rows.append([*settings, f"{ddp_loss:.3f}", *cells])
-    headings = "Problem", "Optimiser", "Rate", "Nodes", "Steps", "DDP's loss"
+    headings = "Problem", "Optimiser", "Rate", "Workers", "Steps", "DDP's loss"
     return format_table([*headings, *(f"`{method}`" for method in methods)], rows)
 
 

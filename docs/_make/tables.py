@@ -8,9 +8,11 @@ from typing import Any
 
 import typer
 
+from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import OffbeatError
 from offbeat.runtime.cli import demo, demo_script, new
 from offbeat.runtime.cli.commands import LISTS, app
+from offbeat.runtime.experiment.memory import estimate_memory
 
 
 def escape(text: str) -> str:
@@ -132,3 +134,22 @@ def list_demo_parts() -> str:
     """Return the headings that ``offbeat demo`` prints."""
     titles = [demo_script.TITLE, *(part.title for part in (*demo.PARTS, demo.ON_RAY))]
     return "\n".join(f"{number}. {title}" for number, title in enumerate(titles, start=1))
+
+
+def estimate_large_models() -> str:
+    """Return a table of the memory that each kind of process needs for 1B and 7B parameters."""
+    processes = [
+        (f"`{method}` server, {workers} workers", "server", method, workers)
+        for method in ("diloco", "async-local-sgd")
+        for workers in (8, 64)
+    ]
+    processes.append(("server's worker, with any number of others", "worker", "diloco", 1))
+    processes += [
+        (f"`{one}` worker on a ring of any size", "peer", one, 1) for one in ("dsgd", "motef")
+    ]
+    lines = ["| Process | 1B parameters | 7B parameters |", "|---|---|---|"]
+    for title, role, method, workers in processes:
+        algorithm = ALGORITHMS.parse(method)
+        sizes = [estimate_memory(role, algorithm, n * 10**9, workers=workers) for n in (1, 7)]
+        lines.append(f"| {title} | {' | '.join(f'{size / 1e9:,.0f} GB' for size in sizes)} |")
+    return "\n".join(lines)
