@@ -148,6 +148,18 @@ def test_every_page_and_picture_is_reachable_from_the_readme():
     assert sorted(map(relative, expected - reached)) == []
 
 
+def test_every_page_is_in_a_menu_of_the_site():
+    """`make docs` fails otherwise, and CI does not run it."""
+    settings = runpy.run_path(str(DOCS / "conf.py"))
+    listed = {
+        (page.parent / f"{name}.md").resolve()
+        for page in PAGES
+        if settings["MENUS"].fullmatch(relative(page.with_suffix("")))
+        for name in settings["MENU_ROW"].findall(page.read_text())
+    }
+    assert sorted(map(relative, set(DOCS.rglob("*.md")) - listed)) == []
+
+
 def test_pages_need_no_sphinx():
     directive = re.compile(r"```\{|\{(class|func|ref|doc|meth)\}`")
     assert [relative(page) for page in PAGES if directive.search(page.read_text())] == []
