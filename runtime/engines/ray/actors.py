@@ -31,7 +31,7 @@ MIN_WAIT_S = 1e-3  # Ray waits in whole milliseconds
 POLL_S = 0.25
 HEARTBEAT_S = 1.0  # between two heartbeats of an actor,
 HEARTBEATS_PER_S = 20  # unless all actors together would exceed this rate
-DID_NOT_START = "it did not start again"
+DID_NOT_START = "it did not start in time"
 # Each group has its own thread, so these calls do not wait for a job.
 HEARTBEAT, WATCH = "heartbeat", "watch"
 CONCURRENCY_GROUPS = {HEARTBEAT: 1, WATCH: 1}
