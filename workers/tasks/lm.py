@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from offbeat.workers.tasks.torch.evaluation import DataSplit
 
 BYTES = 256
-BUNDLED = "topics"  # the texts of Python's help(), 0.7 MB of English and code
+BUNDLED = "topics"  # the texts of Python's help(), about 0.5 MB of English and code
 EVALUATED = 32  # windows per evaluation batch
 MAX_BYTES = 2**30  # of text
 TEXT_FILES = Reads(bundled=(BUNDLED,), prefix="text:", place=plays.locate, files=plays.list_files)
@@ -256,8 +256,8 @@ def lm(
     """A decoder-only transformer that predicts the next token of a text.
 
     Args:
-        data: "topics" (Python's help texts), "shakespeare" (downloaded once), a file, or a glob
-            such as text:books/*.txt.
+        data: "topics" (Python's help texts, which differ between its releases), "shakespeare"
+            (downloaded once), a file, or a glob such as text:books/*.txt.
         tokens: "bytes" uses all 256 bytes. "characters" uses the characters of a UTF-8 text.
         workers: Number of workers.
         size: The model's nominal number of parameters.

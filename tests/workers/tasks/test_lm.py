@@ -2,6 +2,7 @@
 
 import lzma
 import math
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -141,12 +142,14 @@ def test_xz_compressed_texts_are_read(tmp_path):
 @pytest.mark.wide
 def test_the_language_model_trains_resumes_and_replays(tmp_path):
     """Local AdamW with Delayed Nesterov cuts perplexity to a seventh in 240 local steps."""
+    # The default text differs between Python's patch releases, and so does its perplexity.
+    data = str(Path(__file__).parents[3] / "LICENSE")
     method = "delayed-nesterov(dylu=true, grace_s=1.0)"
     fleet = "3 1..3"
     options = {"work": ADAMW, "evaluate": {"gradients": 80}}
-    whole = offbeat.run(lm(**SMALL), method, fleet, stop={"gradients": 240}, **options)
+    whole = offbeat.run(lm(data, **SMALL), method, fleet, stop={"gradients": 240}, **options)
     assert whole.final["perplexity"] < whole.metrics[0]["perplexity"] / 7
-    text = {"name": "lm", **{k: v for k, v in SMALL.items() if k != "workers"}}
+    text = {"name": "lm", "data": data, **{k: v for k, v in SMALL.items() if k != "workers"}}
     offbeat.run(text, method, fleet, stop={"gradients": 90}, folder=tmp_path / "r", **options)
     again = offbeat.resume(tmp_path / "r", overrides=["stop.gradients=240"])
     np.testing.assert_array_equal(whole.x, again.x)
