@@ -5,7 +5,7 @@ Let Lap = I - W_k, whose non-zero eigenvalues lie in [low, high] in every round.
     zg = tau z + (1 - tau) zf ;  g = grad F*(zg) ;  u = m - eta g ;  s = sigma Lap u
     m <- u - s ;  z <- z + eta a (zg - z) + s ;  zf <- zg - theta Lap g
 
-F* is the conjugate of F(x) = sum_i f_i(x_i). Node i's model is g_i = argmin_v f_i(v) - <zg_i, v>,
+F* is the conjugate of F(x) = sum_i f_i(x_i). Worker i's model is g_i = argmin_v f_i(v) - <zg_i, v>,
 which requires a task with ``prox``. ADOM+ needs only gradients. The number of rounds grows like
 high / low times sqrt(L / mu) of the individual f_i, so ``dsgt`` may be faster if their mean is
 better conditioned.

@@ -1,8 +1,8 @@
-"""Synchronous data-parallel training: every node steps on the mean of all nodes' gradients.
+"""Synchronous data-parallel training: every worker steps on the mean of all workers' gradients.
 
     g = mean_i g_i ;  u <- beta u + g ;  x <- x - lr u          Nesterov: x <- x - lr (g + beta u)
 
-All nodes hold the same model, as under torch's DistributedDataParallel. A run's ``optimizer`` is
+All workers hold the same model, as under torch's DistributedDataParallel. A run's ``optimizer`` is
 applied to the mean gradient, so Adam gives the iterates of Adam on the whole batch. If the work is
 local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo without a server.
 
@@ -37,7 +37,7 @@ class MeanClip(NamedTuple):
     optional_parts: Sequence[slice] = ()
 
     def apply(self, mean: NDArray, x: NDArray) -> NDArray:
-        """Return the gradient to step on, for one node's ``[d]`` or all nodes' ``[n, d]``."""
+        """Return the gradient to step on, for one worker's ``[d]`` or all workers' ``[n, d]``."""
         length = get_namespace(mean).linalg.vecdot(mean, mean)[..., None] ** 0.5
         clipped: NDArray = mean / (length / self.norm).clip(min=1)
         if not self.weight_decay:
@@ -46,7 +46,7 @@ class MeanClip(NamedTuple):
 
 
 class AllReduceSGD(Gossip):
-    """SGD on the global mean of the nodes' gradients. ``allreduce`` describes the arguments."""
+    """SGD on the global mean of the workers' gradients. ``allreduce`` describes the arguments."""
 
     _family: Literal["all-reduce", "gradient rounds"] = "all-reduce"
     asynchronous = False
@@ -165,10 +165,10 @@ def allreduce(
         lr: Learning rate of the mean gradient.
         momentum: Momentum, in [0, 1).
         nesterov: Use Nesterov's form of momentum instead of the heavy ball.
-        scheme: How the mean is computed. "ring" needs the least bandwidth per node, "tree" has
-            few steps for any number of nodes, and "halving" has both for 2^k nodes.
+        scheme: How the mean is computed. "ring" needs the least bandwidth per worker, "tree" has
+            few steps for any number of workers, and "halving" has both for 2^k workers.
         compressor: "bf16", "int8" or "int4", with error feedback. They send 2, 3.9 or 7.7 times
-            fewer bytes than float32, at any number of nodes.
+            fewer bytes than float32, at any number of workers.
     """
     if nesterov and not momentum:
         raise ConfigError("allreduce: nesterov=true has no effect without momentum. Set both.")

@@ -1,18 +1,18 @@
-"""An all-reduce of gradients that does not wait for late nodes: AsGrad without a server.
+"""An all-reduce of gradients that does not wait for late workers: AsGrad without a server.
 
-All nodes hold one model x and one optimiser state. A round closes when the punctual nodes are
-ready. A late node sends zeros, and its gradient joins a later round. With the set S of a round's
+All workers hold one model x and one optimiser state. A round closes when the punctual workers are
+ready. A late worker sends zeros, and its gradient joins a later round. With the set S of a round's
 gradients, of b_j samples each, the optimiser steps on
 
     weights="samples"    g = sum_S b_j g_j / sum_S b_j
-    weights="equal"      g = sum_S r_j g_j / n       r_j: the rounds since that node's last gradient
+    weights="equal"      g = sum_S r_j g_j / n       r_j: the rounds since worker j's last gradient
 
 If nobody is late, both are DistributedDataParallel. If S has fewer than n / 2 gradients, or mostly
 stale ones, there is no step, and the next round adds to it.
 
 This is pure asynchronous SGD with waiting (Islamov, Safaryan and Alistarh, AsGrad, AISTATS 2024),
-with the server's state on every node. Unlike there, a punctual node waits for the round that has
-its gradient: a few very stale gradients are harmless, but many slightly stale ones are not.
+with the server's state on every worker. Unlike there, a punctual worker waits for the round that
+has its gradient: a few very stale gradients are harmless, but many slightly stale ones are not.
 
 With ``overlap`` it waits only for the round before, and computes at x_k + 2 (x_k - x_{k-1}).
 """
@@ -75,13 +75,13 @@ def async_allreduce(
     overlap: bool = False,
     max_grad_norm: Positive | None = None,
 ) -> AsyncAllReduce:
-    """DistributedDataParallel without the wait: a late node's gradient joins a later round.
+    """DistributedDataParallel without the wait: a late worker's gradient joins a later round.
 
     Args:
         lr: Learning rate of the mean gradient, in a run without an optimiser.
         momentum: Momentum, in [0, 1), likewise.
         weights: "samples" counts every sample equally, which suits shuffled data. "equal" gives
-            all nodes the same influence, for nodes with different data.
+            all workers the same influence, for workers with different data.
         max_delay: A gradient whose model is more steps old than this is dropped and counted.
         compressor: "bf16", "int8" or "int4", with error feedback.
         overlap: Compute the next gradient during the transfer, at an extrapolated model. It can

@@ -1,6 +1,6 @@
-"""Asynchronous DiLoCo: rounds of equal time, whose updates travel while the nodes keep training.
+"""Asynchronous DiLoCo: rounds of equal time, whose updates travel while the workers keep training.
 
-All nodes share an anchor z. Node i takes local steps on its own model x_i without a pause:
+All workers share an anchor z. Worker i takes local steps on its own model x_i without a pause:
 
     when the round's time is up    s_i <- x_i ;  send z - s_i, the result of its c_i steps
     when the mean g has arrived    u <- beta u + g ;  z <- z - lr (g + beta u)
@@ -14,13 +14,14 @@ that noise again. The mean is
     weights="equal"    g = mean(c) mean_i (z - s_i) / c_i    (a carried step counts as carry in c_i)
 
 A plain mean would not be equal, since more steps make a longer update. Dividing by them is the
-normalisation of FedNova. With a compressor C, a node sends C(v + e) in place of its weighted update
-v, and keeps the error e <- v + e - C(v + e). With int8 and int4, the all-reduce does that itself.
+normalisation of FedNova. With a compressor C, a worker sends C(v + e) in place of its weighted
+update v, and keeps the error e <- v + e - C(v + e). With int8 and int4, the all-reduce does that
+itself.
 
-The method combines known parts, and follows no one paper. As in ``dylu``, slow nodes take fewer
+The method combines known parts, and follows no one paper. As in ``dylu``, slow workers take fewer
 steps, but there is no server and nobody waits for a transfer. As in ``eager-diloco`` and CO2, the
-outer step overlaps with local steps, but those take equally many on all nodes and apply the mean a
-whole round late. As in A-EDiT, rounds end by time, but there the ranks stop to synchronise.
+outer step overlaps with local steps, but those take equally many on all workers and apply the mean
+a whole round late. As in A-EDiT, rounds end by time, but there the ranks stop to synchronise.
 """
 
 from collections.abc import Callable
@@ -49,7 +50,7 @@ class OuterRounds(Gossip):
     """DiLoCo without a server, one local step at a time. The runtime decides when a round ends.
 
     It is ``async-diloco``, which describes the arguments. With ``max_delay=0`` it is ``diloco``:
-    all nodes take the same steps, and wait for the mean. ``outer`` is the outer optimiser.
+    all workers take the same steps, and wait for the mean. ``outer`` is the outer optimiser.
     Without ``weights``, the mean ignores the numbers of steps.
     """
 
@@ -89,7 +90,7 @@ class OuterRounds(Gossip):
 
     @property
     def is_timed(self) -> bool:
-        """Whether the nodes' steps in a round depend on their speeds."""
+        """Whether the workers' steps in a round depend on their speeds."""
         return self.max_delay > 0 and self.step_counts is None
 
     @property
@@ -102,7 +103,7 @@ class OuterRounds(Gossip):
 
     @property
     def gathers_updates(self) -> bool:
-        """Whether every node needs each compressed update, because they cannot be all-reduced."""
+        """Whether every worker needs each compressed update, because they cannot be all-reduced."""
         return not self.exact and type(self.compressor) not in (BF16, Integers)
 
     def check(self, n: int) -> None:
@@ -143,7 +144,7 @@ class OuterRounds(Gossip):
         return 1 / share if share and self.weights == "steps" else share
 
     def make_update(self, node: Node, weight: Any, compress: Callable[[Any], Any]) -> NDArray:
-        """Return what the node sends. ``compress`` returns a vector as its receivers decode it."""
+        """Return what a worker sends. ``compress`` returns a vector as its receivers decode it."""
         node.sent = node.x
         update: NDArray = weight * (node.anchor - node.x)
         if node.error is None:
@@ -154,7 +155,7 @@ class OuterRounds(Gossip):
         return update
 
     def apply_global_mean(self, node: Node, mean: NDArray) -> None:
-        """Take the outer step, and carry over the node's steps since it sent its update."""
+        """Take the outer step, and carry over the worker's steps since it sent its update."""
         node.anchor = node.anchor - self.outer.lr * self.outer._update_direction(node, mean)
         has_stepped = node.x is not node.sent
         node.x = node.anchor + self.carry * (node.x - node.sent) if has_stepped else node.anchor
@@ -175,26 +176,26 @@ def async_diloco(
     allreduce: Scheme = "ring",
     step_counts: list[StepPair] | None = None,
 ) -> OuterRounds:
-    """Asynchronous DiLoCo: each node takes the local steps that fit into a round, and none waits.
+    """Asynchronous DiLoCo: each worker takes the local steps that fit into a round, and none waits.
 
-    A round lasts as long as the fastest node needs for the run's local steps.
+    A round lasts as long as the fastest worker needs for the run's local steps.
 
     Args:
-        lr: Outer learning rate. With momentum, 1 overshoots unless slow nodes damp the mean.
+        lr: Outer learning rate. With momentum, 1 overshoots unless slow workers damp the mean.
         momentum: Nesterov momentum of the outer step. DiLoCo's 0.9 is too much for a late one.
-        carry: The factor of the steps that a node has taken while the mean was on its way.
-        weights: "steps" trusts fast nodes more, which suits shuffled data. "equal" gives all the
-            same influence, for nodes with different data.
-        max_delay: A node whose mean is late keeps training for at most this many times the local
+        carry: The factor of the steps that a worker has taken while the mean was on its way.
+        weights: "steps" trusts fast workers more, which suits shuffled data. "equal" gives all the
+            same influence, for workers with different data.
+        max_delay: A worker whose mean is late keeps training for at most this many times the local
             steps, and then waits.
         compressor: Compresses the updates, with error feedback. "bf16", "int8" and "int4" shrink
-            the all-reduce 2, 3.9 and 7.7 times. With any other, such as "topk(0.05)", every node
+            the all-reduce 2, 3.9 and 7.7 times. With any other, such as "topk(0.05)", every worker
             receives all n updates.
         warmup_steps: The first steps, which average their gradients as DistributedDataParallel
             does. Each counts as a round.
         allreduce: The scheme of the all-reduce: "ring", "tree" or "halving".
-        step_counts: For each node, its steps before it sends and during the transfer. They replace
-            the clock, so the result does not depend on timing.
+        step_counts: For each worker, its steps before it sends and during the transfer. They
+            replace the clock, so the result does not depend on timing.
     """
     outer = AllReduceSGD(lr, momentum, True, allreduce)
     return OuterRounds(outer, compressor, warmup_steps, max_delay, carry, weights, step_counts)

@@ -1,9 +1,9 @@
-"""DeepSqueeze: nodes send the compressed model and add the compression error to the next message.
+"""DeepSqueeze: workers send the compressed model and add the compression error to the next message.
 
     X' = X - lr G(X) ; V = X' + E ; Q = C(V) ; E <- V - Q ; X <- X' + gamma (Q W - Q)
 
 Tang et al., DeepSqueeze: Decentralization Meets Error-Compensated Compression, 2019
-(arXiv:1907.07346). Nodes keep no copies of their neighbours, so changing weights are harmless.
+(arXiv:1907.07346). Workers keep no copies of their neighbours, so changing weights are harmless.
 With strong compression the method stalls far from the optimum.
 """
 

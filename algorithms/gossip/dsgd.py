@@ -1,11 +1,11 @@
-"""D-SGD: each node takes a gradient step and averages with its neighbours.
+"""D-SGD: each worker takes a gradient step and averages with its neighbours.
 
     adapt then combine:   X <- (X - lr G(X)) W        stable for lr L < 2
     combine then adapt:   X <- X W - lr G(X)          stable for lr L < 1 + lambda_n(W)
 
 Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017
 (arXiv:1705.09056). The two orders follow Cattivelli and Sayed, IEEE Trans. Signal Processing
-2010. With momentum, u <- beta u + g replaces the gradient. If the nodes' objectives differ by
+2010. With momentum, u <- beta u + g replaces the gradient. If the workers' objectives differ by
 zeta and lr is constant, the method stalls at a distance of about lr zeta / gap from the optimum.
 """
 

@@ -2,9 +2,9 @@
 
     x_i <- x_i + b t^-tb sum_j w_ij (x_j - x_i) - a t^-ta g_i              t = 1, 2, ...
 
-The first term is the consensus and the second is the innovation. With 0 <= tb < ta <= 1, the nodes
-reach consensus and converge almost surely to a local minimum, provided that gradient noise covers
-every direction. Without such noise, nodes that all start at a saddle point stay there.
+The first term is the consensus and the second is the innovation. With 0 <= tb < ta <= 1, the
+workers reach consensus and converge almost surely to a local minimum, provided that gradient noise
+covers every direction. Without such noise, workers that all start at a saddle point stay there.
 
 Swenson, Murray, Poor, Kar, Distributed Stochastic Gradient Descent: Nonconvexity, Nonsmoothness,
 and Convergence to Local Minima, JMLR 2022 (arXiv:2003.02818). The ranges of ta and tb are
@@ -25,7 +25,7 @@ __all__ = ["Innovation"]
 class Innovation(Gossip):
     """Consensus + innovations: D-SGD with decaying step sizes, for objectives with saddle points.
 
-    A node that misses rounds continues with its own t, so mixing then preserves the nodes' mean
+    A worker that misses rounds continues with its own t, so mixing then preserves the workers' mean
     only approximately.
 
     Args:

@@ -20,7 +20,7 @@ M_0 = V_0 = lam g(X_0). MoTEF-VR corrects no error in M_0, so it keeps g(X_0).
 
 Adam divides V by V's own root mean square, and under DistributedDataParallel it would divide by
 that of the mean gradient, about sqrt(|V|^2 + |g - M|^2 / n). "motef-auto" measures the ratio of the
-two on each node, and multiplies the rate by it.
+two on each worker, and multiplies the rate by it.
 
 The theory assumes a symmetric W. Otherwise the fixed point is the same, but it may be unstable.
 Without compression, for f = L/2 |x|^2 and an eigenvalue l of W, disagreement evolves like z^k with
@@ -28,7 +28,7 @@ Without compression, for f = L/2 |x|^2 and an eigenvalue l of W, disagreement ev
     (z - 1 + gamma (1 - l))^2 + lr L (z - 1) = 0.
 
 It can grow if |Im l| > 1 - Re l, unless lr L is small relative to gamma. On a directed ring of
-eight nodes with gamma = 0.1, it grows from lr L = 0.02 on. Exponential graphs, including directed
+eight workers with gamma = 0.1, it grows from lr L = 0.02 on. Exponential graphs, including directed
 ones, have no such eigenvalue.
 
 Islamov, Gao, Stich, Towards Faster Decentralized Stochastic Optimization with Communication
@@ -73,7 +73,7 @@ class MoTEF(Tracking):
         self.lam = lam
 
     def list_mode_warnings(self, asynchronous: bool) -> list[str]:
-        """Warn of the compressors with which the nodes can drift apart after thousands of steps."""
+        """Warn of the compressors with which workers can drift apart after thousands of steps."""
         name, compressor = get_method_name(self), str(self.compressor)
         if re.search(r"\b(int1|scaled-sign)\b", compressor):
             return [

@@ -17,7 +17,7 @@ our own, and have no proof of convergence:
 - V has no public copy, and so no error feedback. V goes to zero at the optimum, and its compression
   error with it.
 
-A node therefore keeps one vector for each partner, where "motef-auto" keeps four on such a graph.
+A worker therefore keeps one vector for each partner, where "motef-auto" keeps four on such a graph.
 """
 
 from typing import Literal

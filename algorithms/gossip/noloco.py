@@ -4,10 +4,10 @@
     x_i <- x_i + m_i
 
 g_i is the update from the local steps since the last round (``work = "local-steps(adamw)"``), and
-j is the node paired with i in this round (``topology = "matching"``). A node waits only for its
+j is the worker paired with i in this round (``topology = "matching"``). A worker waits only for its
 partner. On other graphs, both means use the graph's mixing weights.
 
-Let d = x_i - mean x. For many nodes in random pairs and without gradients, the moments E[d^2],
+Let d = x_i - mean x. For many workers in random pairs and without gradients, the moments E[d^2],
 E[d m] and E[m^2] follow a linear map, which contracts for gamma < 2 (1 - alpha^2).
 
 Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, 2025 (arXiv:2506.10911). We follow the authors' code

@@ -2,18 +2,19 @@
 
     X <- A X ;  w <- A w ;  z_i = x_i / w_i ;  X <- X - lr G(Z)
 
-The columns of A sum to 1. Each node splits its x and w among its out-neighbours and needs no reply.
-The weight w starts at 1 and corrects the resulting imbalance. Assran, Loizou, Ballas, Rabbat,
-Stochastic Gradient Push for Distributed Deep Learning, ICML 2019 (arXiv:1811.10792). Messages carry
-running totals, so the sum of x survives message loss (Hadjicostis, Vaidya, Dominguez-Garcia, IEEE
-Trans. Control of Network Systems 2016).
+The columns of A sum to 1. Each worker splits its x and w among its out-neighbours and needs no
+reply. The weight w starts at 1 and corrects the resulting imbalance. Assran, Loizou, Ballas,
+Rabbat, Stochastic Gradient Push for Distributed Deep Learning, ICML 2019 (arXiv:1811.10792).
+Messages carry running totals, so the sum of x survives message loss (Hadjicostis, Vaidya,
+Dominguez-Garcia, IEEE Trans. Control of Network Systems 2016).
 
-Our departure in asynchronous mode: a node keeps a weight of ``RESERVE``, with the matching part of
-x, and pushes only the rest. Otherwise a node that steps k times without receiving anything gives
-away nearly all of its w (3^-k remains on a ring), z_i moves by lr g / w_i, and the run diverges.
-With the reserve, a step is at most lr / ``RESERVE`` on any graph, both sums are preserved, and half
-of the total weight always circulates. The cost is that weight held by a very slow node is not
-available for mixing among the others. Background: Assran, Rabbat, 2018 (arXiv:1803.08950).
+Our departure in asynchronous mode: a worker keeps a weight of ``RESERVE``, with the matching part
+of x, and pushes only the rest. Otherwise a worker that steps k times without receiving anything
+gives away nearly all of its w (3^-k remains on a ring), z_i moves by lr g / w_i, and the run
+diverges. With the reserve, a step is at most lr / ``RESERVE`` on any graph, both sums are
+preserved, and half of the total weight always circulates. The cost is that weight held by a very
+slow worker is not available for mixing among the others. Background: Assran, Rabbat, 2018
+(arXiv:1803.08950).
 """
 
 from numpy.typing import NDArray
@@ -29,12 +30,12 @@ RESERVE = 0.5
 
 
 def _find_kept_share(w: NDArray) -> NDArray:
-    """Return the share of its x and w that a node of weight ``w`` does not push."""
+    """Return the share of its x and w that a worker of weight ``w`` does not push."""
     return RESERVE / w.clip(min=RESERVE)
 
 
 class GradientPush(Gossip):
-    """D-SGD over push-sum. A node holds a numerator x and a weight w, and its model is x / w."""
+    """D-SGD over push-sum. A worker holds a numerator x and a weight w, and its model is x / w."""
 
     capabilities = ELEMENTWISE
     pushes = True

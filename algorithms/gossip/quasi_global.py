@@ -4,8 +4,8 @@
     x' = sum_j w_ij (x_j - lr u_j)
     m <- mu m + (1 - mu) (x - x') / lr ;  x <- x'
 
-A node's movement includes the pull of its neighbours, so m estimates the global direction without
-any further message. Local momentum would amplify the node's own bias instead.
+A worker's movement includes the pull of its neighbours, so m estimates the global direction without
+any further message. Local momentum would amplify the worker's own bias instead.
 
 Lin, Karimireddy, Stich, Jaggi, Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
 Heterogeneous Data, ICML 2021 (arXiv:2102.04761). We follow the authors' code
@@ -22,7 +22,7 @@ __all__ = ["QuasiGlobalDSGD"]
 
 
 class QuasiGlobalDSGD(Gossip):
-    """D-SGD with quasi-global momentum, for nodes with very different data.
+    """D-SGD with quasi-global momentum, for workers with very different data.
 
     Args:
         lr: Learning rate.

@@ -1,16 +1,16 @@
-"""RelaySGD: on a tree, nodes relay sums of models instead of averaging them.
+"""RelaySGD: on a tree, workers relay sums of models instead of averaging them.
 
 With y_i the model after a local step, and k ranging over the neighbours of i:
 
     m_ij = y_i + sum_{k != j} m_ki           c_ij = 1 + sum_{k != j} c_ki           sent to j
     x_i  = (y_i + sum_k m_ki + (n - 1 - sum_k c_ki) x_0) / n
 
-Every model reaches every node with weight 1/n, late by its distance, so differences between the
-nodes' data cause no bias. A step spreads slowly, so the best learning rate is several times that of
-all-reduce. On two trees, the even coordinates use the first and the odd ones the second.
+Every model reaches every worker with weight 1/n, late by its distance, so differences between the
+workers' data cause no bias. A step spreads slowly, so the best learning rate is several times that
+of all-reduce. On two trees, the even coordinates use the first and the odd ones the second.
 
 The initial model x_0 stands in for models that have not arrived yet. Once all could have arrived,
-the node's previous model stands in for those that were lost, as the authors do for lossy links.
+the worker's previous model stands in for those that were lost, as the authors do for lossy links.
 
 Vogels, He, Koloskova, Lin, Karimireddy, Stich, Jaggi, RelaySum for Decentralized Deep Learning on
 Heterogeneous Data, NeurIPS 2021 (arXiv:2110.04175). We follow the authors' code (epfml/relaysgd).

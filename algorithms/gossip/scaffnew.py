@@ -1,13 +1,13 @@
-"""Scaffnew on graphs (decentralised ProxSkip): a shared coin flip decides when nodes mix.
+"""Scaffnew on graphs (decentralised ProxSkip): a shared coin flip decides when workers mix.
 
     X <- X - lr (G(X) - H)
     with probability p:  X' = X + gain (X W - X) ;  H <- H + (p / lr) (X' - X) ;  X <- X'
 
-The other rounds have no communication. Each node's h converges to its own gradient at the optimum,
-and the h sum to zero. ``node.drift`` stores lr h. With p = 1 and gain = 1/2 this is exact
+The other rounds have no communication. Each worker's h converges to its own gradient at the
+optimum, and the h sum to zero. ``node.drift`` stores lr h. With p = 1 and gain = 1/2 this is exact
 diffusion. The smaller the graph's spectral gap, the larger the p that minimises the number of
-messages. If a round connects only two nodes (``random-edge``, 8 nodes), the corrections overshoot:
-p = 0.4 diverges, while p = 0.1 does not.
+messages. If a round connects only two workers (``random-edge``, 8 workers), the corrections
+overshoot: p = 0.4 diverges, while p = 0.1 does not.
 
 Mishchenko, Malinovsky, Stich, Richtarik, ProxSkip, ICML 2022 (arXiv:2202.09357) covers graphs.
 This parametrisation is UNVERIFIED.
@@ -29,7 +29,7 @@ class GraphScaffnew(Gossip):
     Args:
         lr: Learning rate. The theory uses 1 / L.
         p: Probability of communicating in a round.
-        gain: How far a node moves towards its neighbours' average, in (0, 1].
+        gain: How far a worker moves towards its neighbours' average, in (0, 1].
     """
 
     capabilities = ELEMENTWISE

@@ -4,7 +4,7 @@
 
 z is the previous outer point, and lr the learning rate of the last local step, so u keeps its
 meaning when a schedule changes that rate. The state of the local optimiser is kept. The authors
-advise beta = 0.2, 0.5 and 0.6 for 4, 8 and 16 nodes.
+advise beta = 0.2, 0.5 and 0.6 for 4, 8 and 16 workers.
 
 Wang, Tantia, Ballas, Rabbat, SlowMo: Improving Communication-Efficient Distributed SGD with Slow
 Momentum, ICLR 2020 (arXiv:1910.00643). We follow the code in facebookresearch/fairscale. Its base

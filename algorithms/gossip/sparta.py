@@ -1,4 +1,4 @@
-"""SPARTA: each round averages a few coordinates of the models, the same ones at all nodes.
+"""SPARTA: each round averages a few coordinates of the models, the same ones at all workers.
 
     X' = X - lr G(X) ;  X <- X' + M_k (X' W - X')
 
@@ -10,7 +10,7 @@ Beton, Baioumy, van der Ouderaa, Reed, Howes, Cheema, Vrabie, Improving the Effi
 Distributed Training using Sparse Parameter Averaging, 2025 (OpenReview stFPf3gzq1). The order of
 the steps and the default share follow the authors' code (exo-explore/gym). Departures: their
 mask is Bernoulli, whereas ours has a fixed size so that all messages are equally long. They
-average over all nodes; other graphs are our extension.
+average over all workers; other graphs are our extension.
 """
 
 from numpy.typing import NDArray

@@ -1,4 +1,4 @@
-"""Gradient tracking: a second gossip variable V tracks the mean of all nodes' gradients.
+"""Gradient tracking: a second gossip variable V tracks the mean of all workers' gradients.
 
     DSGT                X <- X W - lr V ;  V <- V W + G_new - G_old          (combine then adapt)
                         X <- (X - lr V) W ;  V <- V W + G_new - G_old        (adapt then combine)
@@ -27,7 +27,7 @@ __all__ = ["DSGT", "dsgt", "momentum_tracking"]
 
 
 class DSGT(Tracking):
-    """Tracks the nodes' mean gradient, or their mean momentum if ``momentum`` is not zero."""
+    """Tracks the workers' mean gradient, or their mean momentum if ``momentum`` is not zero."""
 
     capabilities = ELEMENTWISE
 
@@ -38,7 +38,7 @@ class DSGT(Tracking):
         self.adapt_first = order == "adapt-then-combine"
 
     def list_mode_warnings(self, asynchronous: bool) -> list[str]:
-        """Warn if nodes, during a job, would offer their values from before they mixed."""
+        """Warn if workers, during a job, would offer their values from before they mixed."""
         if not (asynchronous and self.adapt_first):
             return []
         return [
@@ -93,7 +93,7 @@ class DSGT(Tracking):
 
 @ALGORITHMS.register("dsgt")
 def dsgt(lr: Positive = 0.1, order: Order = "adapt-then-combine") -> DSGT:
-    """Gradient tracking: nodes also gossip an estimate of the mean gradient, to remove bias.
+    """Gradient tracking: workers also gossip an estimate of the mean gradient, to remove bias.
 
     Args:
         lr: Learning rate.

@@ -362,7 +362,7 @@ def optimiser(outer: Outer, momentum: float) -> list[Rule]:
 def make_serverless(
     lr: float, outer: Outer, momentum: float, scheme: Scheme, **server_options: object
 ) -> "AllReduceSGD":
-    """Return local SGD in which every node applies the outer step to the all-reduced update.
+    """Return local SGD in which every worker applies the outer step to the all-reduced update.
 
     Raises:
         ConfigError: One of ``server_options`` is set.
@@ -423,10 +423,10 @@ def diloco(
         seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
         sample_shards: Draw each job's data shard instead of using the worker's own.
         allreduce: Average without a server, by the all-reduce scheme "ring", "tree" or "halving".
-            Every node then has its own copy of the outer optimiser.
+            Every worker then has its own copy of the outer optimiser.
         compressor: With ``allreduce``, compresses the updates with error feedback. "bf16", "int8"
             and "int4" shrink the all-reduce 2, 3.9 and 7.7 times. With any other, such as
-            "topk(0.05)", every node receives all n updates.
+            "topk(0.05)", every worker receives all n updates.
         warmup_steps: With ``allreduce``, the first steps, which average their gradients as
             DistributedDataParallel does. Each counts as a round.
     """
