@@ -187,6 +187,44 @@ def test_a_reconnecting_process_waits_for_its_name(tmp_path):
         way.check()
 
 
+@pytest.fixture
+def unopened_route(tmp_path):
+    for name in ("relay", "server"):
+        keys.new(tmp_path, name)
+        keys.authorize(tmp_path, name, keys.show(tmp_path, name))
+    return make_incoming_route("relay://127.0.0.1:1", tmp_path, "server")
+
+
+@pytest.mark.parametrize("loop_turns", range(1, 7))
+def test_the_heartbeat_can_be_cancelled_at_any_moment_of_a_send(unopened_route, loop_turns):
+    """``close`` waits for the cancelled heartbeat, and would hang if that continued."""
+    unopened_route._post = lambda *frames: asyncio.sleep(0)
+
+    async def cancel_heartbeat():
+        heartbeat = asyncio.create_task(unopened_route._heartbeat_loop())
+        for _ in range(loop_turns):
+            await asyncio.sleep(0)
+        heartbeat.cancel()
+        for _ in range(10):
+            await asyncio.sleep(0)
+        return heartbeat.cancelled()
+
+    assert asyncio.run(cancel_heartbeat())
+
+
+def test_a_heartbeat_that_cannot_be_sent_is_dropped(unopened_route, monkeypatch):
+    monkeypatch.setattr(tunnel, "HOLD_S", 0.01)
+
+    async def send_heartbeat():
+        blocked_send = asyncio.Future()
+        unopened_route._post = lambda *frames: blocked_send
+        async with asyncio.timeout(60):
+            await unopened_route._post_or_drop(b"", b"", HOLD, b"")
+        return blocked_send
+
+    assert asyncio.run(send_heartbeat()).cancelled()
+
+
 @pytest.mark.wide
 @pytest.mark.parametrize("slow", ["server", "w0"])
 def test_a_slow_link_is_not_mistaken_for_a_dead_one(slow, tmp_path, monkeypatch):
