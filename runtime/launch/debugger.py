@@ -9,12 +9,15 @@ SKIPPED = (
     "offbeat: breakpoint() is skipped, because this process has no input. To debug, launch with "
     "--fleet and without --engine, and stop where offbeat.get_rank() is 0."
 )
+# Ray puts its debugger into PYTHONBREAKPOINT in every driver and actor. A launched script inherits
+# that, but is not a process of Ray.
+RAY_DEBUGGER_PREFIX = "ray.util.rpdb."
 
 
 def install_breakpoint_hook(launch: LaunchSettings, local_rank: int) -> None:
     """Make ``breakpoint()`` open pdb if this process has input, and otherwise go on.
 
-    Without input, pdb would end the script. A debugger in PYTHONBREAKPOINT is left alone.
+    Without input, pdb would end the script. The user's debugger in PYTHONBREAKPOINT is left alone.
     """
     is_first_call = True
 
@@ -38,5 +41,6 @@ def install_breakpoint_hook(launch: LaunchSettings, local_rank: int) -> None:
             debugger.message(header)
         debugger.set_trace(sys._getframe(1))
 
-    if not os.environ.get("PYTHONBREAKPOINT"):
+    configured_hook = os.environ.get("PYTHONBREAKPOINT")
+    if not configured_hook or configured_hook.startswith(RAY_DEBUGGER_PREFIX):
         sys.breakpointhook = enter_debugger

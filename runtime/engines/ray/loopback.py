@@ -32,7 +32,7 @@ def loopback_only() -> Iterator[None]:
         ConfigError: This version of Ray lacks one of the private names that are replaced.
     """
     with ExitStack() as stack:
-        stack.enter_context(_override_variables(ENVIRONMENT))
+        stack.enter_context(override_variables(ENVIRONMENT))
         try:
             constants = import_module("ray._private.ray_constants")
             node = import_module("ray._private.node").Node
@@ -60,7 +60,7 @@ def _token_in_memory() -> Iterator[None]:
     # ray.init() sets the mode for good, and a later cluster would then demand this token.
     variables = {"RAY_AUTH_TOKEN": _TOKEN, "RAY_AUTH_MODE": os.environ.get("RAY_AUTH_MODE")}
     try:
-        with _override_variables(variables):
+        with override_variables(variables):
             loader.instance().reset_cache()
             yield
     finally:
@@ -73,7 +73,8 @@ def _do_nothing(*args: object, **options: object) -> None:
 
 
 @contextmanager
-def _override_variables(values: Mapping[str, str | None]) -> Iterator[None]:
+def override_variables(values: Mapping[str, str | None]) -> Iterator[None]:
+    """Set environment variables in this context, and restore them after it. None unsets one."""
     before = {name: os.environ.get(name) for name in values}
     _set_variables(values)
     try:

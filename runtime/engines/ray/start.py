@@ -13,7 +13,7 @@ import traceback
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import IO, Any, TypeVar
@@ -29,7 +29,7 @@ from offbeat.core.script_state import Transfer
 from offbeat.core.user_pickle import has_helper_modules
 from offbeat.runtime.compute.shipment import Shipment, names_own_code
 from offbeat.runtime.engines.ray.job import read_job_environment
-from offbeat.runtime.engines.ray.loopback import loopback_only
+from offbeat.runtime.engines.ray.loopback import loopback_only, override_variables
 from offbeat.runtime.engines.ray.slow_start import assign_agent_ports
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.signals import defer_interrupts, is_main_thread
@@ -129,7 +129,7 @@ def start(address: str = "local") -> Session:
 
     try:
         _check_reachable(address)
-        with _keep_sigterm_handler():
+        with _keep_sigterm_handler(), _keep_debugger():
             paths = list(offbeat.__path__)  # ray job submit fails on a module object
             # Ray refuses a field that the job has too. The nodes then need offbeat installed.
             has_modules = "py_modules" in (read_job_environment() or {})
@@ -272,6 +272,7 @@ def _start_local(ray: ModuleType, tries: int = START_ATTEMPTS) -> Session:
             _environment("RAY_agent_register_timeout_ms", "300000"),
             _keep_working_folder(ray),
             _keep_sigterm_handler(),
+            _keep_debugger(),
         ):
             ray.init("local", include_dashboard=False, _temp_dir=folder, **_make_quiet_options())
     except BaseException as error:
@@ -367,6 +368,11 @@ def _keep_sigterm_handler() -> Iterator[None]:
     finally:
         if callable(handler) and is_main_thread():
             signal.signal(signal.SIGTERM, handler)
+
+
+def _keep_debugger() -> AbstractContextManager[None]:
+    """Restore the debugger of ``breakpoint()``, which Ray replaces even beyond its shutdown."""
+    return override_variables({"PYTHONBREAKPOINT": os.environ.get("PYTHONBREAKPOINT")})
 
 
 def _make_quiet_options() -> dict[str, object]:

@@ -95,10 +95,13 @@ DRIVER = """
 import json, os, psutil
 from offbeat.runtime.engines.ray.start import load, start
 
+os.environ.pop("PYTHONBREAKPOINT", None)
 start().stop()  # a process can start one Ray after another
-assert not {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN"} & set(os.environ)
+assert not {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "PYTHONBREAKPOINT"} & set(os.environ)
+os.environ["PYTHONBREAKPOINT"] = "0"
 session, ray = start(), load()
 try:
+    assert os.environ["PYTHONBREAKPOINT"] == "0"
     worker_address = ray.get(ray.remote(lambda: ray.util.get_node_ip_address()).remote())
     processes = [psutil.Process(), *psutil.Process().children(recursive=True)]
     sockets = [one for process in processes for one in process.net_connections("inet")]
