@@ -1,5 +1,6 @@
 """Optimisers that step their own copy of the weights, against torch's AdamW, which has none."""
 
+import json
 from functools import partial
 
 import master_optimizers as kinds
@@ -143,8 +144,12 @@ def test_a_launched_run_resumes_with_all_digits_of_its_master_weights(method, tm
         options = {"kind": "MasterAdamW", "method": method, "pause_at": pause_at}
         codes = launch_functions(tmp_path, "master_optimizers.train_machine", options, options)
         assert codes == [0, 0]
+    # Under AsGrad, both machines may begin the run's last batch, and both gradients are applied.
+    gradients = json.loads((tmp_path / "a" / "summary.json").read_text())["gradients"]
+    assert gradients in ((48,) if method == "allreduce" else (48, 49))
     for name in "ab":
-        np.testing.assert_allclose(torch.load(tmp_path / f"{name}.pt"), 1 - 24 * 0.003, atol=1e-5)
+        found = torch.load(tmp_path / f"{name}.pt")
+        np.testing.assert_allclose(found, 1 - gradients / 2 * 0.003, atol=1e-5)
 
 
 @WIDE
