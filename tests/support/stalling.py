@@ -18,6 +18,7 @@ from offbeat.runtime.api import api
 
 LIMIT_S = 180.0  # timeout for anything that a test waits for
 WORKERS = 3
+ROLLBACK = "All nodes continue from the checkpoint"  # the log has this once for each rollback
 TASK = """
 import ctypes, os, time
 from pathlib import Path
@@ -248,9 +249,19 @@ class StallingRun:
         for name in ("hold", "long", "stuck"):
             (self.folder / name).unlink(missing_ok=True)
 
-    def join(self):
-        """Wait for all commands, and return their exit codes."""
-        self.wait_for(lambda: None not in [process.poll() for process in self.processes])
+    @property
+    def has_ended(self):
+        return None not in [process.poll() for process in self.processes]
+
+    def join(self, rollbacks=0):
+        """Wait for all commands, and return their exit codes.
+
+        The time limit starts again at each of the first ``rollbacks`` returns to a checkpoint,
+        because the processes then start again, and ranks need seconds to import torch.
+        """
+        for seen in range(rollbacks):
+            self.wait_for(lambda seen=seen: self.has_ended or self.log.count(ROLLBACK) > seen)
+        self.wait_for(lambda: self.has_ended)
         return [process.returncode for process in self.processes]
 
     def read_summary(self):

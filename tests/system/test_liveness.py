@@ -158,7 +158,7 @@ def test_a_run_that_gets_further_after_each_failure_does_not_give_up(engine, tmp
         for draw in (8, 10, 12):
             (tmp_path / f"fail-once-{draw}").touch()
         run.release()
-        assert run.start().join() == [0], run.log
+        assert run.start().join(rollbacks=3) == [0], run.log
         assert "failed at step 9 " in run.log
         assert "failed at step 11 " in run.log
         run.check_equals_simulation()
@@ -167,5 +167,5 @@ def test_a_run_that_gets_further_after_each_failure_does_not_give_up(engine, tmp
 def test_ranks_give_up_if_the_same_round_keeps_failing(tmp_path):
     with StallingRun(tmp_path, "all-reduce", "ray(transport='torch')") as run:
         (tmp_path / "bug").touch()
-        assert run.start().join() == [5], run.log
+        assert run.start().join(rollbacks=3) == [5], run.log
         assert "failed 3 times without getting beyond step 2" in run.log
