@@ -14,12 +14,16 @@ MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
 COMMAND_AND_OUTPUT = re.compile(f"{MARK}(```sh\n.*?```\n).*?(```text\n.*?```\n)", re.DOTALL)
 
 
-def run_command(folder, word, method="delayed-nesterov-auto"):
+def run_command(folder, word, method="delayed-nesterov-auto", amsgrad=False):
     """Run the marked command with this ``word`` beside the starter, and check the shown output."""
     ((command, shown),) = [
         pair for pair in COMMAND_AND_OUTPUT.findall(README.read_text()) if word in pair[0]
     ]
     new("script", str(folder / "train"))
+    if amsgrad:
+        script = folder / "train.py"
+        before, after = script.read_text().split("lr=args.lr")
+        script.write_text(f"{before}lr=args.lr, amsgrad=True{after}")
     page = folder / "page.md"
     page.write_text(command.replace("delayed-nesterov-auto", method))
     output = blocks.run_page(page, folder)
@@ -74,7 +78,8 @@ def test_the_core_methods_learn_on_emulated_ray_actors(method, tmp_path):
     ],
 )
 def test_three_machines_finish_with_one_model(method, tmp_path):
-    output = run_command(tmp_path, "--hosts", method)
+    # At a constant rate, AsGrad's loss spikes once it is near zero, and may do so in the last steps.
+    output = run_command(tmp_path, "--hosts", method, amsgrad=method == "shuffled-auto")
     assert re.search(r"offbeat: step [\d,]+ after [\d.]+ s, loss ", output)
     logs = "".join(path.read_text() for path in tmp_path.glob("runs/a/logs/*.log"))
     assert read_losses(logs) == 3 * read_losses(output)
