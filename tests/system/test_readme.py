@@ -78,7 +78,7 @@ def test_the_core_methods_learn_on_emulated_ray_actors(method, tmp_path):
     ],
 )
 def test_three_machines_finish_with_one_model(method, tmp_path):
-    # At a constant rate, AsGrad's loss spikes once it is near zero, and may do so in the last steps.
+    # At a constant rate, AsGrad's loss spikes once it is near zero, also in the last steps.
     output = run_command(tmp_path, "--hosts", method, amsgrad=method == "shuffled-auto")
     assert re.search(r"offbeat: step [\d,]+ after [\d.]+ s, loss ", output)
     logs = "".join(path.read_text() for path in tmp_path.glob("runs/a/logs/*.log"))
