@@ -105,6 +105,8 @@ class Fleet:
             Messages take as long as that model's would.
         evaluations: With "free", the transfers of a script's ``averaged()`` take no time and count
             no bytes. By default they are "timed". The simulator's evaluations are always free.
+        device: What the cluster trains on, such as "cuda". An emulated script is charged the
+            ``rates`` of that device, and by default of the one that its model is on.
 
     Raises:
         ConfigError: A setting is invalid, or conflicts with another.
@@ -128,6 +130,7 @@ class Fleet:
     rates: GivenRates = None
     parameters: Annotated[PositiveInt | None, BeforeValidator(read_count)] = None
     evaluations: Literal["timed", "free"] | None = None
+    device: Literal["cpu", "cuda", "mps", "xpu"] | None = None
 
     def __post_init__(self) -> None:
         """Parse every setting once, so that mistakes are reported now."""
@@ -300,6 +303,8 @@ class Fleet:
                 words.append(f"{key}={value}")
         if self.evaluations:
             words.append(f"evaluations={self.evaluations}")
+        if self.device:
+            words.append(f"device={self.device}")
         if self.links is not None:
             words.append(f"links={self.links.spec}")
         if self.outages:

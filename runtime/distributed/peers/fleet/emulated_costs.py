@@ -21,15 +21,16 @@ def _count_parameters(setup: Setup) -> int:
 
 
 def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
-    """Return the seconds that the method's own work takes on the model's kind of device."""
+    """Return the seconds that the method's own work takes on the fleet's kind of device."""
     if (rates := fleet.rates) is None:
         return WorkCosts()
     compressor, parameters = setup.method.compressor, setup.parameters
     nbytes = (fleet.parameters or _count_parameters(setup)) * parameters.dtype.itemsize
     vectors = count_vectors(setup.server_method or setup.method)
+    has_gpu = (fleet.device or parameters.device.type) != "cpu"
 
     def time_steps(steps: Steps) -> float:
-        return nbytes * count_seconds(steps, rates, compressor, parameters.device.type != "cpu")
+        return nbytes * count_seconds(steps, rates, compressor, has_gpu)
 
     path = PATHS[_name_path(setup)][not is_identity(compressor)]
     exchange_s = vectors * (time_steps(path.blocking) + time_steps(path.staged))
