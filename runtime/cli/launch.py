@@ -148,6 +148,9 @@ def launch(
     balance: Annotated[
         str | None, _for_host_file("micro-batches or none, in place of the script's balance.")
     ] = None,
+    local_steps: Annotated[
+        int | None, _for_host_file("A number of local steps in place of the script's.", 1)
+    ] = None,
     module: Annotated[
         str, typer.Option("--module", "-m", help="In place of --script, a module as for python -m.")
     ] = "",
@@ -166,6 +169,7 @@ def launch(
         "algorithm": algorithm,
         "topology": topology,
         "balance": balance,
+        "local_steps": local_steps,
     }
     given = {key: value for key, value in options.items() if value is not None}
     check_method_options(given)

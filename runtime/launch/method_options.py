@@ -1,4 +1,4 @@
-"""The options of ``offbeat launch`` that replace a script's method, graph and balance."""
+"""The options of ``offbeat launch`` that replace a script's method and its settings."""
 
 from collections.abc import Mapping
 
@@ -8,15 +8,17 @@ from offbeat.core.registry import parse_call
 from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE
 from offbeat.topologies import TOPOLOGIES
 
-METHOD_OPTIONS = ("algorithm", "topology", "balance")
+METHOD_OPTIONS = ("algorithm", "topology", "balance", "local_steps")
 
 
 def check_method_options(options: Mapping[str, object]) -> None:
     """Raise ConfigError for a misspelt value, before any script has loaded its data."""
-    algorithm, topology, balance = (str(options.get(key, "")) for key in METHOD_OPTIONS)
+    algorithm, topology, balance, steps = (str(options.get(key, "")) for key in METHOD_OPTIONS)
     if algorithm and ".py:" not in algorithm:
         ALGORITHMS.parse(algorithm)
     if topology and ".py:" not in topology:
         TOPOLOGIES[parse_call(topology, "topology")[0]]  # its options depend on the machines
     if balance not in ("", "micro-batches", NO_BALANCE):
         raise ConfigError(f'balance must be micro-batches or {NO_BALANCE}, not "{balance}".')
+    if steps and not (steps.isdecimal() and int(steps) > 0):
+        raise ConfigError(f'local_steps must be a whole number of at least 1, not "{steps}".')

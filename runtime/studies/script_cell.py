@@ -61,7 +61,8 @@ class Launch:
         self.workers = fleet.workers
         command = [sys.executable, "-P", "-c", RUN_OFFBEAT.format(pid=os.getpid())]
         command += ["launch", "--fleet", table["fleet"]]
-        command += [f"--{key}={text}" for key, text in table.get(LAUNCH, {}).items()]
+        for key, text in table.get(LAUNCH, {}).items():
+            command.append(f"--{key.replace('_', '-')}={text}")
         command += ["--seed", str(table["seed"])] if needs_emulation(fleet) else []
         command += ["--out", job.folder, "--save-every-s", "0", "--script", table["script"]]
         (out := self.folder.absolute() / FILES).mkdir()

@@ -1,7 +1,7 @@
 """The experiment of a study that runs a training script: its command line and its fleet.
 
 An axis of such a study is a placeholder such as ``{lr}`` in either of them, a key of the fleet, or
-``algorithm``, ``topology`` or ``balance``, which become options of ``offbeat launch``.
+one of ``METHOD_OPTIONS``, which become options of ``offbeat launch``.
 The command is split into words before any value is inserted, so a value stays one argument.
 """
 
@@ -112,6 +112,8 @@ class ScriptCommand:
         }
         varied = {key: one for key, one in axes.items() if key not in self.placeholders}
         given = self._method | varied
+        if given.get("local_steps") == "":  # the script's own
+            del given["local_steps"]
         if method := {key: given[key] for key in METHOD_OPTIONS if key in given}:
             table[LAUNCH] = {key: _format_option(key, one) for key, one in method.items()}
         if self.stop_s is not None:

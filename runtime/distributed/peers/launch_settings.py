@@ -39,6 +39,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     algorithm: str = ""
     topology: str = ""
     balance: str = ""
+    local_steps: int = 0
 
     @property
     def name(self) -> str:

@@ -40,6 +40,9 @@ def apply_launch_options(
     topology = launch.topology or topology
     if launch.balance:
         options = options._replace(balance=None if launch.balance == NO_BALANCE else launch.balance)
+    if launch.local_steps:
+        notes.append(f"--local-steps {launch.local_steps} replaces the script's local_steps.")
+        options = options._replace(local_steps=launch.local_steps)
     if not launch.algorithm:
         return MethodArguments(algorithm, topology, options), notes
 

@@ -4,10 +4,12 @@ import pytest
 import torch
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.peers.fleet.emulated_costs import estimate_work_costs
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.overrides import apply_launch_options
 from offbeat.runtime.distributed.settings import MethodArguments, Options, make_setup
 from offbeat.runtime.launch.method_options import check_method_options
+from offbeat.workers.fleet.fleet import Fleet
 
 DILOCO = MethodArguments("async-diloco", None, Options(local_steps=4, offload=True, fragments=2))
 GOSSIP = MethodArguments("motef-auto", "ring", Options(balance="micro-batches"))
@@ -77,3 +79,19 @@ def test_what_would_be_lost_in_silence_is_refused(launch):
 def test_a_misspelt_option_is_refused_before_the_script_starts(key, value, hint):
     with pytest.raises(ConfigError, match=hint):
         check_method_options({key: value})
+
+
+def test_the_local_steps_can_be_replaced(launch):
+    assert launch(DILOCO, local_steps=16)[0].local_steps == 16
+    assert launch(GOSSIP, algorithm="async-diloco", local_steps=16)[0].local_steps == 16
+    setup, notes = launch(DILOCO, algorithm="allreduce", local_steps=16)
+    assert (setup.local_steps, "cannot use local_steps=16" in notes) == (1, True)
+    with pytest.raises(ConfigError, match="local_steps must be a whole number"):
+        check_method_options({"local_steps": "2.5"})
+
+
+@pytest.mark.parametrize(("device", "rate"), [(None, 1e6), ("cpu", 1e6), ("cuda", 1e8)])
+def test_a_script_is_charged_the_rates_of_the_fleets_device(device, rate, launch):
+    setup, _ = launch(GOSSIP, algorithm="ddp")
+    fleet = Fleet(rates={"host_pass": 1e6, "gpu_pass": 1e8}, parameters=1000, device=device)
+    assert estimate_work_costs(fleet, setup).share_s == pytest.approx(4 * 1000 / rate)
