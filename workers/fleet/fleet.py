@@ -1,6 +1,7 @@
 """The ``Fleet`` settings, and the timing of jobs and messages that follows from them."""
 
 import re
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache
@@ -33,7 +34,7 @@ from offbeat.workers.fleet.links import Delay, Links, Rate, describe_machines, n
 from offbeat.workers.fleet.rates import GivenRates
 from offbeat.workers.fleet.speeds import BLOCK, Clock, Constant, Law, parse
 from offbeat.workers.fleet.traces import recorded_workers
-from offbeat.workers.fleet.units import read_count
+from offbeat.workers.fleet.units import quote_quantities, read_count
 
 if TYPE_CHECKING:
     from offbeat.algorithms.attacks import Attackers
@@ -44,6 +45,13 @@ QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 TRACE_PREFIX = "trace:"  # prefix of a fleet that is read from a trace
 MAX_MACHINES = 1024  # their latencies are a matrix
 WORKER_BYTES = 48  # a lower bound of the memory for a worker's speed and counters
+# The keys whose value in a fleet's text is inline TOML. That of links may also be a spec string.
+INLINE_EXAMPLES = {
+    "rates": "{host_pass=4GB/s, gloo=1GB/s}",
+    "costs": "{step_s=0.01}",
+    "links": "{name='direct', latency_s=[10ms, 50ms]}",
+    "outages": "[{worker=3, from_s=100, to_s=250}]",
+}
 
 
 class _LegacySpeeds(str):
@@ -270,6 +278,7 @@ class Fleet:
         ``trace:PATH`` takes the workers and their times from a run folder or a trace file. A fleet
         file may stand in place of the workers and speeds, as in ``"fleet.toml workers=64"``.
         With ``machines=2``, each half of the workers shares one link, and has no delays within.
+        Tables are inline TOML, as in ``"8 1s rates={} outages=[{worker=3, from_s=100}]"``.
 
         >>> str(Fleet.parse("16 lognormal(1.0) stragglers=2x10"))
         '16 lognormal(1.0) stragglers=2x10'
@@ -329,16 +338,28 @@ def _question_stragglers(text: str) -> None:
 
 
 def _parse_value(key: str, value: str) -> object:
-    if key == "outages":
-        raise ConfigError(
-            "fleet: outages cannot be given in a fleet's text. Write them under [fleet] in a TOML "
-            "file, as outages = [{ worker = 3, from_s = 100, to_s = 250 }], and pass that file."
-        )
+    if key in INLINE_EXAMPLES and (key != "links" or value.startswith(("{", "["))):
+        return _parse_inline_toml(key, value)
     if key == "attackers":
         return [int(one) for one in re.findall(r"\d+", value)]
     if key in ("workers", "machines") and re.fullmatch(r"[0-9]{1,18}", value):
         return int(value)
     return float(value) if re.fullmatch(r"(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value) else value
+
+
+def _parse_inline_toml(key: str, value: str) -> object:
+    """Return a table or a list of tables that is written as in a file. Units need no quotes."""
+    example = INLINE_EXAMPLES[key]
+    error = ConfigError(f"fleet: cannot read {key}={value}. Write it as in {key}={example}.")
+    check_nesting(f"fleet.{key}", value)
+    try:
+        parsed, *others = tomllib.loads(f"value = {quote_quantities(value)}").values()
+    except ValueError:
+        raise error from None
+    tables = parsed if key == "outages" else [parsed]
+    if others or not isinstance(tables, list) or not all(isinstance(t, dict) for t in tables):
+        raise error
+    return parsed
 
 
 def _parse_start(start: str, text: str) -> dict[str, Any]:

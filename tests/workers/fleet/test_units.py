@@ -52,12 +52,41 @@ def test_another_repeated_key_gets_a_warning(text, key, caplog):
     assert f"sets {key} twice" in caplog.text
 
 
-def test_outages_in_a_text_are_refused_with_the_form_that_a_file_takes(tmp_path):
-    with pytest.raises(ConfigError, match="in a TOML file") as raised:
-        Fleet.parse("4 outages=[[3,100,250]]")
-    example = str(raised.value).partition("as ")[2].partition(", and pass")[0]
-    (tmp_path / "fleet.toml").write_text(f"[fleet]\nworkers = 4\n{example}\n")
-    assert len(Fleet.parse(str(tmp_path / "fleet.toml")).outages) == 1
+@pytest.mark.parametrize(
+    ("text", "toml"),
+    [
+        ("rates={}", "rates = {}"),
+        ("rates={gloo=1GB/s, host_pass=2e9}", "rates = {gloo = 1e9, host_pass = 2e9}"),
+        ('rates={ gloo = "8Gbit/s" }', "rates = {gloo = 1e9}"),
+        ("costs={methods={motef={step_s=0.04}}}", "costs.methods.motef.step_s = 0.04"),
+        ("outages=[]", ""),
+        (
+            "outages=[{worker=3, from_s=100, to_s=250}, {worker=0, from_s=5}]",
+            "outages = [{worker = 3, from_s = 100, to_s = 250}, {worker = 0, from_s = 5}]",
+        ),
+        ("links={name='direct', latency_s=20ms}", 'links = "direct(latency_s=20ms)"'),
+    ],
+)
+def test_a_text_takes_the_tables_of_a_file(text, toml, tmp_path):
+    (tmp_path / "fleet.toml").write_text(f'[fleet]\nworkers = 4\nstragglers = "1x2"\n{toml}')
+    given, stored = Fleet.parse(f"4 {text} stragglers=1x2"), Fleet.parse(f"{tmp_path}/fleet.toml")
+    assert (given.rates, given.costs, given.outages) == (stored.rates, stored.costs, stored.outages)
+    assert str(given) == str(stored)
+
+
+def test_rates_in_a_text_replace_single_values_of_a_file(tmp_path):
+    (tmp_path / "fleet.toml").write_text("[fleet]\nrates = {gloo = 1, zeromq = 2}")
+    rates = Fleet.parse(f"{tmp_path}/fleet.toml rates={{gloo=3}}").rates
+    assert (rates.gloo, rates.zeromq) == (3, 2)
+
+
+@pytest.mark.parametrize(
+    "pair",
+    ["outages=[[3,100,250]]", "outages=2", "outages={}", "rates=true", "rates={gloo", "costs="],
+)
+def test_an_unreadable_table_in_a_text_is_refused_with_an_example(pair):
+    with pytest.raises(ConfigError, match=rf"Write it as in {pair.partition('=')[0]}=\[?{{"):
+        Fleet.parse(f"4 {pair}")
 
 
 def test_a_ring_crosses_each_machines_link_once():
