@@ -6,9 +6,10 @@ A model of several buckets also pauses during its backward pass, in which those 
 
 import math
 from abc import ABC, abstractmethod
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import NamedTuple, TypeVar
 
 from offbeat.runtime.allreduce.buckets import BUCKET_BYTES
@@ -20,6 +21,13 @@ T = TypeVar("T")
 
 BACKWARD_SHARE = 2 / 3  # of a batch's time
 TIMED_SHARES = 5
+
+
+class Averaging(Enum):
+    """The kinds of all-reduce of "ddp"."""
+
+    PLAIN = auto()
+    REPEATED = auto()  # it is free, since the step's gradients have been averaged before
 
 
 class WorkCosts(NamedTuple):
@@ -45,6 +53,7 @@ class BatchPacer(ABC):
         share_s: The time of the last share, as far as it is known.
         has_free_evaluations: Whether the fleet has ``evaluations=free``.
         evaluation_share: During such an evaluation, the ``round_share`` of ``evaluating``.
+        averaging: With "ddp", the kind of the all-reduce that is under way.
     """
 
     def __init__(self, script: ScriptTurns, report: Report, sizes: Sequence[int]) -> None:
@@ -55,6 +64,7 @@ class BatchPacer(ABC):
         self._batches = 0  # of the current share
         self.has_free_evaluations = False
         self.evaluation_share: float | None = None
+        self.averaging = Averaging.PLAIN
 
     @property
     def backward_s(self) -> float:
@@ -163,7 +173,7 @@ class GivenTimes(BatchPacer):
             self._pass_bytes = self._reached_bytes / self._batches or self._pass_bytes
 
     def add_updates(self, count: int) -> None:
-        if count:
+        if count and self.averaging is not Averaging.REPEATED:
             steps, self._has_free_step = count - self._has_free_step, False
             seconds = count * self._costs.update_s + steps * self._costs.step_s
             seconds *= 1.0 if self.evaluation_share is None else self.evaluation_share
@@ -192,6 +202,12 @@ class MeasuredTimes(BatchPacer):
         self._began_s = 0.0  # the time at which the share began
         self._has_paused = False  # since then
         self._first_pauses_s: deque[float] = deque(maxlen=TIMED_SHARES)
+        self._passes: Counter[int] = Counter()  # of the current share, by parameter
+
+    @property
+    def backward_s(self) -> float:
+        """That of the passes so far, since the share's later batches have not been timed yet."""
+        return BACKWARD_SHARE * self.share_s / max(self._passes.values(), default=1)
 
     def begin_fetching(self) -> None:
         super().begin_fetching()
@@ -201,11 +217,13 @@ class MeasuredTimes(BatchPacer):
         self._script.wait_for_turn()
         self._report.batches += batches
         self._batches, self._began_s, self._has_paused = batches, self._script.now_s, False
+        self._passes.clear()
         if self._wait_for_gpu is None:  # the share takes at least as long as the fastest recent one
             passes = 1 if self._has_buckets else batches
             self._script.run_ahead(self._began_s + passes * min(self._first_pauses_s, default=0.0))
 
     def add_gradient(self, index: int) -> None:
+        self._passes[index] += 1
         if self._has_buckets:
             self.finish_work()
 

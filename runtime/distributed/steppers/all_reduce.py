@@ -128,6 +128,7 @@ class AllReduceStepper(Stepper):
             with self._optimizers.stepping(False):
                 loss = evaluate_closure(closure)
                 self._averager.finish()
+                self._end_averaging()
                 self._drop_void_gradient()
                 return self._average_loss(loss)
 
@@ -139,7 +140,9 @@ class AllReduceStepper(Stepper):
             with self._optimizers.stepping():
                 return self._optimizers.step(optimizer, compute_means)
         loss = evaluate_closure(closure)
-        if unscale_and_average(wrapper, self._parameters, self._averager):
+        is_valid = unscale_and_average(wrapper, self._parameters, self._averager)
+        self._end_averaging()
+        if is_valid:
             self._drop_void_gradient()
             if self._own_step is None:
                 with self._optimizers.stepping():
@@ -155,6 +158,10 @@ class AllReduceStepper(Stepper):
     def _is_void(self) -> bool:
         """Whether this batch got no mean, so that no other replica steps on its gradient."""
         return self._remote is not None and self._remote.is_void
+
+    def _end_averaging(self) -> None:
+        if self._remote is not None:
+            self._remote.end_step()
 
     def _drop_void_gradient(self) -> None:
         if self._is_void:

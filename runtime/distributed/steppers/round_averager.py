@@ -6,6 +6,7 @@ DistributedDataParallel.
 """
 
 import math
+from contextlib import nullcontext
 from enum import Enum, auto
 from typing import Any
 
@@ -33,6 +34,7 @@ from offbeat.runtime.distributed.settings import Setup, may_share_device
 from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
+from offbeat.runtime.distributed.steppers.emulated_ddp import EmulatedDDP
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
 
@@ -68,6 +70,9 @@ class RoundAverager(RoundMethod[GradientDetail]):
         self._offloads = not may_share_device(parameters.device)  # with the round thread
         self._averagings = 0  # the means that the current batch has received
         self._batch = BatchState.COMPUTING
+        self._ddp = None
+        if context.setup.is_ddp and context.connection.pacer is not None:
+            self._ddp = EmulatedDDP(parameters, context.connection.pacer)
 
     @property
     def is_void(self) -> bool:
@@ -93,7 +98,8 @@ class RoundAverager(RoundMethod[GradientDetail]):
         if self.is_void:
             self._batch = BatchState.COMPUTING
         self.rounds.expect_batch(has_batch)
-        if has_batch and not (self._is_warmup or self._offloads):
+        # The time of an emulated DDP includes its own overlap with the backward pass.
+        if has_batch and not (self._is_warmup or self._offloads or self._ddp):
             self._early.expect_batch()
 
     def on_gradient(self, index: int) -> None:
@@ -111,6 +117,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
 
     def close(self) -> None:
         """Free the gradient, and end the rounds."""
+        self.end_step()
         self._early.close()
         self.rounds.close()
 
@@ -129,6 +136,11 @@ class RoundAverager(RoundMethod[GradientDetail]):
                 "Call optimizer.register_state(scaler=scaler) before the loop."
             )
 
+    def end_step(self) -> None:
+        """Note that an optimiser steps on the mean."""
+        if self._ddp is not None:
+            self._ddp.end_step()
+
     @torch.no_grad()
     def average(self) -> None:
         """Send the gradients, and wait for their mean."""
@@ -140,6 +152,12 @@ class RoundAverager(RoundMethod[GradientDetail]):
                 "all but its last backward pass inside optimizer.no_sync(), or leave the warm-up "
                 "out."
             )
+        with nullcontext() if self._ddp is None else self._ddp.averaging():
+            self._exchange_gradients()
+        if self._ddp is not None and not self.is_void:
+            self._ddp.watch_means()
+
+    def _exchange_gradients(self) -> None:
         parameters, rounds, divider = self._parameters, self.rounds, self._divider
         trainable = parameters.parameters()
         self._copy.read_gradients(set(range(len(trainable))), has_overflow=False)

@@ -16,7 +16,7 @@ from offbeat.runtime.allreduce.quorum.rounds import RESULT
 from offbeat.runtime.allreduce.quorum.snapshots import CHUNK
 from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.emulation.batches import BatchPacer
+from offbeat.runtime.emulation.batches import Averaging, BatchPacer
 from offbeat.runtime.emulation.ddp import DDPRing
 from offbeat.runtime.emulation.protocol import NEVER_NS, Message, to_ns
 from offbeat.runtime.experiment.training import has_gradient_rounds
@@ -63,7 +63,9 @@ class MessageCosts:
         message.is_gossip = send.kind == GOSSIP
         if send.kind not in ROUND_KINDS:
             return
-        if self._ring is not None:
+        if self._pacer.averaging is Averaging.REPEATED:
+            message.nbytes = message.delay_ns = 0
+        elif self._ring is not None:
             is_gradient = send.kind == PART and message.has_values
             delay_s = self._ring.find_remaining_s(self._pacer.backward_s) if is_gradient else 0.0
             message.delay_ns = to_ns(delay_s)
