@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
-from offbeat.runtime.distributed.peers.overrides import apply_launch_options
+from offbeat.runtime.distributed.peers.overrides import ChosenMethod, apply_launch_options
 from offbeat.runtime.distributed.settings import MethodArguments
 from offbeat.runtime.distributed.torchrun.backend import StoreBackend
 
@@ -20,10 +20,8 @@ def find_backend() -> "type[StoreBackend | PeerBackend]":
     return PeerBackend
 
 
-def choose_method(
-    script: MethodArguments, nodes: int, has_optimizer: bool
-) -> tuple[MethodArguments, list[str]]:
-    """Return the script's arguments unless its launcher replaces some, and notes on the changes."""
+def choose_method(script: MethodArguments, nodes: int, has_optimizer: bool) -> ChosenMethod:
+    """Return the script's arguments unless its launcher replaces some, and the changes."""
     if (launch := read_launch_settings()) is None:
-        return script, []
+        return ChosenMethod(script, notes=[], dropped=[])
     return apply_launch_options(launch, script, nodes, has_optimizer)

@@ -102,6 +102,8 @@ class DistributedOptimizer(Optimizer):
             among the ranks by their speeds. It is for "allreduce", "async-allreduce", AsGrad,
             gossip and "delayed-nesterov-auto(correct_drift=true)". With other methods that have
             DyLU it has no effect, since their slow ranks take fewer local steps instead.
+        max_grad_norm: Clips to this norm in ``step``, as ``clip_grad_norm_`` does: the mean
+            gradient with "allreduce" and "async-allreduce", and otherwise the rank's own.
 
     Raises:
         ConfigError: On all ranks, if an argument is invalid on one or differs between them.
@@ -128,12 +130,13 @@ class DistributedOptimizer(Optimizer):
         offload: bool | None = None,
         fragments: int = 1,
         balance: str | None = None,
+        max_grad_norm: float | None = None,
     ) -> None:
         if isinstance(optimizer, DistributedOptimizer):  # that of an earlier stage
             optimizer = optimizer.optimizer
         while before_wrapping:
             before_wrapping.pop()()
-        options = Options(local_steps, seed, offload, fragments, balance)
+        options = Options(local_steps, seed, offload, fragments, balance, max_grad_norm)
         self._arguments = model, optimizer, algorithm, topology, group, options
         self._own_replica = replica = open_replica(*self._arguments)
         self._number = next(_numbers)
@@ -176,8 +179,8 @@ class DistributedOptimizer(Optimizer):
             raise ConfigError(
                 f"{call}: this DistributedOptimizer was closed, or another DistributedOptimizer "
                 "has taken over its model. Use the new one. To train one model with several "
-                "optimisers, wrap each with the same model, method, topology and local_steps; "
-                "motef, beer and dsgt take only one."
+                "optimisers, wrap each with the same model, method, topology, local_steps and "
+                "max_grad_norm; motef, beer and dsgt take only one."
             )
         return self._replica
 

@@ -35,6 +35,7 @@ from offbeat.runtime.distributed.state.state_codec import decode_state, encode_s
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.background import BackgroundThread
 from offbeat.runtime.distributed.steppers.base import Closure
+from offbeat.runtime.distributed.steppers.clipping import make_clipper
 from offbeat.workers.tasks.torch.buffer_age import weigh_by_age
 
 BackendClass = Callable[[ReplicaContext], Backend]
@@ -88,6 +89,7 @@ class Replica:
         context = ReplicaContext(setup, connection, self.optimizers, position)
         backend = backend_class(context)
         self.stepper = stepper = backend.make_stepper(optimizer)
+        self._clipper = make_clipper(setup, self.optimizers)
         self.monitor = monitor = ScriptMonitor(connection, parameters.device, self._leave)
         self.meetings = Meetings(context, stepper, monitor)
         self.loop: BatchLoop = BatchLoop(context, stepper, self.meetings, monitor, backend)
@@ -129,6 +131,8 @@ class Replica:
             if self.connection.pacer is not None:
                 self.connection.pacer.add_gradient(index)
             self.optimizers.with_gradient.add(index)
+            if self._clipper is not None:
+                self._clipper.on_gradient(index)
             self.stepper.current.on_gradient(index)
 
     def step(
@@ -144,9 +148,9 @@ class Replica:
         optimizers.update_frozen(optimizer)
         communicating = self.connection.communicating
         if closure is None:
-            self.connection.inner_ddp.finish()
+            self._complete_gradient(wrapper, number)
         else:
-            closure = partial(self._evaluate_closure, closure)
+            closure = partial(self._evaluate_closure, closure, wrapper, number)
         if (pacer := self.connection.pacer) is not None:
             closure = pacer.finish_before_step(closure)
         if not self._is_in_step:
@@ -169,10 +173,15 @@ class Replica:
             function()
         return loss
 
-    def _evaluate_closure(self, closure: Closure) -> Any:
+    def _evaluate_closure(self, closure: Closure, wrapper: Optimizer, number: int) -> Any:
         loss = closure()
-        self.connection.inner_ddp.finish()
+        self._complete_gradient(wrapper, number)
         return loss
+
+    def _complete_gradient(self, wrapper: Optimizer, number: int) -> None:
+        self.connection.inner_ddp.finish()
+        if self._clipper is not None and not self.stepper.current.clips_mean:
+            self._clipper.clip(wrapper, number)
 
     def restore(self, entry: Entry) -> None:
         """Continue from a checkpoint, whose model is loaded. Every rank must call it."""

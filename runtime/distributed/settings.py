@@ -5,6 +5,7 @@ import logging
 import math
 import re
 from collections.abc import Mapping, Sequence
+from numbers import Real
 from typing import Any, NamedTuple
 
 import torch
@@ -69,6 +70,7 @@ class Options(NamedTuple):
     offload: bool | None = None
     fragments: int = 1
     balance: str | None = None
+    max_grad_norm: float | None = None
 
 
 class MethodArguments(NamedTuple):
@@ -94,6 +96,8 @@ class Setup(NamedTuple):
         server_method: AsGrad or delayed Nesterov. ``method`` is then that of ``make_carrier``.
         method_notes: What the method has derived from the optimiser.
         is_ddp: Whether the script has asked for "ddp", without options that PyTorch's lacks.
+        max_grad_norm: The norm to which gradients are clipped, from the argument or the method.
+        dropped_settings: The script's settings that ``offbeat launch`` has replaced or removed.
     """
 
     parameters: LoopParameters
@@ -106,6 +110,8 @@ class Setup(NamedTuple):
     server_method: Method | None = None
     method_notes: Sequence[str] = ()
     is_ddp: bool = False
+    max_grad_norm: float | None = None
+    dropped_settings: Sequence[str] = ()
 
     @property
     def method(self) -> Gossip:
@@ -283,6 +289,7 @@ def make_setup(
         server_method=server_method,
         method_notes=[text for text in notes if text and text.startswith(name)],
         is_ddp=is_named_ddp(algorithm) and method.exact and options.balance is None,
+        max_grad_norm=find_max_grad_norm(method, options),
     )
     _check_outer_options(setup, options)
     _check_balance(setup, options.balance)
@@ -296,6 +303,21 @@ def is_named_ddp(algorithm: object) -> bool:
     if isinstance(algorithm, Mapping):
         algorithm = algorithm.get("name")
     return isinstance(algorithm, str) and bool(re.match(r"(?i)\s*ddp\s*($|[(:])", algorithm))
+
+
+def find_max_grad_norm(method: Method | Gossip, options: Options) -> float | None:
+    """Return the norm to which the arguments or the method's options clip, if they do."""
+    given = options.max_grad_norm
+    own = method.max_grad_norm if has_gradient_rounds(method) else None
+    if given is None:
+        return own
+    if isinstance(given, bool) or not isinstance(given, Real) or not 0 < float(given) < math.inf:
+        raise ConfigError(f"max_grad_norm must be a positive number or None, not {given!r}.")
+    if own not in (None, given):
+        raise ConfigError(
+            f"max_grad_norm: the argument is {given}, but the method's option is {own}. Remove one."
+        )
+    return float(given)
 
 
 def _choose_local_steps(method: Method | Gossip, given: int) -> int:

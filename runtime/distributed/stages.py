@@ -91,16 +91,18 @@ def open_replica(
         nodes = len(ranks.members)
         run_nodes = backend.count_replicas(nodes)
         given = MethodArguments(algorithm, topology, options)
-        used, notes = choose_method(given, run_nodes or nodes, optimizer is not None)
+        used, notes, dropped = choose_method(given, run_nodes or nodes, optimizer is not None)
         for note in notes if dist.get_rank() == 0 else ():
             log.warning("offbeat: %s", note)
         setup = make_setup(model, optimizer, *used, nodes, run_nodes)
+        setup = setup._replace(dropped_settings=dropped)
         setup = place_rounds(setup, used.options.offload, uses_gloo, has_group=group is not None)
         return backend.adapt_setup(setup, optimizer, len(island))
 
     setup = everyone.run_on_all(validate)
     compared = setup.settings | setup.parameters.describe_untrained()
     compared |= {"offload": options.offload, "balance": options.balance}
+    compared |= {"max_grad_norm": setup.max_grad_norm}
     everyone.run_on_all(lambda: ranks.check_equal(compared))
 
     unstarted = {
@@ -156,7 +158,9 @@ def _shares_steps(old: Replica, new: Replica) -> bool:
     before, now = old.setup.settings, new.setup.settings
     setups = old.setup, new.setup
     calls_optimizer = any(one.takes_gradients and not one.holds_one_model for one in setups)
-    return not calls_optimizer and all(before.get(key) == now.get(key) for key in SHARED_SETTINGS)
+    if calls_optimizer or old.setup.max_grad_norm != new.setup.max_grad_norm:
+        return False
+    return all(before.get(key) == now.get(key) for key in SHARED_SETTINGS)
 
 
 def _take_over_optimizers(old: Replica, new: Replica, unstarted: dict[int, Optimizer]) -> None:

@@ -66,6 +66,7 @@ def read_step_settings(setup: Setup, optimizers: Collection[Optimizer]) -> dict[
         if (values := _list_rates(optimizers, key))
     }
     table: dict[str, object] = {"learning_rate": rates, "derived": " ".join(setup.method_notes)}
+    table |= {"max_grad_norm": setup.max_grad_norm, "dropped": list(setup.dropped_settings)}
     if setup.is_gossip:
         graph = setup.network_settings.topology
         table["graph"] = graph.spec.called if graph.spec else name_topology(graph)

@@ -15,6 +15,7 @@ from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
+from offbeat.runtime.distributed.steppers.clipping import make_clipper
 from offbeat.runtime.distributed.steppers.consistency import ConsistencyCheck
 from offbeat.runtime.distributed.steppers.gossip import GradientGossipStepper
 from offbeat.runtime.distributed.steppers.gradients import GradientAverager
@@ -34,6 +35,8 @@ class AllReduceStepper(Stepper):
             only one machine. None if the process group reaches all replicas.
     """
 
+    clips_mean = True
+
     def __init__(
         self,
         context: ReplicaContext,
@@ -44,6 +47,7 @@ class AllReduceStepper(Stepper):
         setup, connection = context.setup, context.connection
         self.divider = divider
         self._remote = remote
+        self._clipper = make_clipper(setup, context.optimizers)
         method = setup.method  # a DiLoCo's warm-up is not compressed
         is_compressed = is_all_reduce_sgd(method) and not method.exact and remote is None
         is_plain = is_all_reduce_sgd(method) and method.exact and setup.has_optimizer
@@ -83,6 +87,8 @@ class AllReduceStepper(Stepper):
             self.divider.keep_gradient()
 
     def on_gradient(self, index: int) -> None:
+        if self._clipper is not None:
+            self._clipper.on_gradient(index)
         if (divider := self.divider) is not None:
             is_averaged_already = divider.has_sent and self._averager.is_averaged
             if divider.is_dividing and is_averaged_already:
@@ -128,7 +134,7 @@ class AllReduceStepper(Stepper):
             with self._optimizers.stepping(False):
                 loss = evaluate_closure(closure)
                 self._averager.finish()
-                self._end_averaging()
+                self._end_averaging(wrapper, number)
                 self._drop_void_gradient()
                 return self._average_loss(loss)
 
@@ -141,7 +147,7 @@ class AllReduceStepper(Stepper):
                 return self._optimizers.step(optimizer, compute_means)
         loss = evaluate_closure(closure)
         is_valid = unscale_and_average(wrapper, self._parameters, self._averager)
-        self._end_averaging()
+        self._end_averaging(wrapper, number)
         if is_valid:
             self._drop_void_gradient()
             if self._own_step is None:
@@ -159,9 +165,11 @@ class AllReduceStepper(Stepper):
         """Whether this batch got no mean, so that no other replica steps on its gradient."""
         return self._remote is not None and self._remote.is_void
 
-    def _end_averaging(self) -> None:
+    def _end_averaging(self, wrapper: Optimizer, number: int) -> None:
         if self._remote is not None:
             self._remote.end_step()
+        if self._clipper is not None:
+            self._clipper.clip(wrapper, number, is_unscaled=True)
 
     def _drop_void_gradient(self) -> None:
         if self._is_void:

@@ -42,6 +42,8 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
     last round is still under way, at weights that are extrapolated from the last two models.
     """
 
+    clips_mean = True
+
     def __init__(
         self, context: ReplicaContext, open_rounds: RoundsOpener, divider: MicroBatchDivider | None
     ) -> None:
@@ -50,7 +52,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         method, rounds = setup.method, self.rounds
         assert has_gradient_rounds(method)
         self._method = method
-        self.steps.max_grad_norm = method.max_grad_norm
+        self.steps.max_grad_norm = setup.max_grad_norm
         # Ranks that claim only after a round get one batch of each step, exactly as under DDP.
         self.claims_ahead = bool(method.usual_delay)
         layout = setup.describe_gradients(self._processes.shapes, is_compressed=True)

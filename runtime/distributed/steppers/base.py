@@ -63,6 +63,7 @@ class Stepper(ABC):
         anchors: Keeps the script's edits of the weights out of the outer momentum, if there is any.
         overlaps: Whether transfers on the connection's group run during the next steps.
         claims_ahead: Whether a rank may claim batches before it is free to take them.
+        clips_mean: Whether it applies ``max_grad_norm`` itself, to the mean gradient.
         has_own_state: Whether a rank has to save more than it would under DDP.
         divider: With ``balance``, divides each step's micro-batches among the ranks.
         arrivals: The latest updates of a server method, in the order in which they were applied.
@@ -73,7 +74,7 @@ class Stepper(ABC):
     divider: MicroBatchDivider | None = None
     arrivals: Collection[AppliedUpdate] = ()
     changed_steps: ChangedSteps | None = None
-    overlaps = False
+    overlaps = clips_mean = False
     claims_ahead = has_own_state = True
 
     def __init__(self, context: ReplicaContext) -> None:

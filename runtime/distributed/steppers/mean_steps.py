@@ -17,6 +17,7 @@ from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.rounds.notes import DENSE, BatchInfo, Settings
 from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
+from offbeat.runtime.distributed.steppers.clipping import find_gradient_norm
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
 
 
@@ -109,9 +110,7 @@ class MeanSteps:
     def _clip_gradients(self, max_norm: float) -> None:
         """Clip like ``clip_grad_norm_``, but also support sparse gradients."""
         tensors = self._parameters.parameters()
-        gradients = [p.grad for p in tensors if p.grad is not None]
-        norm = torch.nn.utils.get_total_norm([g.values() if g.is_sparse else g for g in gradients])
-        torch.nn.utils.clip_grads_with_norm_(tensors, max_norm, norm)
+        torch.nn.utils.clip_grads_with_norm_(tensors, max_norm, find_gradient_norm(tensors))
 
 
 def _convert_to_numbers(value: object) -> Any:

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from offbeat.algorithms.gossip import async_allreduce
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.peers.fleet.emulated_costs import estimate_work_costs
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
@@ -20,9 +21,10 @@ def launch(monkeypatch):
     def set_up(script, has_optimizer=True, **options):
         settings = LaunchSettings(["a"], [""], [1], 0, "", 1, **options)
         monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-        used, notes = apply_launch_options(settings, script, 4, has_optimizer)
+        used, notes, dropped = apply_launch_options(settings, script, 4, has_optimizer)
         model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
-        return make_setup(model, torch.optim.AdamW(model.parameters()), *used, 4), " ".join(notes)
+        setup = make_setup(model, torch.optim.AdamW(model.parameters()), *used, 4)
+        return setup._replace(dropped_settings=dropped), " ".join(notes)
 
     return set_up
 
@@ -53,6 +55,51 @@ def test_a_new_method_keeps_only_the_settings_that_it_can_use(
     assert ("given topology" in notes) == (algorithm not in ("motef-auto", "dsgd"))
     assert second.is_ddp == (algorithm == "ddp")
     assert f"--algorithm {algorithm} replaces the script's algorithm='motef-auto'" in notes
+
+
+@pytest.mark.parametrize(
+    "algorithm", ["ddp", "async-allreduce", "shuffled-auto", "async-diloco", "motef-pairs"]
+)
+@pytest.mark.parametrize(
+    ("given", "options"),
+    [
+        ("async-allreduce(max_grad_norm=0.5)", Options()),
+        ({"name": "async-allreduce", "max_grad_norm": 0.5}, Options()),
+        (async_allreduce(max_grad_norm=0.5), Options()),
+        ("shuffled-auto", Options(max_grad_norm=0.5)),
+    ],
+)
+def test_a_new_method_keeps_the_clipping(given, options, algorithm, launch):
+    setup, notes = launch(MethodArguments(given, None, options), algorithm=algorithm)
+    assert (setup.max_grad_norm, setup.dropped_settings) == (0.5, [])
+    assert "keeps the script's max_grad_norm=0.5" in notes
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "dropped"),
+    [
+        (DILOCO, {"algorithm": "ddp"}, ["local_steps=4", "fragments=2", "offload=True"]),
+        (GOSSIP, {"algorithm": "ddp"}, ["balance='micro-batches'", "topology='ring'"]),
+        (GOSSIP, {"algorithm": "motef-auto", "balance": "none"}, ["balance='micro-batches'"]),
+        ("allreduce", {"algorithm": "ddp", "balance": "micro-batches"}, []),
+        ("motef-tuned", {"algorithm": "ddp"}, []),
+        ("async-allreduce(overlap=false)", {"algorithm": "ddp"}, []),
+        (
+            "async-allreduce(weights=equal, compressor=int8, overlap=true)",
+            {"algorithm": "async-allreduce(compressor=int4, overlap=true)"},
+            ["weights='equal'", "compressor='int8'"],
+        ),
+        ("async-diloco(compressor=int4)", {"algorithm": "allreduce(compressor=int4)"}, []),
+        (
+            "async-allreduce(max_grad_norm=1)",
+            {"algorithm": "async-allreduce(max_grad_norm=2)"},
+            ["max_grad_norm=1.0"],
+        ),
+    ],
+)
+def test_every_setting_that_is_dropped_is_listed(script, options, dropped, launch):
+    script = MethodArguments(script, None, Options()) if isinstance(script, str) else script
+    assert launch(script, **options)[0].dropped_settings == dropped
 
 
 def test_the_graph_and_the_balance_can_be_replaced_alone(launch):

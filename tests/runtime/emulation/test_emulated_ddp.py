@@ -1,6 +1,7 @@
 """Emulated "ddp" averages once for each step, however the script accumulates."""
 
 import json
+import tomllib
 
 import pytest
 from fleets import launch_fleet
@@ -70,10 +71,10 @@ if offbeat.get_rank() == 0:
 MODEL_BYTES = 4 * 2 * (64 * 64 + 64)
 
 
-def train(folder, fleet, *stages):
+def train(folder, fleet, *stages, options=()):
     (folder / "train.py").write_text(SCRIPT)
     script = {"script": "train.py", "arguments": list(map(json.dumps, stages))}
-    with launch_fleet(folder, "--fleet", fleet, **script) as run:
+    with launch_fleet(folder, "--fleet", fleet, *options, **script) as run:
         run.check_end(0)
     return json.loads((folder / "results.json").read_text())
 
@@ -87,3 +88,10 @@ def test_ddp_is_charged_one_all_reduce_for_each_mean_that_the_script_uses(tmp_pa
     assert models == pytest.approx([1, 1, 1, 2], rel=0.05)
     for result in results[1:]:
         assert result["weights"] == pytest.approx(results[0]["weights"], abs=1e-6)
+
+
+def test_the_records_have_the_kept_clipping_and_the_dropped_settings(tmp_path):
+    stage = "async-allreduce(max_grad_norm=0.5, weights=equal)", "without_no_sync"
+    train(tmp_path, "2 100ms", stage, options=["--algorithm", "shuffled-auto"])
+    settings = tomllib.loads((tmp_path / "run" / "experiment.toml").read_text())
+    assert (settings["max_grad_norm"], settings["dropped"]) == (0.5, ["weights='equal'"])
