@@ -37,6 +37,7 @@ FORMATS = {  # of each release's checkpoints, the oldest first
     **dict.fromkeys(["98ae750c", "89b88d35", "082c659a", "fe67a5c7", "66abc1ef"], 5),
     "0.8.0.dev": 6,
     "c7681b32": 6,
+    "f6812d40": 6,
 }
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
 VIRTUAL = [run for run in RUNS if "real" not in EXPECTED[run[0]][run[1]]]
