@@ -28,7 +28,7 @@ import offbeat
 from offbeat.runtime.experiment.training import ASGRAD_METHODS
 
 DDP, BALANCE = "allreduce", ", balance"
-ASGRAD, NESTEROV = "shuffled-auto(compressor=int4)", "delayed-nesterov-auto(compressor=int4)"
+ASGRAD, NESTEROV = "asgrad(compressor=int4)", "delayed-nesterov-auto(compressor=int4)"
 METHODS = ASGRAD, NESTEROV, "motef-auto"
 STRAGGLER_METHODS = DDP + BALANCE, ASGRAD + BALANCE, NESTEROV, "motef-auto" + BALANCE
 RATES = 1.0, 0.05  # times DDP's best

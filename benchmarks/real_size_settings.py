@@ -43,6 +43,7 @@ ASYNC = Contender(method="async-allreduce")
 ASYNC_INT4 = Contender(method="async-allreduce(compressor=int4)")
 MOTEF = Contender(method="motef-auto", topology="ring")
 MOTEF_ONE_BIT = MOTEF._replace(method="motef-auto(compressor=rotated1)")
+ASGRAD = Contender(method="asgrad(compressor=int4)")
 SHUFFLED = Contender(method="shuffled-auto(compressor=int4)")
 CONTENDERS = {
     DDP: Contender(hook="allreduce"),
@@ -57,6 +58,8 @@ CONTENDERS = {
     "async-allreduce, balance": ASYNC._replace(divides_steps=True),
     "async-allreduce, int4, balance": ASYNC_INT4._replace(divides_steps=True),
     "async-diloco, int4": Contender(method="async-diloco(compressor=int4)", local_steps=4),
+    "asgrad, int4": ASGRAD,
+    "asgrad, int4, balance": ASGRAD._replace(divides_steps=True),
     "shuffled-auto, int4": SHUFFLED,
     "shuffled-auto, int4, balance": SHUFFLED._replace(divides_steps=True),
     "delayed-nesterov-auto, int4": Contender(

@@ -72,7 +72,7 @@ def list_settings(cluster: str) -> list[Setting]:
         ("all-reduce", "allreduce(compressor=int4)", has_straggler),
         ("overlapped all-reduce", "async-allreduce(compressor=int4, overlap=true)", False),
         ("async DiLoCo", f"async-diloco(compressor=int4{weights})", False),
-        ("AsGrad", "shuffled-auto(compressor=int4)", has_straggler),
+        ("AsGrad", "asgrad(compressor=int4)", has_straggler),
         ("delayed Nesterov", f"delayed-nesterov-auto(compressor=int4{correction})", False),
         ("MoTEF", "motef-pairs", has_straggler),
     ]

@@ -32,6 +32,7 @@ PARTS = {
         "algorithms.gossip.tracking": ["dsgt", "momentum-tracking"],
         "algorithms.server.adiana": ["adiana"],
         "algorithms.server.asgrad": [
+            "asgrad",
             "minibatch",
             "pure",
             "random",

@@ -7,6 +7,7 @@ from offbeat.core.lazy import export_lazily
 if TYPE_CHECKING:
     from offbeat.algorithms.server.adiana import adiana
     from offbeat.algorithms.server.asgrad import (
+        asgrad_preset,
         minibatch,
         pure,
         random,
@@ -72,6 +73,7 @@ __all__ = [
     "Server",
     "Update",
     "adiana",
+    "asgrad_preset",
     "async_local_sgd",
     "byz_marina",
     "clip_local_gdj",

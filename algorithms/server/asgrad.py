@@ -14,7 +14,7 @@ starts a job that was queued on a busy worker. We reproduce neither. Which of th
 shuffle-once variants the paper runs asynchronously is UNVERIFIED against its full text.
 """
 
-from typing import Literal
+from typing import Any, Literal
 
 from offbeat.algorithms.server.arithmetic import divide
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
@@ -31,6 +31,7 @@ from offbeat.algorithms.server.method import (
 from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = [
+    "asgrad_preset",
     "minibatch",
     "pure",
     "random",
@@ -105,6 +106,7 @@ def shuffled_auto(
     The optimiser steps with 1 / n of its rate, and without momentum, for which the delays stand
     in. SGD with a momentum of b gets 1 / (1 - b^2) times that rate. Adam and its relatives get
     a further factor, which is how many times as large a gradient is as the mean of n.
+    ``asgrad`` keeps the momentum, and usually learns more from each sample.
 
     Args:
         lr: Learning rate of the mean of n gradients, in a run without an optimiser.
@@ -113,6 +115,45 @@ def shuffled_auto(
             as in release 0.7. By default a new run measures it, and a stored run keeps its rule.
     """
     return set_compressor(AutoShuffled(Schedule(Permuted()), [StepSize(lr)]), compressor)
+
+
+class LookAheadShuffled(AutoShuffled):
+    """Starts each job where the optimiser's momentum is taking the model."""
+
+    schedule: Schedule
+
+    def arrive(self, server: Any, update: Update) -> None:
+        if not getattr(server, "has_optimizer", False):  # so there is no momentum
+            super().arrive(server, update)
+            return
+        before = server.x
+        self._step(server, update, update.payload, self.rules)
+        worker = self.schedule.order.next(server, update.worker)
+        server.assign(worker, at=server.extrapolate(before))
+
+
+@ALGORITHMS.register("asgrad")
+def asgrad_preset(*, lr: Positive = 0.1, compressor: str | None = None) -> Method:
+    """``shuffled`` that keeps the optimiser's momentum. Keep the settings of DDP.
+
+    With n workers, and an optimiser with the momentum b (its first beta) and the second beta b2:
+
+        on each arrival   the optimiser steps with b^(1/n), b2^(1/n) and lr / n
+                          Adam and its relatives: times the measured factor of ``shuffled-auto``
+                          SGD: times (1 - b^(1/n)) / (1 - b)
+        a new job         starts from x + 2 b n (x - x_before)
+
+    Here x_before is the model before that step. The paper has neither momentum nor an optimiser,
+    and its jobs start from x. Momentum on late gradients oscillates, so a gradient is taken where
+    the model is heading, as DANA (Hakimi et al., 2019) does for SGD. The constants are our own,
+    and have no proof. Without momentum, nothing is extrapolated. A job that replaces a lost one
+    starts from x. With ``balance`` and shuffled data, a gradient counts as its samples do.
+
+    Args:
+        lr: Learning rate of the mean of n gradients, in a run without an optimiser.
+        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
+    """
+    return set_compressor(LookAheadShuffled(Schedule(Permuted()), [StepSize(lr)]), compressor)
 
 
 @ALGORITHMS.register("shuffle-once")

@@ -51,7 +51,7 @@ PARTS = (
         "AsGrad, when stragglers have data of their own",
         "Eight workers with different classes take 1 s per gradient, and two of them 4 s.",
         "allreduce trains as DistributedDataParallel does, and waits for the stragglers. Plain "
-        "asynchronous SGD (pure) does not wait, but neglects their classes. shuffled-auto gives "
+        "asynchronous SGD (pure) does not wait, but neglects their classes. asgrad gives "
         "all workers equally many jobs, with fewer micro-batches in those of the stragglers. With "
         "that balance, allreduce is as fast.",
         0.4,
@@ -59,7 +59,7 @@ PARTS = (
         (
             {"algorithm": ["allreduce(lr=0.8)", "pure(lr=0.1)"]},
             {
-                "algorithm": ["allreduce(lr=0.8)", "shuffled-auto(lr=0.8)"],
+                "algorithm": ["allreduce(lr=0.8)", "asgrad(lr=0.8)"],
                 "balance": "micro-batches",
             },
         ),
@@ -158,7 +158,7 @@ ON_RAY = Part(
     1.0,
     SHUFFLING
     | {
-        "algorithm": "shuffled-auto(lr=2)",
+        "algorithm": "asgrad(lr=2)",
         "engine": "ray",
         "pace": 0.01,
         "fleet": {"workers": 4, "speeds": "1..4", "stragglers": "1x4"},

@@ -98,7 +98,7 @@ fleet = "4 20ms stragglers=1x4 bandwidth=1Mbit/s evaluations=free"
 label.method = ["all-reduce", "AsGrad", "delayed Nesterov", "MoTEF"]
 algorithm = [
     "allreduce(compressor=int4)",
-    "shuffled-auto(compressor=int4)",
+    "asgrad(compressor=int4)",
     "delayed-nesterov-auto(compressor=int4)",
     "motef-auto(compressor=int4)",
 ]

@@ -82,8 +82,8 @@ class DistributedOptimizer(Optimizer):
             subgroup, the ranks of that subgroup are one node.
         optimizer: Takes the local steps; with "motef", on the tracked gradient and without its own
             momentum. None leaves the step to the method.
-        algorithm: AsGrad ("shuffled-auto", "shuffled", "pure", "random"), delayed Nesterov
-            ("delayed-nesterov-auto", "delayed-nesterov", "dylu"), "async-allreduce",
+        algorithm: AsGrad ("asgrad", "shuffled-auto", "shuffled", "pure", "random"), delayed
+            Nesterov ("delayed-nesterov-auto", "delayed-nesterov", "dylu"), "async-allreduce",
             "async-diloco", or a synchronous gossip or all-reduce method such as "motef-auto". It is
             a spec string or a ``Gossip``.
         topology: The graph, in any form that ``offbeat.run`` takes. Methods that only all-reduce

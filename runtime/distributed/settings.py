@@ -347,7 +347,7 @@ def _check_balance(setup: Setup, balance: object) -> None:
         raise ConfigError(
             f"balance: {setup.settings['algorithm']} does not average the ranks' gradients, so it "
             'has no step to divide among them. Leave balance out, or use "allreduce", '
-            '"async-allreduce", "shuffled-auto", "delayed-nesterov-auto" or a gossip method.'
+            '"async-allreduce", "asgrad", "delayed-nesterov-auto" or a gossip method.'
         )
 
 
@@ -431,7 +431,7 @@ def make_method(
         kind = "is asynchronous" if isinstance(method, Gossip) else "needs a parameter server"
         raise ConfigError(
             f"algorithm: {name} {kind}, and DistributedOptimizer runs only AsGrad, delayed "
-            'Nesterov, all-reduce and synchronous gossip. Use a method such as "shuffled-auto", '
+            'Nesterov, all-reduce and synchronous gossip. Use a method such as "asgrad", '
             '"delayed-nesterov-auto", "motef-auto" or "async-allreduce".'
         )
     if method.compatible_work and "local-steps" not in method.compatible_work:

@@ -266,6 +266,9 @@ class Experiment(ExperimentFields):
 
     def _configure_work(self) -> None:
         gossip = isinstance(self.algorithm, Gossip)
+        rules = self.balance_rules
+        is_divided = rules is not None and rules.micro_batches is not None
+        is_weighted = is_divided and training.weighs_micro_batches(self.task, self.algorithm)
         applied = WorkSettings(
             optimizer=self.optimizer,
             scheduler=self.scheduler,
@@ -273,7 +276,7 @@ class Experiment(ExperimentFields):
             averaged_by_server=self.averages_buffers and not gossip,
             synchronous_gossip=gossip and not self.asynchronous,
             balanced=None if self.balance is None else "gossip" if gossip else "server",
-            weights_by_samples=bool(self.balance_rules and self.balance_rules.weights_by_samples),
+            weights_by_samples=is_weighted or bool(rules and rules.weights_by_samples),
             single_steps=self.has_outer_rounds,
         )
         if self.warmup_rounds:  # a torch optimiser's step adds the weight decay itself
@@ -286,7 +289,8 @@ class Experiment(ExperimentFields):
         )
         use = training.find_optimizer_use(self.algorithm)
         if self.optimizer is not None and use in training.STEPPED_BY_METHOD:
-            has_momentum = not momentum.find_step_changes(self.algorithm, self.fleet.workers)
+            changes = momentum.find_step_changes(self.algorithm, self.fleet.workers)
+            has_momentum = changes is None or changes.spreads_momentum
             optimizer = make_mean_optimizer(self.work, self.task, applied, use, has_momentum)
             self._set("mean_optimizer", optimizer)
             if self.has_gradient_rounds and self.real:

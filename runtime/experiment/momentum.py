@@ -24,14 +24,19 @@ from offbeat.workers.work.optimizers.momentum_probe import (
     find_momentum_kind,
     has_trust_ratio,
 )
+from offbeat.workers.work.optimizers.spread_momentum import (
+    can_spread_momentum,
+    has_momentum_option,
+)
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from offbeat.algorithms.server.nesterov_auto import AutoDelayed
 
-MEASURING = ("motef-auto", "motef-pairs", "shuffled-auto")
+MEASURING = ("asgrad", "motef-auto", "motef-pairs", "shuffled-auto")
 DEFAULT_LAM = 0.1
+SUGGEST_ASGRAD = '"asgrad" keeps the momentum, and usually ends closer to DDP\'s loss.'
 MAX_EXCESS = 0.45  # of a momentum over the suitable one, without a warning
 
 
@@ -50,9 +55,13 @@ def find_rate_factor(method: Algorithm | Gossip) -> float:
 
 
 def find_step_changes(method: Algorithm | Gossip, workers: int) -> StepChanges | None:
-    """Return how the method changes the optimiser's steps; None if those keep their momentum."""
-    if get_method_name(method) == "shuffled-auto" and workers > 1:
-        return StepChanges(parts=workers, measurement=_plan_measurement(method, workers, None))
+    """Return how the method changes the optimiser's steps; None if they stay as they are."""
+    name = get_method_name(method)
+    if name in ("asgrad", "shuffled-auto") and workers > 1:
+        measurement = _plan_measurement(method, workers, None)
+        return StepChanges(
+            parts=workers, measurement=measurement, spreads_momentum=name == "asgrad"
+        )
     if not replaces_momentum(method):
         return None
     return StepChanges(
@@ -71,7 +80,7 @@ def _plan_measurement(
 ) -> Measurement | None:
     if method.spec is None or not _measures_steps(method):
         return None
-    is_required = method.spec.options.get("rate") == "measured"
+    is_required = method.spec.name == "asgrad" or method.spec.options.get("rate") == "measured"
     return Measurement(method.spec.name, workers, lam, is_required)
 
 
@@ -88,7 +97,7 @@ def fit_outer_momentum(method: "AutoDelayed", optimizer: str, workers: int, step
         "It corrects each gradient for the drift of its worker's data."
         if method.corrects_drift
         else "It needs shuffled data: if the workers have different data, set correct_drift=true, "
-        'or use "shuffled-auto".'
+        'or use "asgrad".'
     )
     return (
         f"{method.spec.name}: up to {steps} local steps of {optimizer} at its own rate, DyLU, and "
@@ -122,9 +131,13 @@ def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: in
         return [*_move_momentum(method, optimizer), *_check_momentum_kind(method, optimizer)]
     if find_optimizer_use(method) != "server":
         return []
-    if find_step_changes(method, workers):
-        note = _describe_divided_step(method, optimizer, workers)
-        return [note, *_check_momentum_kind(method, optimizer)]
+    if changes := find_step_changes(method, workers):
+        _check_divisible(method, optimizer)
+        if changes.spreads_momentum:
+            notes = _describe_spread_step(method, optimizer, workers)
+        else:
+            notes = [f"{_describe_divided_step(method, optimizer, workers)} {SUGGEST_ASGRAD}"]
+        return [*notes, *_check_momentum_kind(method, optimizer)]
     concurrency = _count_concurrent_jobs(method, workers)
     momentum = find_momentum(optimizer)
     suitable = suggest_momentum(concurrency)
@@ -133,21 +146,53 @@ def fit_momentum(method: Algorithm | Gossip, optimizer: "Optimizer", workers: in
     betas = optimizer.param_groups[0].get("betas")
     option = f"betas=[{suitable}, {float(betas[1]):g}]" if betas else f"momentum={suitable}"
     is_shuffled = get_method_name(method) == "shuffled"
-    advice = ' "shuffled-auto" allows for that.' if is_shuffled else ""
+    advice = ' "asgrad" allows for that.' if is_shuffled else ""
     return [
         f"optimizer: the delays of {concurrency} workers already act as momentum, so a momentum of "
         f"{momentum:g} on top usually trains worse.{advice} Try {option}."
     ]
 
 
-def _describe_divided_step(method: Algorithm | Gossip, optimizer: "Optimizer", workers: int) -> str:
+def _check_divisible(method: Algorithm | Gossip, optimizer: "Optimizer") -> None:
+    """Raise ConfigError unless several short steps of the optimiser can take the place of one."""
     name, kind, groups = get_method_name(method), type(optimizer).__name__, optimizer.param_groups
     has_rate = all(group.get("lr") is not None for group in groups)
     if "train_mode" in groups[0] or find_momentum(optimizer) >= 1 or not has_rate:
         raise ConfigError(
-            f"optimizer: {name} turns the momentum off and divides the learning rate, which this "
+            f"optimizer: {name} changes the momentum and divides the learning rate, which this "
             f'{kind} does not allow. Use another optimiser, or "shuffled" with your own settings.'
         )
+
+
+def _describe_spread_step(
+    method: Algorithm | Gossip, optimizer: "Optimizer", workers: int
+) -> list[str]:
+    """Return the note on the steps of "asgrad", and another if it cannot find a momentum."""
+    name, kind, groups = get_method_name(method), type(optimizer).__name__, optimizer.param_groups
+    if any(can_spread_momentum(optimizer, group) for group in groups):
+        momentum = find_momentum(optimizer)
+        note = f"{name}: {kind} takes 1/{workers} of a step on each worker's gradient."
+        if momentum:
+            note += (
+                f" It keeps its momentum of {momentum:g}, and each gradient is taken where the "
+                "model is heading."
+            )
+        if any(takes_measured_factor(optimizer, group, momentum > 0) for group in groups):
+            note += " A measured factor keeps its steps as long as DDP's."
+    else:
+        note = _describe_divided_step(method, optimizer, workers)
+    if all(map(has_momentum_option, groups)):
+        return [note]
+    missing = (
+        f'{name}: it finds no "momentum", "betas" or "beta1" in a parameter group of {kind}, so it '
+        'steps that group as "shuffled-auto" does. If the group has a momentum under another name, '
+        "set that to 0, since it oscillates with delays."
+    )
+    return [note, missing]
+
+
+def _describe_divided_step(method: Algorithm | Gossip, optimizer: "Optimizer", workers: int) -> str:
+    name, kind, groups = get_method_name(method), type(optimizer).__name__, optimizer.param_groups
     factor = find_stale_factor(optimizer, groups[0], workers, _measures_steps(method))
     is_measured = _measures_steps(method) and any(map(divides_by_magnitude, groups))
     further = " A measured factor keeps its steps as long as DDP's." if is_measured else ""

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 Rule = TypeVar("Rule", Stop, Evaluate)
 STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
 # The server methods that DistributedOptimizer runs:
-ASGRAD_METHODS = ("shuffled-auto", "shuffled", "pure", "random")
+ASGRAD_METHODS = ("asgrad", "shuffled-auto", "shuffled", "pure", "random")
 NESTEROV_METHODS = ("delayed-nesterov-auto", "delayed-nesterov", "dylu")
 DRIFT_NEEDS_GRADIENT = (
     "correct_drift: the optimiser must step on one dense gradient, which LBFGS and SparseAdam do "
@@ -117,6 +117,11 @@ def has_shuffled_data(task: Task) -> bool:
 def keeps_whole_batches(task: Task, method: Algorithm | Gossip) -> bool:
     """Return whether dividing a step by speed changes only who computes a sample of its mean."""
     return isinstance(method, Gossip) and has_shuffled_data(task)
+
+
+def weighs_micro_batches(task: Task, method: Algorithm | Gossip) -> bool:
+    """Return whether a gradient of a divided step counts in proportion to its micro-batches."""
+    return get_method_name(method) == "asgrad" and has_shuffled_data(task)
 
 
 def corrects_drift(method: object) -> TypeGuard["CorrectedDelayed"]:

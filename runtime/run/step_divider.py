@@ -3,8 +3,8 @@
 With shuffled data, it does not matter who computes a micro-batch. So every node computes its usual
 batch, which gives the iterates of a run without the rule, and only the clock follows the division.
 A node with its own data computes its share of micro-batches, and keeps its full weight. So does
-every worker of AsGrad. A local step cannot accumulate, so it computes at most a whole batch, in the
-time of its whole share.
+every worker of AsGrad, except that "asgrad" weights shuffled data by their samples. A local step
+cannot accumulate, so it computes at most a whole batch, in the time of its whole share.
 """
 
 from bisect import bisect_right
@@ -16,7 +16,11 @@ from numpy.typing import NDArray
 
 from offbeat.core.state import Stateful
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.training import corrects_drift, keeps_whole_batches
+from offbeat.runtime.experiment.training import (
+    corrects_drift,
+    keeps_whole_batches,
+    weighs_micro_batches,
+)
 from offbeat.workers.fleet.balance import CHANGE_JOBS, Balance, BalancedClock, Balancer, BatchPlan
 from offbeat.workers.fleet.division import divide_step, find_step_s
 from offbeat.workers.fleet.speeds import Clock
@@ -47,6 +51,7 @@ class StepDivider(Stateful):
         self._batch = experiment.resizable_batch
         self._is_shuffled = keeps_whole_batches(experiment.task, experiment.algorithm)
         self._has_local_steps = corrects_drift(experiment.algorithm)
+        self._is_weighted = weighs_micro_batches(experiment.task, experiment.algorithm)
         self.speeds = Balancer(Balance(None, None), n, 1, change_jobs=CHANGE_JOBS)
         self.clock = BalancedClock(clock, n, self._count, experiment.fleet.fixed_cost or 0.0)
         self.record: Callable[[Mapping[str, object]], None] = lambda event: None
@@ -92,7 +97,8 @@ class StepDivider(Stateful):
         if self._is_shuffled:
             return BatchPlan(self._batch, self._batch)
         size = self.sizes.item(worker)
-        return BatchPlan(size, size if self._has_local_steps else self._batch // self._count)
+        micro = size if self._has_local_steps else self._batch // self._count
+        return BatchPlan(size, micro, mean_size=self._batch if self._is_weighted else 0.0)
 
     def finish_job(
         self, worker: int, number: int, seconds: float, samples: int, steps: int

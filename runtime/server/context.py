@@ -10,6 +10,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from offbeat.algorithms.server import Update
 from offbeat.algorithms.server.contract import Server
+from offbeat.core.array_types import as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.state import check_keys
@@ -306,6 +307,10 @@ class OptimizingServerState(ServerState):
         if not self.on_device:
             self.x.setflags(write=False)
         self.step += 1
+
+    def extrapolate(self, before: NDArray) -> NDArray:
+        """Return where the optimiser's momentum leads, given the model ``before`` the last step."""
+        return as_declared(self._optimizer.steps.extrapolate(before, self.x))
 
     def measure_optimizer(self) -> dict[str, float]:
         """Return the optimiser's metrics."""

@@ -25,6 +25,7 @@ OTHERS = [
     *(
         f"{method}compressor={compressor})"
         for method in (
+            "asgrad(",
             "shuffled-auto(",
             "delayed-nesterov-auto(",
             "delayed-nesterov-auto(correct_drift=true, ",

@@ -35,6 +35,7 @@ METHODS = {  # with their compressors and settings
     "allreduce": (QUANTISERS, {}),
     "async-allreduce": (QUANTISERS, {}),
     "async-diloco": ([*QUANTISERS, TOP_K], {"local_steps": 3}),
+    "asgrad": (QUANTISERS, {}),
     "shuffled-auto": (QUANTISERS, {}),
     "delayed-nesterov-auto": (QUANTISERS, {"local_steps": 3}),
     "motef-auto": ([*QUANTISERS, TOP_K], {"topology": "complete"}),

@@ -39,6 +39,7 @@ LOOP_CASES = {
     "async-diloco, fragments": {**DILOCO, "fragments": 3},
     "shuffled": {"algorithm": "shuffled-auto", "has_norm": True},
     "shuffled, balance": {"algorithm": "shuffled-auto(compressor=int4)", **BALANCE},
+    "asgrad, balance": {"algorithm": "asgrad(compressor=int4)", **BALANCE},
     "pure, epoch": {"algorithm": "pure", "uses_epoch": True},
     "random": {"algorithm": "random"},
     "delayed-nesterov": {**NESTEROV, "has_norm": True},
@@ -55,6 +56,7 @@ TRAINER_CASES = {
         "async-allreduce": {"algorithm": ASYNC, "has_norm": True},
         "async-diloco": {**DILOCO, "has_norm": True},
         "shuffled": {"algorithm": "shuffled-auto", "has_norm": True},
+        "asgrad": {"algorithm": "asgrad", "has_norm": True},
         "delayed-nesterov": NESTEROV,
     }.items()
 }

@@ -103,14 +103,17 @@ class PlainFactor:
 def replay_asgrad(ends, method, has_meetings=False):
     """x_{t+1} = x_t - step(g_{i_t}(x_{pi_t})). It derives the delays pi_t from the order i_t."""
     n, (model, adamw) = len(ends), make_model()
-    is_auto = method.startswith("shuffled-auto")
+    looks_ahead = method.startswith("asgrad")
+    is_auto = looks_ahead or method.startswith("shuffled-auto")
     group, own = adamw.param_groups[0], [iter(end["own"]) for end in ends]
     group["betas"] = (0.0 if is_auto else 0.9, 0.999)
+    if looks_ahead:
+        group["betas"] = (0.9 ** (1 / n), 0.999 ** (1 / n))
     picks = (i for k in count() for i in rng(0, "permutation", 0, k).permutation(n))
     if method == "random":
         picks = reversed(rng(0, "uniform", 0, 0).integers(n, size=1024))
     history, queues, furthest = [model.weight.data.clone()], [deque([0]) for _ in ends], 0
-    factor = PlainFactor(n)
+    factor = PlainFactor(n, group["betas"][1])
     for node, start, *_ in ends[0]["arrivals"]:
         assigned = queues[node].popleft()
         assert start >= assigned if has_meetings else start == assigned
@@ -118,7 +121,9 @@ def replay_asgrad(ends, method, has_meetings=False):
         furthest = max(furthest, step)
         group["lr"] = LR * DECAY**furthest * (factor.value / n if is_auto else 1)
         group["weight_decay"] = 0.01 / factor.value
-        model.weight.grad = compute_gradient(history[start], node, numbers)
+        last_step = history[start] - history[max(start - 1, 0)]
+        at = history[start] + 2 * 0.9 * n * last_step if looks_ahead else history[start]
+        model.weight.grad = compute_gradient(at, node, numbers)
         if is_auto:
             factor.add(model.weight.grad)
         adamw.step()

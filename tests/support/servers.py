@@ -72,6 +72,7 @@ METHODS = {
         "smooth": 1.0, "mu": 0.5, "batch": 3, "draw": "curvature", "curvatures": [1.0, 1.5] * 4,
     },
     "halos": {"region_lr": 0.1, "region_momentum": 0.5, "region_buffer": 2, "push": 3, "lr": 0.5},
+    "asgrad": {"lr": 0.4},
     "shuffled-auto": {"lr": 0.4},  # of the mean of N gradients
     "delayed-nesterov-auto": {"lr": 0.2},
 }  # fmt: skip

@@ -100,7 +100,7 @@ def test_a_run_outlasts_a_drained_node_and_the_loss_of_its_cluster(tmp_path):
     options = "--fleet", 3, "--save-every-s", SAVE_EVERY_S, "--engine"
     with open_cluster() as cluster:
         engine = f"ray(address='{cluster.address}')"
-        with launch_fleet(tmp_path, *options, engine, method="shuffled-auto") as run:
+        with launch_fleet(tmp_path, *options, engine, method="asgrad") as run:
             run.wait_for(run.read_rows)
             drain_node(cluster, cluster.last)
             run.wait_for(
@@ -118,9 +118,7 @@ def test_a_run_outlasts_a_drained_node_and_the_loss_of_its_cluster(tmp_path):
     assert sorted(count_starts(tmp_path)) == [1, 1, 2]
     with open_cluster() as cluster:
         engine = f"ray(address='{cluster.address}')"
-        with launch_fleet(
-            tmp_path, *options, engine, method="shuffled-auto", steps=step + 30
-        ) as run:
+        with launch_fleet(tmp_path, *options, engine, method="asgrad", steps=step + 30) as run:
             run.check_end(0)
     assert f"the run continues at step {step}." in run.output
     assert step <= run.read_rows()[len(rows)]["step"] < run.summary["step"] == step + 30

@@ -26,6 +26,7 @@ from offbeat.workers.work.contract import WORK
 
 # Ray only carries the jobs, so one method stands for all that send the same kind of message.
 KINDS = {
+    "asgrad": "gradients",
     "shuffled-auto": "gradients",
     "delayed-nesterov-auto": "local steps, with the optimiser's state",
     "ringmaster": "cancelled jobs",

@@ -14,16 +14,12 @@ MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
 COMMAND_AND_OUTPUT = re.compile(f"{MARK}(```sh\n.*?```\n).*?(```text\n.*?```\n)", re.DOTALL)
 
 
-def run_command(folder, word, method="delayed-nesterov-auto", amsgrad=False):
+def run_command(folder, word, method="delayed-nesterov-auto"):
     """Run the marked command with this ``word`` beside the starter, and check the shown output."""
     ((command, shown),) = [
         pair for pair in COMMAND_AND_OUTPUT.findall(README.read_text()) if word in pair[0]
     ]
     new("script", str(folder / "train"))
-    if amsgrad:
-        script = folder / "train.py"
-        before, after = script.read_text().split("lr=args.lr")
-        script.write_text(f"{before}lr=args.lr, amsgrad=True{after}")
     page = folder / "page.md"
     page.write_text(command.replace("delayed-nesterov-auto", method))
     output = blocks.run_page(page, folder)
@@ -52,7 +48,7 @@ def test_the_advice_for_the_starter_is_the_one_shown(tmp_path):
 @pytest.mark.parametrize(
     "method",
     [
-        "shuffled-auto --balance --non-iid",
+        "asgrad --balance --non-iid",
         "delayed-nesterov-auto",
         "motef-auto --topology ring --balance",
     ],
@@ -64,22 +60,21 @@ def test_the_core_methods_learn_on_emulated_ray_actors(method, tmp_path):
     settings = dict(collect_data([tmp_path / "runs" / "ray"])["configuration"])
     assert settings["clock"] == "emulated"
     assert settings["learning_rate"] == "first_step = 0.01"
-    if method.startswith("shuffled-auto"):
+    if method.startswith("asgrad"):
         assert "lr" not in settings["algorithm"]
-        assert "0.25 times its rate" in settings["derived"]
+        assert "1/4 of a step" in settings["derived"]
 
 
 @pytest.mark.parametrize(
     "method",
     [
-        pytest.param("shuffled-auto", marks=pytest.mark.soak),
+        pytest.param("asgrad", marks=pytest.mark.soak),
         pytest.param("delayed-nesterov-auto", marks=pytest.mark.wide),
         pytest.param("motef-auto --topology ring", marks=pytest.mark.soak),
     ],
 )
 def test_three_machines_finish_with_one_model(method, tmp_path):
-    # At a constant rate, AsGrad's loss spikes once it is near zero, also in the last steps.
-    output = run_command(tmp_path, "--hosts", method, amsgrad=method == "shuffled-auto")
+    output = run_command(tmp_path, "--hosts", method)
     assert re.search(r"offbeat: step [\d,]+ after [\d.]+ s, loss ", output)
     logs = "".join(path.read_text() for path in tmp_path.glob("runs/a/logs/*.log"))
     assert read_losses(logs) == 3 * read_losses(output)

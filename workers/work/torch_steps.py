@@ -5,7 +5,7 @@ A worker's rows of state are the optimiser's storage: it steps on views of them,
 
 import inspect
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
@@ -85,6 +85,7 @@ class TorchSteps(LocalSteps):
     _stand_in: TorchModel | None = None  # has the model's parameters, for ``apply_beside_jobs``
     _positions: Tensor | None = None  # of the meter's sample, on the device
     _logged_alarm = 0  # the highest of any node's meter
+    _look_ahead: Sequence[float] = ()  # of each tensor after the last step; see ``extrapolate``
 
     def __init__(
         self,
@@ -322,7 +323,7 @@ class TorchSteps(LocalSteps):
         return self._is_elementwise or stored.data_ptr() % ALIGNMENT == 0
 
     def set_step_changes(self, changes: StepChanges) -> None:
-        """Set how the method changes the steps of an optimiser whose momentum is off."""
+        """Set how the method changes the steps of an optimiser whose momentum is off or spread."""
         self._changes = changes
         if changes.measurement is not None:
             self._sample = EntrySample(self._model.sizes)
@@ -375,7 +376,8 @@ class TorchSteps(LocalSteps):
         else:
             loss = closure()
             changes = changes or self._changes
-            with nullcontext() if self._has_momentum else changes.apply_to(optimizer):
+            is_unchanged = self._has_momentum and not changes.spreads_momentum
+            with nullcontext() if is_unchanged else changes.apply_to(optimizer):
                 optimizer.step()
         return loss
 
@@ -570,7 +572,8 @@ class TorchSteps(LocalSteps):
             with self._use_optimizer(model, state, 0) as optimizer:
                 if meter is not None:
                     self._set_rates(optimizer, index, schedule)
-                    options = read_step_options(optimizer, model.parameters(), momentum is not None)
+                    is_tracked = momentum is not None
+                    options = read_step_options(optimizer, model.parameters(), is_tracked, changes)
                     changes = meter.adjust(changes, options)
                     if (scale := meter.find_gradient_scale(options)) != 1:
                         g = g * scale
@@ -583,10 +586,24 @@ class TorchSteps(LocalSteps):
                     changes=changes,
                     correct=start_sample,
                 )
+                if changes.spreads_momentum:
+                    distances = changes.find_look_ahead(optimizer)
+                    self._look_ahead = [distances.get(id(p), 0.0) for p in model.parameters()]
             _collect_parameters(model, y)
         if meter is not None and samples:
             defer_meter_updates(state, [partial(self._add_sample, meter, samples[0])])
         return y if is_tensor(x) else to_numpy(y)
+
+    def extrapolate(self, before: Array, x: Array) -> Array:
+        """Return where the model is heading, if the last step has led from ``before`` to ``x``."""
+        if not any(self._look_ahead):
+            return x
+        ahead, offset = x - before, 0
+        for size, distance in zip(self._model.sizes, self._look_ahead, strict=True):
+            ahead[offset : offset + size] *= distance
+            offset += size
+        ahead += x
+        return ahead
 
     def _add_sample(self, meter: StepMeter, sample: PendingSample) -> None:
         meter.add(sample.read_values(), sample.options)

@@ -70,8 +70,8 @@ class RunStats(_RunStatsTuple):
         update_shares: With those methods, the part of all updates that each rank has sent.
         arrivals: Their last 10,000 updates that this rank has applied, in that order. Each has a
             ``rank``, ``start``, ``step``, ``window``, ``local_steps`` and ``run_step``.
-        rate_factor: With "motef-auto", "motef-pairs" and "shuffled-auto", the recent mean of the
-            measured factor of the optimiser's rate. Otherwise it is None.
+        rate_factor: With the presets of AsGrad and MoTEF, the recent mean of the measured factor
+            of the optimiser's rate. Otherwise it is None.
     """
 
     shares: Sequence[float] = ()

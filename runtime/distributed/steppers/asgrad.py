@@ -1,9 +1,10 @@
-"""AsGrad's methods "shuffled", "pure" and "random", with a copy of the server on every replica.
+"""AsGrad's methods, such as "asgrad" and "pure", with a copy of the server on every replica.
 
 A *job* is one gradient that the server has assigned to a replica. The script's optimiser takes one
 step on each gradient. A job is computed at the weights that the server had when it assigned the
-job, so a replica copies these weights before it applies further gradients. Outside a batch, the
-parameters hold the server's model. A replica without a job waits in ``optimizer.batches()``.
+job, so a replica copies these weights before it applies further gradients. With "asgrad", only the
+replica that gets a job extrapolates its weights. Outside a batch, the parameters hold the server's
+model. A replica without a job waits in ``optimizer.batches()``.
 
 ``replicated_server.py`` lists the departures from the simulator. In addition, a loop that does not
 draw its batches from the optimiser computes every gradient at the current weights, since nothing
@@ -28,7 +29,7 @@ from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import MIN_QUEUE, Handover
-from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED
+from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, BatchInfo
 from offbeat.runtime.distributed.rounds.server_updates import (
     NO_JOB,
     GatherUpdates,
@@ -44,18 +45,19 @@ from offbeat.runtime.distributed.steppers.early_encoder import EarlyEncoder
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
+from offbeat.runtime.distributed.steppers.rounded_weights import read_exact_weights
 from offbeat.runtime.experiment.momentum import find_step_changes
 
 
 class JobStart(NamedTuple):
-    """The server's step count and model at the time when it assigned a job."""
+    """The server's step count when it assigned a job, and the weights that the job starts from."""
 
     step: int
     model: Tensor
 
 
 class AsGradStepper(LateGradientStepper[ServerDetail]):
-    """Applies each rank's gradient as it arrives, for AsGrad's "shuffled", "pure" and "random"."""
+    """Applies each rank's gradient as it arrives, for all of AsGrad's methods."""
 
     claims_ahead = False
 
@@ -68,7 +70,9 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         setup, connection = context.setup, context.connection
         rounds, dtype = self.rounds, self._processes.dtype
         assert setup.server_method is not None
-        if changes := find_step_changes(setup.server_method, rounds.replicas):
+        changes = find_step_changes(setup.server_method, rounds.replicas)
+        self._looks_ahead = changes is not None and changes.spreads_momentum
+        if changes:
             warns = dist.get_rank() == 0  # all replicas measure the same
             self.changed_steps = ChangedSteps(
                 changes, context.optimizers, setup.parameters, connection.ranks, warns
@@ -85,7 +89,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         round_bytes = max(rounds.replicas * partition.nbytes, 1)
         rounds.mailbox.max_means = max(queue_bytes // round_bytes, MIN_QUEUE)
         rounds.use_updates(GatherUpdates(rounds.replicas, partition.nbytes))
-        self._full_weight = FullWeight(setup.parameters, divider)
+        self._full_weight = FullWeight(setup.parameters, divider, self._looks_ahead)
         # A GPU would encode on the stream of the backward pass. ``balance`` and an island change
         # the gradient at its end.
         is_final = divider is None and not connection.ranks.is_in_island
@@ -113,10 +117,15 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def has_job(self) -> bool:
         return bool(self._list_waiting_jobs())
 
+    def _list_jobs_without_start(self) -> list[int]:
+        """Return the waiting jobs that would start from the current model, and can have another."""
+        if self._is_meeting or self._loop_thread is None:
+            return []
+        return [number for number in self._list_waiting_jobs() if number not in self._starts]
+
     def _copy_start(self) -> None:
         """Before the model changes, copy it for the waiting jobs that start from it."""
-        jobs = [number for number in self._list_waiting_jobs() if number not in self._starts]
-        if not jobs or self._is_meeting or self._loop_thread is None:
+        if not (jobs := self._list_jobs_without_start()):
             return
         parameters = self._parameters
         parameters.reshard()
@@ -251,17 +260,38 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         server, size = self._server, self._partition.d
         frames = iter(() if mean is None else mean.split(max(self._partition.nbytes, 1)))
         for result in detail.results:
-            if result.info is not None:
-                self._copy_start()
-                whole = self._decode(next(frames, torch.empty(0, dtype=torch.uint8)))
-                gradient = self._processes.scatter_vector(whole, size, to_device=True)
+            if result.info is None:
+                server.add_result(result)
+                continue
+            self._copy_start()
+            whole = self._decode(next(frames, torch.empty(0, dtype=torch.uint8)))
+            gradient = self._processes.scatter_vector(whole, size, to_device=True)
+            server.add_result(result)  # first, to know whether the next job is this replica's
+            if self._looks_ahead and (jobs := self._list_jobs_without_start()):
+                self._step_and_look_ahead(gradient, result.info, jobs)
+            else:
                 self._step_on(gradient, result.info)
-                del whole, gradient
-            server.add_result(result)
+            del whole, gradient
         server.end_round(detail)
         queued = {job.number for job in server.own_jobs}
         self._sent &= queued
         self._starts = {job: start for job, start in self._starts.items() if job in queued}
+
+    def _step_and_look_ahead(self, gradient: Tensor, info: BatchInfo, jobs: list[int]) -> None:
+        """Step on ``gradient``, and let these jobs start where that step is heading."""
+        assert self.changed_steps is not None
+        parameters, optimizers = self._parameters, self._optimizers.in_use.values()
+        parameters.reshard()
+        start = parameters.allocate()
+        pairs = parameters.pair_with(start)
+        for parameter, piece in pairs:
+            piece.copy_(read_exact_weights(optimizers, parameter))
+        self._step_on(gradient, info)
+        for parameter, piece in pairs:
+            distance = self.changed_steps.look_ahead.get(id(parameter), 0.0)
+            piece.lerp_(read_exact_weights(optimizers, parameter).to(piece.dtype), 1 + distance)
+        device = torch.device("cpu") if self._starts else self._device  # as in ``_copy_start``
+        self._starts |= dict.fromkeys(jobs, JobStart(self._server.step, start.to(device)))
 
     def _decode(self, frame: Tensor) -> Array | None:
         if self._processes.rank:

@@ -1,6 +1,6 @@
-"""The steps of a script's optimisers, as AsGrad's "shuffled-auto" and MoTEF change them.
+"""The steps of a script's optimisers, as AsGrad's presets and MoTEF change them.
 
-These methods turn the momentum off and scale the rate. The presets measure that factor (see
+They turn the momentum off or spread it, and scale the rate. The presets measure that factor (see
 ``workers/work/optimizers/step_length.py``) from a sample of the gradient. The sampled entries do
 not depend on how the model is sharded, and the host does the arithmetic in a fixed order. So
 replicas that step on the same gradients get bitwise the same factor.
@@ -28,10 +28,13 @@ from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
 from offbeat.runtime.distributed.steppers.rounded_weights import keeping_remainders
 from offbeat.workers.work.optimizers.momentum import StepChanges
 from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
+from offbeat.workers.work.optimizers.spread_momentum import is_quantised
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
     StepMeter,
+    StepOptions,
+    add_past_steps,
     make_meter_state,
     read_metrics,
     read_step_options,
@@ -40,6 +43,17 @@ from offbeat.workers.work.optimizers.step_length import (
 log = logging.getLogger("offbeat")
 
 METERS = "meters"  # in a stepper's state; by the index of the first tensor of each optimiser
+
+
+def _find_second_moment(state: object, parameter: Tensor) -> Tensor | None:
+    """Return this rank's part of Adam's or RMSprop's second moment in a parameter's ``state``."""
+    if not isinstance(state, dict):
+        return None
+    moment = state.get("exp_avg_sq", state.get("square_avg"))
+    if not isinstance(moment, Tensor) or moment.shape != parameter.shape:
+        return None
+    local = get_local(moment)
+    return local.dequantize() if is_quantised(local) else local
 
 
 class ShardSampler:
@@ -87,7 +101,7 @@ class ShardSampler:
 
 
 class ChangedSteps:
-    """Steps the optimisers of one replica without their momentum, and with the method's factor.
+    """Steps the optimisers of one replica with the method's momentum and factor.
 
     Args:
         changes: The method's changes, with the fixed factor.
@@ -95,6 +109,10 @@ class ChangedSteps:
         parameters: The model's parameters.
         ranks: Its island has the other shards of the model.
         warns: Whether this rank logs the meters' warnings.
+
+    Attributes:
+        look_ahead: With "asgrad", by how many of its last steps a job starts ahead, by the id of
+            each parameter that an optimiser has stepped.
     """
 
     def __init__(
@@ -114,6 +132,7 @@ class ChangedSteps:
         self._sampler = ShardSampler(parameters, ranks) if changes.measurement else None
         self._logged_alarm = 0
         self._has_logged_rule = False
+        self.look_ahead: dict[int, float] = {}
         self.reset()
 
     def reset(self) -> None:
@@ -136,6 +155,8 @@ class ChangedSteps:
             keeping_remainders(optimizer, factors) if keeps_remainders else nullcontext(),
         ):
             self._optimizers.step(optimizer, is_shortened=keeps_remainders)
+        if changes.spreads_momentum:
+            self.look_ahead |= changes.find_look_ahead(optimizer)
 
     def _measure(self, optimizer: Optimizer, vectors: Sequence[Array]) -> StepChanges:
         """Return the changes for this step, and start to read the sample for the next one."""
@@ -143,17 +164,37 @@ class ChangedSteps:
         own = [p for group in optimizer.param_groups for p in group["params"]]
         key = str(next(self._indices[id(p)] for p in own if id(p) in self._indices))
         is_tracked = len(vectors) > 1
+        options = read_step_options(optimizer, self._tensors, is_tracked, self._changes)
         if key not in self._states:
             is_warm = is_tracked and is_trained(optimizer)
             self._states[key] = make_meter_state(self._sampler.sample, is_warm)
+            if self._changes.spreads_momentum and options is not None:
+                self._add_past_steps(optimizer, options, self._states[key])
         meter = self._update_meter(key)
-        options = read_step_options(optimizer, self._tensors, is_tracked)
         if options is not None:
             self._pending[key] = start_sample_copy(options, self._sampler.read(vectors))
         if (scale := meter.find_gradient_scale(options)) != 1:
             for gradient in self._parameters.list_gradients(own):
                 gradient.mul_(scale)
         return meter.adjust(self._changes, options)
+
+    def _add_past_steps(
+        self, optimizer: Optimizer, options: StepOptions, meter_state: np.ndarray
+    ) -> None:
+        """Tell a new meter of the optimiser's second moment, if that is from earlier training."""
+        assert self._sampler is not None
+        states = getattr(optimizer, "state", {})
+        if not states or options.beta is None or options.beta == 1:
+            return
+        magnitudes, steps = self._parameters.allocate().zero_(), 0.0
+        for p, piece in self._parameters.pair_with(magnitudes):
+            if (moment := _find_second_moment(states.get(p), p)) is not None:
+                piece.copy_(moment).sqrt_()
+                steps = max(steps, float(states[p].get("step", math.inf)))
+        sampled = to_numpy(self._sampler.read([magnitudes])).astype(float)
+        square = math.fsum(self._sampler.sample.weigh(sampled, options.is_measured)[0] ** 2)
+        if 0 < square < math.inf:
+            add_past_steps(meter_state, square, steps, options.beta, self._changes.parts)
 
     def _update_meter(self, key: str) -> StepMeter:
         """Return an optimiser's meter, after giving it the sample of its last step."""

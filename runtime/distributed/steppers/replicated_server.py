@@ -106,7 +106,7 @@ class ReplicatedServer:
         return self._queues.get(self._me, [])
 
     def add_result(self, result: JobResult) -> None:
-        """Count an update that has just been applied, and let the plan assign the next jobs."""
+        """Count an update that is being applied, and let the plan assign the next jobs."""
         replica, report = result.replica, result.report
         run_step = report.run_step if result.info is None else result.info.run_step
         self.arrivals.append(

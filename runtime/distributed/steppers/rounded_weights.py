@@ -8,7 +8,7 @@ step. This remainder is in the optimiser's state, so it is saved, copied and sha
 Master weights hold a short step themselves, so they need no remainder.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -48,6 +48,21 @@ def keeping_remainders(optimizer: Optimizer, factors: Sequence[float]) -> Iterat
     with calling_before_post_hooks(optimizer, shorten_steps):  # a hook may clamp the weights
         yield
     shorten_steps()
+
+
+def read_exact_weights(optimizers: Iterable[Optimizer], parameter: Tensor) -> Tensor:
+    """Return a parameter's weights with all their digits. The result may be their own memory."""
+    weights = get_local(parameter)
+    if not _is_rounded(weights):
+        return weights
+    for optimizer in optimizers:
+        master = find_master(optimizer, parameter)
+        if master is not None and not _is_rounded(master):
+            return master.to(weights.device)
+        state = getattr(optimizer, "state", {}).get(parameter)
+        if isinstance(state, dict) and REMAINDER in state:
+            return weights.float().add_(get_local(state[REMAINDER]))
+    return weights.float()
 
 
 def _copy_start(optimizer: Optimizer, parameter: Tensor) -> Tensor:

@@ -85,7 +85,7 @@ def test_motef_needs_more_steps_and_on_the_changing_graph_less_time(tmp_path):
 
 @pytest.mark.soak
 def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
-    assert run_part("ray", tmp_path)["shuffled-auto"]["accuracy"] > 0.85
+    assert run_part("ray", tmp_path)["asgrad"]["accuracy"] > 0.85
     assert "bitwise identical" in invoke("replay", str(tmp_path))
 
 

@@ -39,6 +39,8 @@ STAGES = [
         {"method": "shuffled", "meets_every": 5},
         {"method": "shuffled-auto", "balance": "micro-batches"},
         {"method": "shuffled-auto(compressor=int8)"},
+        {"method": "asgrad"},
+        {"method": "asgrad(compressor=int8)", "balance": "micro-batches"},
         {"method": "delayed-nesterov", "local_steps": 3},
         {"method": SHARED_MOMENTUM, "local_steps": 3, "meets_every": 5},
         {"method": "dylu(seconds=[1, 1, 1, 4], grace_s=0.05)", "local_steps": 4},
@@ -95,7 +97,9 @@ def test_a_run_under_launch_equals_the_recursion_on_its_order_of_arrivals(tmp_pa
     results = launch(tmp_path, "4 10ms stragglers=1x4", STAGES)
     for ends, stage in zip(results, STAGES, strict=True):
         check_recursion(ends, stage)
-    shuffled, pure, _, _, balanced, _, plain, *_, corrected, preset = (ends[-1] for ends in results)
+    shuffled, pure, _, _, balanced, _, _, _, plain, *_, corrected, preset = (
+        ends[-1] for ends in results
+    )
     assert shuffled["update_shares"][-1] > 0.2 > 0.12 > pure["update_shares"][-1]
     assert len(balanced["own"][-1][1]) == 1
     assert balanced["staleness"][-1] < shuffled["staleness"][-1] / 1.5  # its jobs do not queue
@@ -110,7 +114,7 @@ def test_a_run_under_launch_equals_the_recursion_on_its_order_of_arrivals(tmp_pa
 
 @WIDE
 def test_a_machine_of_two_processes_is_one_worker(tmp_path):
-    chosen = STAGES[3], STAGES[5], STAGES[7]
+    chosen = STAGES[3], STAGES[5], STAGES[6], STAGES[9]
     stages = [stage | {"wrap": wrap} for wrap in ("ddp", "fsdp") for stage in chosen]
     stages.append(STAGES[4] | {"wrap": "ddp"})
     results = launch(tmp_path, "2 10ms stragglers=1x4", stages, "--nproc-per-node", 2)
@@ -132,6 +136,7 @@ def test_a_machine_of_two_processes_corrects_its_drift(tmp_path):
     [
         {"method": "shuffled-auto(compressor=int4)", "bad_batch": 3},
         {"method": "delayed-nesterov-auto(compressor=int4)", "local_steps": 3},
+        {"method": "asgrad(compressor=int4)", "bad_batch": 3},
         {"method": "shuffled"},
         {"method": "pure"},
         {"method": "random"},

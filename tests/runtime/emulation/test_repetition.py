@@ -88,6 +88,7 @@ def train(folder, method, balance="", *options, width=8, steps=14):
         ("motef-auto", "micro-batches"),
         pytest.param("delayed-nesterov-auto", "", marks=WIDE),
         pytest.param("shuffled-auto", "micro-batches", marks=WIDE),
+        pytest.param("asgrad", "micro-batches", marks=WIDE),
         pytest.param("allreduce", "micro-batches", marks=WIDE),
         pytest.param("async-allreduce", "", marks=WIDE),
         pytest.param("async-diloco", "", marks=WIDE),

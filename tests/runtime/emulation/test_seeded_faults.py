@@ -23,7 +23,7 @@ METHODS = [
     "delayed-nesterov-auto",
     "allreduce",
     "motef-auto",
-    "shuffled-auto(compressor=int4)",
+    "asgrad(compressor=int4)",
     "delayed-nesterov-auto(correct_drift=true, compressor=int4)",
     "async-allreduce",
     "async-allreduce(compressor=int4, overlap=true)",

@@ -148,8 +148,8 @@ def test_a_well_known_name_of_a_graph_works():
 @pytest.mark.parametrize(
     ("registry", "name", "meaning"),
     [
-        (ALGORITHMS, "asgrad", "shuffled-auto"),
-        (ALGORITHMS, "AsGrad", "shuffled-auto"),
+        (ALGORITHMS, "as-grad", "asgrad"),
+        (ALGORITHMS, "AsGrad", "asgrad"),
         (ALGORITHMS, "gossip", "dsgd"),
         (TOPOLOGIES, "mesh", "grid"),
         (TOPOLOGIES, "small-world", "watts-strogatz"),

@@ -1,4 +1,4 @@
-"""Reads the momentum of a torch optimiser, and turns it off for a method that has its own."""
+"""Reads the momentum of a torch optimiser, and changes its steps as a method needs them."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -11,12 +11,15 @@ from offbeat.workers.work.optimizers.momentum_probe import (
     find_momentum_kind,
     has_trust_ratio,
 )
+from offbeat.workers.work.optimizers.spread_momentum import list_spread_betas
 
 if TYPE_CHECKING:
     from torch import Tensor
     from torch.optim import Optimizer
 
 __all__: list[str] = []
+
+LOOK_AHEAD_STEPS = 2  # times the momentum: the whole steps by which a job of "asgrad" starts ahead
 
 
 class Measurement(NamedTuple):
@@ -36,7 +39,7 @@ class Measurement(NamedTuple):
 
 
 class StepChanges(NamedTuple):
-    """How a method changes the steps of an optimiser whose momentum it turns off.
+    """How a method changes the steps of an optimiser whose momentum it turns off or spreads.
 
     Attributes:
         rate_factor: Multiplies the rate of a group that ``divides_by_magnitude``, but not its
@@ -47,6 +50,8 @@ class StepChanges(NamedTuple):
             are lowered in proportion.
         probes_momentum: Whether to find out if an optimiser that is not torch's sums its momentum.
             Otherwise its momentum is taken to be an average.
+        spreads_momentum: Whether the momentum is spread over the parts. It is turned off otherwise,
+            and in a group in which it cannot be spread.
     """
 
     rate_factor: float = 1.0
@@ -54,16 +59,25 @@ class StepChanges(NamedTuple):
     measurement: Measurement | None = None
     max_lr: float | None = None
     probes_momentum: bool = False
+    spreads_momentum: bool = False
 
     def apply_to(self, optimizer: "Optimizer") -> AbstractContextManager[list[float]]:
-        """Return the block of ``without_momentum`` with these changes."""
-        return without_momentum(
-            optimizer,
-            self.rate_factor,
-            self.parts,
-            max_lr=self.max_lr,
-            probes_momentum=self.probes_momentum,
-        )
+        """Return the block of ``changing_steps`` with these changes."""
+        return changing_steps(optimizer, self)
+
+    def list_betas(self, optimizer: "Optimizer", group: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a group's spread betas; none if its momentum is turned off instead."""
+        return list_spread_betas(optimizer, group, self.parts) if self.spreads_momentum else {}
+
+    def find_look_ahead(self, optimizer: "Optimizer") -> dict[int, float]:
+        """Return, by each parameter's id, by how many of its last steps a new job starts ahead."""
+        distances: dict[int, float] = {}
+        for group in optimizer.param_groups:
+            # This is the group's own momentum, unless a coarse state has limited its root.
+            momentum = math.prod([read_momentum(self.list_betas(optimizer, group))] * self.parts)
+            distance = LOOK_AHEAD_STEPS * momentum * self.parts
+            distances |= dict.fromkeys(map(id, group["params"]), distance)
+        return distances
 
 
 def read_momentum(options: Mapping[str, Any]) -> float:
@@ -103,20 +117,50 @@ def _list_changes(optimizer: "Optimizer", group: Mapping[str, Any], probes: bool
     return changes
 
 
+def _list_spread_changes(
+    optimizer: "Optimizer", group: Mapping[str, Any], betas: dict[str, Any], parts: int
+) -> dict[str, Any]:
+    """Return the options with which so many ``parts`` with these ``betas`` make up one step."""
+    changes, gain = dict(betas), 1.0
+    kind = find_momentum_kind(optimizer, group)
+    if kind in (MomentumKind.SUM, MomentumKind.SUM_WITHOUT_DECAY):  # the sum now has more terms
+        gain = (1 - read_momentum(betas)) / (1 - read_momentum(group))
+    changes["lr"] = gain / parts * group["lr"]
+    if kind is MomentumKind.SUM_WITHOUT_DECAY:
+        changes["weight_decay"] = group["weight_decay"] / gain
+    if "momentum_decay" in group:  # NAdam's schedule counts the optimiser's steps
+        changes["momentum_decay"] = group["momentum_decay"] / parts
+    return changes
+
+
+def _list_stale_changes(
+    optimizer: "Optimizer", group: Mapping[str, Any], parts: int, probes: bool
+) -> dict[str, Any]:
+    """Return the options with which so many ``parts`` without momentum make up one step."""
+    changes = _list_changes(optimizer, group, probes)
+    if group.get("lr") is not None and parts > 1:
+        stale = find_stale_factor(optimizer, group, parts, probes)
+        changes["lr"] = stale * group["lr"]
+        if "weight_decay" in changes:  # ``parts`` steps decay as much as one did
+            changes["weight_decay"] = group["weight_decay"] / (stale * parts)
+    return changes
+
+
 def divides_by_magnitude(group: Mapping[str, Any]) -> bool:
     """Return whether a group's step is divided by its past gradients' size: Adam's, not Muon's."""
     return "eps" in group and "ns_steps" not in group
 
 
 def takes_measured_factor(
-    optimizer: "Optimizer", group: Mapping[str, Any], is_tracked: bool
+    optimizer: "Optimizer", group: Mapping[str, Any], is_averaged: bool
 ) -> bool:
     """Return whether a group's rate needs the factor of a ``StepMeter``.
 
-    LAMB's trust ratio fixes the length of a step. If it steps on MoTEF's momentum (``is_tracked``),
-    that is DDP's step already. AsGrad's steps on single gradients partly cancel, with LAMB too.
+    LAMB's trust ratio fixes the length of a step. If it steps on an average of all workers'
+    gradients (``is_averaged``), such as MoTEF's momentum or a spread one, that is DDP's step
+    already. Steps on single gradients partly cancel, with LAMB too.
     """
-    return divides_by_magnitude(group) and not (is_tracked and has_trust_ratio(optimizer, group))
+    return divides_by_magnitude(group) and not (is_averaged and has_trust_ratio(optimizer, group))
 
 
 def find_noise_factor(lam: float) -> float:
@@ -160,36 +204,27 @@ def _convert_like_rate(optimizer: "Optimizer", lr: object, decay: float) -> "flo
 
 
 @contextmanager
-def without_momentum(
-    optimizer: "Optimizer",
-    rate_factor: float = 1.0,
-    parts: int = 1,
-    *,
-    max_lr: float | None = None,
-    probes_momentum: bool = False,
-) -> Iterator[list[float]]:
-    """Within the block, the optimiser takes its gradients to be moving averages already.
-
-    ``StepChanges`` describes the arguments.
+def changing_steps(optimizer: "Optimizer", step: StepChanges) -> Iterator[list[float]]:
+    """Within the block, the optimiser's groups have the options for such a ``step``.
 
     Yields:
         For each group, the factor by which the method scales the optimiser's own step.
     """
     has_decoupled_decay = any(name in type(optimizer).__name__ for name in ("AdamW", "Adafactor"))
     has_decoupled_decay |= bool(getattr(optimizer, "adam_w_mode", False))  # of a FusedAdam
-    limit = find_limit_factor(optimizer, max_lr)
+    parts, probes_momentum = step.parts, step.probes_momentum
+    limit = find_limit_factor(optimizer, step.max_lr)
     originals, factors = [], []
     for group in optimizer.param_groups:
-        changes, factor = _list_changes(optimizer, group, probes_momentum), 1.0
-        has_rate = group.get("lr") is not None
-        if has_rate and parts > 1:
-            stale = find_stale_factor(optimizer, group, parts, probes_momentum)
-            changes["lr"] = stale * group["lr"]
-            if "weight_decay" in changes:  # ``parts`` steps decay as much as one did
-                changes["weight_decay"] = group["weight_decay"] / (stale * parts)
+        if betas := step.list_betas(optimizer, group):
+            changes = _list_spread_changes(optimizer, group, betas, parts)
+        else:
+            changes = _list_stale_changes(optimizer, group, parts, probes_momentum)
+        has_rate, factor = group.get("lr") is not None, 1.0
         if has_rate:  # only a measured factor comes with ``probes_momentum``
-            is_tracked = probes_momentum and parts == 1
-            factor = rate_factor if takes_measured_factor(optimizer, group, is_tracked) else limit
+            is_averaged = (probes_momentum and parts == 1) or read_momentum(betas) > 0
+            is_measured = takes_measured_factor(optimizer, group, is_averaged)
+            factor = step.rate_factor if is_measured else limit
         is_decoupled = group.get("decoupled_weight_decay", has_decoupled_decay)
         has_own_decay = (is_decoupled or "weight_decay" in changes) and group.get("weight_decay")
         if factor != 1:

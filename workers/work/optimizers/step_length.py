@@ -1,4 +1,4 @@
-"""Measures how long the steps of "motef-auto" and "shuffled-auto" should be.
+"""Measures how long the steps of "asgrad", "shuffled-auto" and "motef-auto" should be.
 
 Under DistributedDataParallel, Adam divides by the root mean square of the *mean* gradient. Here it
 divides by that of whatever it is given, so its rate is multiplied by
@@ -38,6 +38,7 @@ from offbeat.workers.work.optimizers.momentum import (
     read_momentum,
     takes_measured_factor,
 )
+from offbeat.workers.work.optimizers.spread_momentum import DIGITS
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -121,15 +122,20 @@ class StepOptions(NamedTuple):
 
 
 def read_step_options(
-    optimizer: "Optimizer", parameters: Sequence[object], is_tracked: bool
+    optimizer: "Optimizer", parameters: Sequence[object], is_tracked: bool, changes: StepChanges
 ) -> StepOptions | None:
     """Return the optimiser's options now, or None if its steps need no factor, as Lion's do not."""
     from torch.optim import SGD
 
+    def is_averaged(group: Mapping[str, Any]) -> bool:
+        return is_tracked or read_momentum(changes.list_betas(optimizer, group)) > 0
+
     groups = [group for group in optimizer.param_groups if group.get("lr") is not None]
     is_sgd = isinstance(optimizer, SGD)
     if not is_sgd:
-        groups = [group for group in groups if takes_measured_factor(optimizer, group, is_tracked)]
+        groups = [
+            group for group in groups if takes_measured_factor(optimizer, group, is_averaged(group))
+        ]
     if not groups:
         return None
     measured = {id(p) for group in groups for p in group["params"]}
@@ -137,7 +143,8 @@ def read_step_options(
     if is_sgd:
         return StepOptions(is_measured, beta=None, lr=float(first["lr"]))
     corrects_start = "betas" in first or not read_momentum(first)
-    return StepOptions(is_measured, _read_second_beta(first), corrects_start)
+    beta = _read_second_beta(first | changes.list_betas(optimizer, first))
+    return StepOptions(is_measured, beta, corrects_start)
 
 
 def _read_second_beta(group: Mapping[str, Any]) -> float:
@@ -201,6 +208,25 @@ def make_meter_state(sample: EntrySample, is_trained: bool = False) -> NDArray:
     state = np.zeros(READINGS + VECTORS * len(sample.positions))
     state[:READINGS] = astuple(Readings(start_weight=0.0 if is_trained else 1.0))
     return state
+
+
+def add_past_steps(state: NDArray, square: float, steps: float, beta: float, parts: int) -> None:
+    """Tell a new meter of AsGrad that the optimiser's second moment is not empty.
+
+    After a checkpoint of DDP, that moment is of mean gradients, and needs no factor yet. The meter
+    takes the past steps to have had the mean gradient that it measures first.
+
+    Args:
+        state: The meter's state, which is changed.
+        square: The sum of the second moment's entries.
+        steps: The optimiser's count of its steps.
+        beta: The weight of the past in that moment, in each of the next steps.
+        parts: The number of those steps for one measurement.
+    """
+    readings, forgotten = Readings(*state[:READINGS].tolist()), 1 - math.prod([beta] * parts)
+    readings.given = square / forgotten
+    readings.implied = round(1 - beta**steps, DIGITS) / forgotten  # times the first D
+    state[:READINGS] = astuple(readings)
 
 
 def defer_meter_updates(state: dict[str, Any], updates: Sequence[Callable[[], None]]) -> None:
@@ -321,6 +347,8 @@ class StepMeter:
         else:
             beta = math.prod([options.beta] * self._measurement.nodes)  # ``**`` depends on libm
             given = readings.squares if beta == 1 else readings.squares / readings.count
+            if not readings.factor:  # see ``add_past_steps``
+                readings.implied *= _dot(mean, mean) or 1.0
             self._update_factor(given, _dot(mean, mean), beta)
         self._kept[:] = readings.count = readings.squares = 0.0
 

@@ -1,0 +1,352 @@
+"""The preset "asgrad", against a plain PyTorch loop on the recorded order of arrivals."""
+
+import json
+import time
+from copy import deepcopy
+
+import numpy as np
+import pytest
+import torch
+from fleets import launch_fleet
+from gossip_ranks import N, flatten, make_problem, save_and_load
+from server_script import PlainFactor
+from torch import nn
+from torch.nn.functional import mse_loss
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.optim.lr_scheduler import OneCycleLR
+from torch.utils.data import DataLoader, TensorDataset
+
+import offbeat
+from offbeat.runtime.cli.new import new
+from offbeat.runtime.report.recorded import read_rows
+
+STEPS = 12
+
+
+class Lion(torch.optim.Optimizer):
+    def __init__(self, parameters, lr=0.003, betas=(0.9, 0.99), weight_decay=0.1):
+        super().__init__(parameters, {"lr": lr, "betas": betas, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for p in group["params"]:
+                average = self.state[p].setdefault("exp_avg", torch.zeros_like(p))
+                direction = average.lerp(p.grad, 1 - group["betas"][0]).sign()
+                p -= group["lr"] * (direction + group["weight_decay"] * p)
+                average.lerp_(p.grad, 1 - group["betas"][1])
+
+
+class HeavyBall(torch.optim.Optimizer):
+    """SGD with decoupled weight decay, whose momentum has the name ``key``."""
+
+    key = "momentum"
+
+    def __init__(self, parameters, lr=0.01):
+        super().__init__(parameters, {"lr": lr, self.key: 0.8, "weight_decay": 0.1})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for p in group["params"]:
+                velocity = self.state[p].setdefault("velocity", torch.zeros_like(p))
+                velocity.mul_(group[self.key]).add_(p.grad)
+                p -= group["lr"] * (velocity + group["weight_decay"] * p)
+
+
+class UnusualName(HeavyBall):
+    key = "friction"
+
+
+class Opaque(HeavyBall):
+    def __init__(self, parameters, secret):
+        super().__init__(parameters)
+
+
+def make_two_groups(parameters):
+    first, *others = parameters
+    groups = [{"params": [first], "betas": (0.5, 0.99)}, {"params": others, "lr": 0.02}]
+    return torch.optim.AdamW(groups, 0.01, (0.9, 0.99), weight_decay=0.1)
+
+
+OPTIMIZERS = {
+    "AdamW": lambda parameters: torch.optim.AdamW(parameters, 0.01, (0.8, 0.99), weight_decay=0.1),
+    "two groups": make_two_groups,
+    "SGD": lambda parameters: torch.optim.SGD(parameters, 0.005, 0.9, weight_decay=0.1),
+    "Nesterov": lambda parameters: torch.optim.SGD(parameters, 0.005, 0.8, nesterov=True),
+    "no momentum": lambda parameters: torch.optim.SGD(parameters, 0.02),
+    "Muon": lambda parameters: torch.optim.Muon([p for p in parameters if p.ndim == 2], 0.01),
+    "Lion": Lion,
+    "custom": HeavyBall,
+    "one cycle": lambda parameters: torch.optim.AdamW(parameters, 0.01),
+}
+
+
+def divide_step(optimizer, group, factor):
+    """Change a group's options to those of one arrival, and return its momentum."""
+    b = group["betas"][0] if "betas" in group else group["momentum"]
+    if "betas" in group:
+        group["betas"] = tuple(beta ** (1 / N) for beta in group["betas"])
+    else:
+        group["momentum"] = b ** (1 / N)
+    if isinstance(optimizer, torch.optim.SGD | HeavyBall):
+        factor = (1 - b ** (1 / N)) / (1 - b)
+    elif not isinstance(optimizer, torch.optim.AdamW):
+        factor = 1.0
+    group["lr"] *= factor / N
+    if not isinstance(optimizer, torch.optim.SGD):  # the decay per step stays as it is
+        group["weight_decay"] /= factor
+    return b
+
+
+def replay(kind, arrivals, cycle_steps=STEPS):
+    """Return the model after the ``arrivals``: each worker, its start, and its schedule's step."""
+    model, inputs, targets = make_problem()
+    parameters = list(model.parameters())
+    optimizer = OPTIMIZERS[kind](parameters)
+    cycle = OneCycleLR(optimizer, 0.01, cycle_steps) if kind == "one cycle" else None
+    factor = PlainFactor(N, optimizer.defaults.get("betas", (0, 0))[1] ** (1 / N))
+    x = parameters_to_vector(parameters).detach()
+    starts = [x]
+    for worker, start, schedule_step in arrivals:
+        while cycle is not None and cycle.last_epoch < schedule_step:
+            cycle.step()
+        vector_to_parameters(starts[start].clone(), parameters)
+        model.zero_grad()
+        mse_loss(model(inputs[worker]), targets[worker]).backward()
+        vector_to_parameters(x.clone(), parameters)
+        own_options = [dict(group) for group in optimizer.param_groups]
+        momenta = {}
+        for group in optimizer.param_groups:
+            momenta |= dict.fromkeys(group["params"], divide_step(optimizer, group, factor.value))
+        factor.add(torch.cat([p.grad.flatten() for p in parameters]))
+        optimizer.step()
+        for group, options in zip(optimizer.param_groups, own_options, strict=True):
+            group.update(options)
+        before, x = x, parameters_to_vector(parameters).detach()
+        b = torch.cat([torch.full_like(p, momenta.get(p, 0.0)).flatten() for p in parameters])
+        starts.append(x + 2 * b * N * (x - before))
+    return x
+
+
+def simulate(method, optimizer, steps=N * STEPS, fleet="4 1..2", **settings):
+    model, inputs, targets = make_problem()
+    datasets = [*map(TensorDataset, inputs, targets)]
+    task = offbeat.TorchTask(model, mse_loss, datasets, batch=12, sampling="passes")
+    return offbeat.run(task, method, fleet, optimizer=optimizer, stop={"steps": steps}, **settings)
+
+
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_the_simulator_equals_a_plain_loop(kind):
+    settings = {}
+    if kind == "one cycle":  # a server's schedule counts each gradient
+        settings["scheduler"] = lambda optimizer: OneCycleLR(optimizer, 0.01, N * STEPS)
+    result = simulate("asgrad", lambda parameters: OPTIMIZERS[kind](parameters), **settings)
+    arrivals = [(row[1], row[3], step) for step, row in enumerate(result.trace.astype(int))]
+    np.testing.assert_allclose(result.x, replay(kind, arrivals, N * STEPS), atol=1e-10)
+
+
+def train_script(rank, kind):
+    """Return the last weights, the arrivals, and the weights that the loop sees between batches."""
+    model, inputs, targets = make_problem()
+    inner = OPTIMIZERS[kind](list(model.parameters()))
+    after_steps, between_batches = [flatten(model).tolist()], []
+    inner.register_step_post_hook(lambda *_: after_steps.append(flatten(model).tolist()))
+    optimizer = offbeat.DistributedOptimizer(model, inner, "asgrad")
+    cycle = OneCycleLR(optimizer, 0.01, STEPS) if kind == "one cycle" else None
+    for step in range(STEPS):
+        for _ in optimizer.batches(lambda: 0):
+            time.sleep(0.001 * (1 + rank))
+            options = deepcopy([group | {"params": None} for group in inner.param_groups])
+            model.zero_grad()
+            mse_loss(model(inputs[rank]), targets[rank]).backward()
+            optimizer.step()
+            assert [group | {"params": None} for group in inner.param_groups] == options
+            between_batches.append(flatten(model).tolist())
+        if cycle is not None and step < STEPS - 1:
+            cycle.step()
+    optimizer.synchronize()
+    arrivals = optimizer.stats().arrivals
+    optimizer.close()
+    assert all(weights in after_steps for weights in between_batches)
+    return after_steps[-1], [(one.rank, one.start, one.run_step) for one in arrivals]
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_a_script_equals_a_plain_loop_and_keeps_its_groups(kind, pool):
+    first, *others = pool.run(train_script, kind)
+    assert others == [first] * (N - 1)
+    np.testing.assert_allclose(first[0], replay(kind, first[1]), atol=1e-10)
+
+
+def test_without_an_optimiser_or_another_worker_there_is_nothing_to_extrapolate():
+    def run(method, workers, **settings):
+        return offbeat.run("mlp:digits", method, workers, stop={"steps": 20}, **settings).x
+
+    np.testing.assert_array_equal(run("asgrad", 4), run("shuffled-auto", 4))
+    adamw = {"optimizer": "AdamW(lr=0.01)"}
+    np.testing.assert_array_equal(run("asgrad", 1, **adamw), run("shuffled", 1, **adamw))
+
+
+@pytest.mark.parametrize(
+    ("factory", "text"),
+    [
+        (UnusualName, 'finds no "momentum"'),
+        (torch.optim.Adagrad, 'finds no "momentum"'),
+        (lambda parameters: Opaque(parameters, 1), "turns off the momentum of Opaque"),
+    ],
+)
+def test_a_momentum_that_is_not_understood_gets_the_earlier_rule_and_a_note(factory, text):
+    found, earlier = (simulate(method, factory) for method in ("asgrad", "shuffled-auto"))
+    np.testing.assert_array_equal(found.x, earlier.x)
+    assert sum(text in note for note in found.notes) == 1
+    assert '"asgrad" keeps the momentum' in earlier.notes[0]
+
+
+# -- Rounded weights -----------------------------------------------------------------------------
+
+
+def push_weights(rank, dtype, name, options):
+    """Return the weights of each batch and the last ones, under a constant gradient."""
+    model = nn.Linear(8, 1, bias=False).to(dtype)
+    nn.init.ones_(model.weight)
+    inner, server = getattr(torch.optim, name)(model.parameters(), **options), [1.0]
+    inner.register_step_post_hook(lambda *_: server.append(model.weight.float().mean().item()))
+    seen = []
+    with offbeat.DistributedOptimizer(model, inner, "asgrad") as optimizer:
+        for _ in range(40):
+            for _ in optimizer.batches(lambda: 0):
+                seen.append(model.weight.float().mean().item())
+                model.weight.grad = torch.ones_like(model.weight)
+                optimizer.step()
+        optimizer.synchronize()
+        starts = [one.start for one in optimizer.stats().arrivals if one.rank == rank]
+    return [server[start] - at for start, at in zip(starts, seen, strict=True)], server[-1]
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [("AdamW", {"lr": 2**-8, "weight_decay": 0}), ("SGD", {"lr": 2**-8 / 8, "momentum": 0.9})],
+)
+def test_bfloat16_weights_move_and_look_ahead_as_far_as_exact_ones(name, options, pool):
+    """A whole step is about one unit in the last place, so most arrivals change no weight."""
+    (exact_leads, exact_end), *_ = pool.run(push_weights, torch.float32, name, options)
+    for leads, end in pool.run(push_weights, torch.bfloat16, name, options):
+        assert 1 - end == pytest.approx(1 - exact_end, rel=0.1)
+        assert np.abs(np.subtract(leads[-15:], np.mean(exact_leads[-15:]))).max() < 1.5 * 2**-8
+
+
+def test_a_bfloat16_average_still_forgets_on_many_workers():
+    from offbeat.workers.work.optimizers.momentum import StepChanges
+
+    weight = nn.Parameter(torch.zeros(64, dtype=torch.bfloat16))
+    optimizer = torch.optim.SGD([weight], 0.1, momentum=0.9)
+    for gradient in [1.0] * 64 + [0.0] * 64 * 20:  # one step's gradients, and then twenty steps
+        weight.grad = torch.full_like(weight, gradient)
+        with StepChanges(parts=64, spreads_momentum=True).apply_to(optimizer):
+            optimizer.step()
+    assert optimizer.state[weight]["momentum_buffer"].max() < 64 * 0.9**20
+
+
+# -- Balance and checkpoints ---------------------------------------------------------------------
+
+
+def read_applied_gradients(rank, is_shared):
+    """Return each arrival's rank and gradient, and this rank's micro-batches in each job."""
+    model, data = nn.Linear(1, 1, bias=False), TensorDataset(torch.ones(4000, 1))
+    sampler = {"batch_sampler": offbeat.SharedBatchSampler(data, 1)} if is_shared else {}
+    loader, inner = DataLoader(data, **sampler), torch.optim.SGD(model.parameters(), 0.01, 0.9)
+    applied, counts = [], []
+    inner.register_step_pre_hook(lambda *_: applied.append(model.weight.grad.item()))
+    with offbeat.DistributedOptimizer(model, inner, "asgrad", balance="micro-batches") as optimizer:
+        for _ in range(10):
+            for micro_batches in optimizer.batches(loader, accumulate=4):
+                optimizer.zero_grad()
+                for (inputs,) in micro_batches:
+                    time.sleep(0.02 if rank == 0 else 0.001)
+                    (model(inputs).sum() / 4).backward()
+                optimizer.step()
+                counts.append(len(micro_batches))
+        optimizer.synchronize()
+        arrivals = zip(optimizer.stats().arrivals, applied, strict=True)
+        return [gradient for one, gradient in arrivals if one.rank == rank], counts
+
+
+@pytest.mark.parametrize("is_shared", [True, False], ids=["shared data", "own data"])
+def test_with_balance_shared_data_count_by_samples_and_own_data_in_full(is_shared, pool):
+    results = pool.run(read_applied_gradients, is_shared)
+    for gradients, counts in results:
+        assert gradients == pytest.approx([count / 4 if is_shared else 1 for count in counts])
+    assert any(count != 4 for _, counts in results for count in counts)
+
+
+@pytest.mark.parametrize("is_shuffled", [True, False], ids=["shuffled", "own data"])
+def test_the_simulator_weights_a_divided_step_as_a_script_does(is_shuffled):
+    model, data = nn.Linear(1, 1, bias=False), TensorDataset(*torch.ones(2, 400, 1))
+    given = data if is_shuffled else [data] * 4
+    task = offbeat.TorchTask(model, lambda outputs, _: outputs.mean(), given, batch=16)
+    applied = []
+
+    def make_optimizer(parameters):
+        optimizer = torch.optim.SGD(parameters, 0.01, 0.9)
+        (weight,) = optimizer.param_groups[0]["params"]
+        optimizer.register_step_pre_hook(lambda *_: applied.append(weight.grad.item()))
+        return optimizer
+
+    settings = {"balance": "micro-batches", "optimizer": make_optimizer, "stop": {"steps": 60}}
+    offbeat.run(task, "asgrad", "4 1.0 stragglers=1x4", **settings)
+    assert {round(value, 4) for value in applied[-20:]} == ({0.25, 1.25} if is_shuffled else {1})
+
+
+def measure_steps_after_ddp(rank, method, first_steps):
+    """Return the mean length of a step on noisy gradients, after some steps of an all-reduce."""
+    torch.manual_seed(rank)
+    model, saved = nn.Linear(2000, 1, bias=False), None
+    for name, steps in ("allreduce", first_steps), (method, 30):
+        inner = torch.optim.Adam(model.parameters(), 0.01)
+        if saved is not None:
+            inner.load_state_dict(saved)
+        start = model.weight.detach().clone()
+        with offbeat.DistributedOptimizer(model, inner, name) as optimizer:
+            for _ in range(steps):
+                model.weight.grad = 0.1 + torch.randn_like(model.weight)
+                optimizer.step()
+        saved = save_and_load(inner.state_dict())
+    return (start - model.weight).mean().item() / steps
+
+
+@pytest.mark.parametrize("first_steps", [60, pytest.param(2000, marks=pytest.mark.wide)])
+def test_the_steps_after_a_checkpoint_of_ddp_are_as_long_as_before(first_steps, pool):
+    """Adam's second moment is then of mean gradients, so the factor must rise only with it."""
+    ddp, found = (
+        pool.run(measure_steps_after_ddp, method, first_steps)[0]
+        for method in ("allreduce", "asgrad")
+    )
+    assert found == pytest.approx(ddp, rel=0.1)
+
+
+# -- The starter ---------------------------------------------------------------------------------
+
+
+def find_spike(folder, method, seed):
+    """Return the most by which the starter's loss rises above its lowest value so far."""
+    folder.mkdir()
+    new("script", str(folder / "train"))
+    arguments = [method, "--steps", 1000, "--seed", seed]
+    script = {"script": folder / "train.py", "arguments": arguments}
+    with launch_fleet(folder, "--fleet", "3 20ms", **script) as run:
+        run.check_end(0)
+    rows = read_rows(run.out / "evaluations.jsonl")
+    losses = np.array([row["values"]["val_loss"] for row in rows])
+    assert len(losses) == 100, json.dumps(rows[-1])
+    print(method, seed, losses.round(2).tolist())
+    return (losses - np.minimum.accumulate(losses)).max()
+
+
+@pytest.mark.wide
+def test_the_starter_has_no_spike_in_eight_seeds_and_shuffled_auto_has(tmp_path):
+    spikes = [find_spike(tmp_path / f"new-{seed}", "asgrad", seed) for seed in range(8)]
+    assert max(spikes) < 0.25
+    earlier = (find_spike(tmp_path / f"old-{seed}", "shuffled-auto", seed) for seed in range(8))
+    assert any(spike > 0.25 for spike in earlier)
