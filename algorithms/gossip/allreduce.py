@@ -10,16 +10,18 @@ With a compressor, g is the mean of ``compression.partition``, whose errors are 
 """
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from numpy.typing import NDArray
+from pydantic import Field
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.gossip.contract import Gossip, Node
+from offbeat.algorithms.gossip.ddp_hooks import MIN_START_STEP, HookName, make_hook
 from offbeat.core.errors import ConfigError
 from offbeat.core.missing_gradients import add_weight_decay
-from offbeat.core.registry import Fraction, Positive
+from offbeat.core.registry import Fraction, Positive, PositiveInt
 from offbeat.core.tensors import get_namespace
 from offbeat.topologies.all_reduce import Scheme
 
@@ -158,6 +160,9 @@ def allreduce(
     nesterov: bool = False,
     scheme: Scheme = "ring",
     compressor: str | Compressor | None = None,
+    hook: HookName | None = None,
+    rank: PositiveInt | None = None,
+    start_step: Annotated[int, Field(ge=MIN_START_STEP)] | None = None,
 ) -> AllReduceSGD:
     """Synchronous SGD with an all-reduce of the gradients, as in DistributedDataParallel.
 
@@ -169,7 +174,15 @@ def allreduce(
             few steps for any number of workers, and "halving" has both for 2^k workers.
         compressor: "bf16", "int8" or "int4", with error feedback. They send 2, 3.9 or 7.7 times
             fewer bytes than float32, at any number of workers.
+        hook: "bf16" or "powersgd": PyTorch's communication hook, as in ``ddp(hook=bf16)``. It is
+            only for a script on an emulated fleet.
+        rank: PowerSGD's ``matrix_approximation_rank``; 4 by default.
+        start_step: Its ``start_powerSGD_iter``, the number of uncompressed steps; 2 by default.
     """
     if nesterov and not momentum:
         raise ConfigError("allreduce: nesterov=true has no effect without momentum. Set both.")
-    return AllReduceSGD(lr, momentum, nesterov, scheme, compressor or "identity")
+    method = AllReduceSGD(lr, momentum, nesterov, scheme, compressor or "identity")
+    if make_hook(hook, rank, start_step) and not (method.exact and scheme == "ring"):
+        option = "scheme" if method.exact else "compressor"
+        raise ConfigError(f"hook: PyTorch's hook takes no {option}. Remove one of the two.")
+    return method

@@ -15,6 +15,7 @@ from torch.optim import LBFGS, SGD, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
+from offbeat.algorithms.gossip.ddp_hooks import DDPHook, find_hook
 from offbeat.algorithms.server.method import Method
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
@@ -96,6 +97,7 @@ class Setup(NamedTuple):
         server_method: AsGrad or delayed Nesterov. ``method`` is then that of ``make_carrier``.
         method_notes: What the method has derived from the optimiser.
         is_ddp: Whether the script has asked for "ddp", without options that PyTorch's lacks.
+        hook: The communication hook of PyTorch that "ddp" emulates, if any.
         max_grad_norm: The norm to which gradients are clipped, from the argument or the method.
         dropped_settings: The script's settings that ``offbeat launch`` has replaced or removed.
     """
@@ -110,6 +112,7 @@ class Setup(NamedTuple):
     server_method: Method | None = None
     method_notes: Sequence[str] = ()
     is_ddp: bool = False
+    hook: DDPHook | None = None
     max_grad_norm: float | None = None
     dropped_settings: Sequence[str] = ()
 
@@ -250,6 +253,11 @@ def make_setup(
     options = options._replace(local_steps=_choose_local_steps(given, options.local_steps))
     local_steps, seed, name = options.local_steps, options.seed, get_method_name(given)
     notes: list[str] = []
+    if (hook := find_hook(given)) is not None and options.balance is not None:
+        raise ConfigError(
+            f"balance: ddp(hook={hook.name}) stands in for PyTorch's DDP, which "
+            'cannot divide a step. Leave balance out, or use "allreduce(compressor=int4)".'
+        )
     if name in (*ASGRAD_METHODS, *NESTEROV_METHODS) and isinstance(given, Method):
         server_method, notes = fit_server_method(given, optimizer, local_steps, run_nodes or nodes)
         given = make_carrier(server_method)
@@ -288,7 +296,8 @@ def make_setup(
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
         server_method=server_method,
         method_notes=[text for text in notes if text and text.startswith(name)],
-        is_ddp=is_named_ddp(algorithm) and method.exact and options.balance is None,
+        is_ddp=(is_named_ddp(algorithm) or bool(hook)) and method.exact and not options.balance,
+        hook=hook,
         max_grad_norm=find_max_grad_norm(method, options),
     )
     _check_outer_options(setup, options)

@@ -27,6 +27,7 @@ class Averaging(Enum):
     """The kinds of all-reduce of "ddp"."""
 
     PLAIN = auto()
+    COMPRESSED = auto()  # by a hook
     REPEATED = auto()  # it is free, since the step's gradients have been averaged before
 
 

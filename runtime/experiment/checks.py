@@ -12,6 +12,7 @@ import numpy as np
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import VALIDATE_COMPRESSOR
+from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
@@ -354,6 +355,8 @@ def find_clock_errors(experiment: ExperimentFields) -> Messages:
 def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages:
     """Yield the conflicts of a gossip method with the work, the mode and the network."""
     name = get_method_name(method)
+    if (hook := find_hook(method)) is not None:
+        yield hook.describe_refusal()
     yield from find_topology_errors(method, experiment.topology, experiment.fleet.workers)
     yield from find_work_errors(experiment)
     if is_method_specific(experiment) and (not method.compatible_work or not method.channels):

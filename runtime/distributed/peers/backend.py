@@ -136,6 +136,13 @@ def _check_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> N
             "model in DistributedDataParallel or fully_shard over all of them; or give the host "
             "slots in the host file, and launch each slot."
         )
+    if setup.hook is not None and not _read_launch().emulation:
+        raise ConfigError(setup.hook.describe_refusal())
+    if setup.hook is not None and any(map(is_sharded, parameters.parameters())):
+        raise ConfigError(
+            "hook: PyTorch's communication hooks are for DistributedDataParallel, and this model "
+            "is sharded. Leave the hook out."
+        )
     if setup.is_gossip:
         launch = _read_launch()
         check_smaller_graphs(setup, launch.min_replicas)

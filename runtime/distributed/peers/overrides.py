@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import parse_call
 from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE, LaunchSettings
@@ -90,7 +91,7 @@ def apply_launch_options(
         dropped += lost
     if options.local_steps == 1 and not _takes_local_steps(previous):  # the only possible value
         options = options._replace(local_steps=DEFAULT_LOCAL_STEPS)
-    is_ddp = is_named_ddp(launch.algorithm)
+    is_ddp = is_named_ddp(launch.algorithm) or find_hook(method) is not None
     for key in _list_unusable_options(method, previous, options, is_ddp):
         notes.append(f"{name} cannot use {key}={getattr(options, key)!r}, and runs without it.")
         if getattr(options, key) == getattr(script.options, key):  # else it came from --balance

@@ -84,6 +84,7 @@ def _list_rates(optimizers: Iterable[Optimizer], key: str) -> list[float]:
 def _describe_method(setup: Setup) -> str:
     method = setup.method
     options = [] if method.exact else [str(method.compressor)]
+    options += [f"PyTorch's {setup.hook.name} hook"] if setup.hook else []
     options += ["balance"] if setup.is_balanced else []
     options += [f"{setup.local_steps} local steps"] if setup.local_steps > 1 else []
     return setup.name + (f" with {' and '.join(options)}" if options else "")

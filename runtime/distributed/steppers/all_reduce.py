@@ -220,11 +220,15 @@ class AllReduceStepper(Stepper):
         entry: Entry = {} if self._own_step is None else self._own_step.state()
         if self._averager.compressed is not None:
             entry["errors"] = self._averager.compressed.dump_errors()
+        elif self._setup.hook is not None and self._remote is not None:
+            entry["errors"] = self._remote.read_shared()
         return entry
 
     def restore(self, state: Entry) -> None:
         if self._averager.compressed is not None:
             self._averager.compressed.load_errors(state.get("errors", []), self._connection.ranks)
+        elif self._setup.hook is not None and self._remote is not None:
+            self._remote.load_shared(state.get("errors", {}))
         if self._own_step is not None:
             self._own_step.restore(state)
 

@@ -6,7 +6,6 @@ DistributedDataParallel.
 """
 
 import math
-from contextlib import nullcontext
 from enum import Enum, auto
 from typing import Any
 
@@ -28,6 +27,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     OVERFLOW,
     UNKNOWN_SPEED,
     BatchInfo,
+    Settings,
     describe_layouts,
 )
 from offbeat.runtime.distributed.settings import Setup, may_share_device
@@ -52,6 +52,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
 
     Attributes:
         rounds: The rounds that carry the gradients. ``connect`` sets them.
+        ddp: The part that makes it PyTorch's DDP, if the method is "ddp" on an emulated fleet.
     """
 
     rounds: Rounds
@@ -70,9 +71,8 @@ class RoundAverager(RoundMethod[GradientDetail]):
         self._offloads = not may_share_device(parameters.device)  # with the round thread
         self._averagings = 0  # the means that the current batch has received
         self._batch = BatchState.COMPUTING
-        self._ddp = None
-        if context.setup.is_ddp and context.connection.pacer is not None:
-            self._ddp = EmulatedDDP(parameters, context.connection.pacer)
+        self._settings: Settings = {}  # that have come with the last mean
+        self.ddp: EmulatedDDP | None = None
 
     @property
     def is_void(self) -> bool:
@@ -82,6 +82,8 @@ class RoundAverager(RoundMethod[GradientDetail]):
     def connect(self, rounds: Rounds, setup: Setup) -> LockStepUpdates:
         """Send through ``rounds`` from now on, and return the part that runs on their thread."""
         self.rounds = rounds
+        if setup.is_ddp and self._connection.pacer is not None:
+            self.ddp = EmulatedDDP(setup, self._connection.pacer, rounds.replicas)
         self._early = EarlySender(
             self._copy, rounds, self._connection, self._divider, _expect_payload
         )
@@ -98,12 +100,15 @@ class RoundAverager(RoundMethod[GradientDetail]):
         if self.is_void:
             self._batch = BatchState.COMPUTING
         self.rounds.expect_batch(has_batch)
-        # The time of an emulated DDP includes its own overlap with the backward pass.
-        if has_batch and not (self._is_warmup or self._offloads or self._ddp):
+        if self.ddp is not None:  # its time includes its own overlap with the backward pass
+            self.ddp.expect_batch()
+        elif has_batch and not (self._is_warmup or self._offloads):
             self._early.expect_batch()
 
     def on_gradient(self, index: int) -> None:
         """Record that parameter ``index`` has its gradient, in a pass that will be averaged."""
+        if self.ddp is not None:
+            self.ddp.on_gradient(index)
         self._early.add_gradient(index, self._weigh_gradient)
 
     def _weigh_gradient(self) -> GradientWeight:
@@ -138,8 +143,8 @@ class RoundAverager(RoundMethod[GradientDetail]):
 
     def end_step(self) -> None:
         """Note that an optimiser steps on the mean."""
-        if self._ddp is not None:
-            self._ddp.end_step()
+        if self.ddp is not None:
+            self.ddp.accept_mean()
 
     @torch.no_grad()
     def average(self) -> None:
@@ -152,12 +157,13 @@ class RoundAverager(RoundMethod[GradientDetail]):
                 "all but its last backward pass inside optimizer.no_sync(), or leave the warm-up "
                 "out."
             )
-        with nullcontext() if self._ddp is None else self._ddp.averaging():
-            self._exchange_gradients()
-        if self._ddp is not None and not self.is_void:
-            self._ddp.watch_means()
+        if self.ddp is None:
+            self._exchange_gradients({})
+        else:
+            self.ddp.average(self._exchange_gradients)
 
-    def _exchange_gradients(self) -> None:
+    def _exchange_gradients(self, settings: Settings) -> Settings | None:
+        """Return the ``settings`` of one replica, the same on all; None if no mean has come."""
         parameters, rounds, divider = self._parameters, self.rounds, self._divider
         trainable = parameters.parameters()
         self._copy.read_gradients(set(range(len(trainable))), has_overflow=False)
@@ -171,7 +177,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
             layouts = dict.fromkeys(range(len(trainable)), OVERFLOW)
         local = local.cpu() if self._offloads else local
         values = None if has_overflow else rounds.processes.collect(local)
-        info = BatchInfo(self._position.step, {}, layouts, counts_samples=False)
+        info = BatchInfo(self._position.step, settings, layouts, counts_samples=False)
         payload = LockStepPayload(
             values=values,
             factor=weight.factor,
@@ -188,6 +194,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         del local, values, payload, source
         rounds.wait_until(lambda: self._batch is not BatchState.WAITING)
         self._stop_waiting()
+        return None if self.is_void else self._settings
 
     def _stop_waiting(self) -> None:
         """Make the batch void if it still waits for its mean."""
@@ -207,6 +214,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
                 set_gradient(p, piece.to(p.dtype), max(layout, DENSE))
         if self._divider is not None:
             self._divider.set_speeds(detail.speeds)
+        self._settings = detail.info.settings
         self._averagings += 1
         self._batch = BatchState.COMPUTING
 
@@ -218,7 +226,12 @@ class RoundAverager(RoundMethod[GradientDetail]):
     def applies_means_later(self) -> bool:
         return False
 
+    def read_shared(self) -> dict[str, Any]:
+        return {} if self.ddp is None else self.ddp.read_state()
+
     def load_shared(self, state: dict[str, Any] | None) -> None:
+        if self.ddp is not None and state is not None:
+            self.ddp.load_state(state)
         self._stop_waiting()
 
 

@@ -7,6 +7,7 @@ from functools import partial
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.settings import Setup
@@ -42,6 +43,8 @@ class StoreBackend:
 
     @staticmethod
     def adapt_setup(setup: Setup, optimizer: Optimizer | None, processes: int) -> Setup:
+        if setup.hook is not None:
+            raise ConfigError(setup.hook.describe_refusal())
         return setup
 
     @staticmethod

@@ -90,6 +90,7 @@ def test_ddp_is_charged_one_all_reduce_for_each_mean_that_the_script_uses(tmp_pa
         assert result["weights"] == pytest.approx(results[0]["weights"], abs=1e-6)
 
 
+@pytest.mark.wide
 def test_the_records_have_the_kept_clipping_and_the_dropped_settings(tmp_path):
     stage = "async-allreduce(max_grad_norm=0.5, weights=equal)", "without_no_sync"
     train(tmp_path, "2 100ms", stage, options=["--algorithm", "shuffled-auto"])

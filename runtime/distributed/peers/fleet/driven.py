@@ -7,23 +7,29 @@ from pathlib import Path
 import tomli_w
 import torch
 
+from offbeat.core.logs import log
 from offbeat.runtime.allreduce.buckets import scale_bucket_sizes
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.peers.fleet.emulated_costs import (
     estimate_work_costs,
     find_value_scale,
+    make_ddp_rings,
 )
 from offbeat.runtime.distributed.peers.fleet.emulated_messages import MessageCosts
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Opened, journal
 from offbeat.runtime.distributed.reporting.run_log import describe_loop
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.emulation.batches import BatchPacer
-from offbeat.runtime.emulation.ddp import DDPRing
+from offbeat.runtime.emulation.batches import Averaging, BatchPacer
 from offbeat.runtime.emulation.machine import EmulatedMachine, open_emulation
 from offbeat.runtime.experiment.loop_memory import ROUND_VECTORS, estimate_loop_memory
 from offbeat.runtime.experiment.memory import ADAM_STATES
 from offbeat.topologies.healing import join_rounds
+
+STAND_IN_NOTE = (
+    "parameters: PowerSGD is timed with %.1f times fewer bytes, which is the ratio of the script's "
+    "own model. The wider layers of a large model would be compressed more."
+)
 
 
 def open_journal(launch: LaunchSettings, setup: Setup) -> None:
@@ -82,13 +88,14 @@ def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
     device, fleet = setup.parameters.device, machine.settings.fleet
     wait_for_gpu = None if device.type == "cpu" else partial(_synchronize_device, device)
     scale = find_value_scale(fleet, setup)
-    is_ring = setup.is_ddp and fleet.workers > 1
-    ring = DDPRing(fleet, [scale * size for size in sizes]) if is_ring else None
-    bucket_scale = 1.0 if is_ring else scale  # the ring times its own buckets
+    rings = make_ddp_rings(fleet, setup)
+    if scale != 1 and setup.hook is not None and setup.hook.rank and not launch.index:
+        log.warning(STAND_IN_NOTE, 1 / rings[Averaging.COMPRESSED].sent_share if rings else 1)
+    bucket_scale = 1.0 if rings else scale  # a ring times its own buckets
     scale_bucket_sizes(bucket_scale)
     sizes = [round(bucket_scale * size) for size in sizes]
     pacer = machine.make_pacer(sizes, estimate_work_costs(fleet, setup), wait_for_gpu)
-    machine.adjust_message = MessageCosts(setup, pacer, scale, ring).adjust_message
+    machine.adjust_message = MessageCosts(setup, pacer, scale, rings).adjust_message
     return pacer
 
 

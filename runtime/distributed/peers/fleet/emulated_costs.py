@@ -1,14 +1,19 @@
 """The emulated time of compression and optimiser steps, from a fleet's ``rates``."""
 
 from offbeat.algorithms.compression.contract import is_identity
+from offbeat.algorithms.gossip.ddp_hooks import DDPHook
 from offbeat.runtime.distributed.peers.thread.applied_rounds import AppliedRound
 from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.settings import Setup
-from offbeat.runtime.emulation.batches import WorkCosts
+from offbeat.runtime.emulation.batches import Averaging, WorkCosts
+from offbeat.runtime.emulation.ddp import DDPRing, HookCosts
 from offbeat.runtime.experiment.exchange_paths import PATHS, Steps, count_seconds, count_vectors
 from offbeat.workers.fleet.fleet import Fleet
 
 ADAPTIVE_PASSES, SGD_PASSES = 7, 1  # over the model, in a step of the optimiser
+# A pass reads and writes the gradient. bf16 converts it twice, and divides the short copy. PowerSGD
+# adds the error, clones, multiplies three times, and subtracts.
+HOOK_PASSES = {"bf16": 0.75 + 0.5 + 0.75, "powersgd": 1.5 + 1 + 3 * 0.5 + 1.5}
 
 
 def find_value_scale(fleet: Fleet, setup: Setup) -> float:
@@ -40,6 +45,32 @@ def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
         return WorkCosts(update_s=exchange_s / setup.fragments)
     step_s = time_steps({"own_pass": ADAPTIVE_PASSES if setup.is_adaptive else SGD_PASSES})
     return WorkCosts(share_s=exchange_s, update_s=time_steps(path.per_worker), step_s=step_s)
+
+
+def make_ddp_rings(fleet: Fleet, setup: Setup) -> dict[Averaging, DDPRing]:
+    """Return what times each kind of all-reduce of "ddp"; nothing for another method."""
+    if not setup.is_ddp or fleet.workers == 1:
+        return {}
+    scale = find_value_scale(fleet, setup)
+    sizes = [scale * p.numel() * p.element_size() for p in setup.parameters.trainable.values()]
+    rings = {Averaging.PLAIN: DDPRing(fleet, sizes)}
+    if setup.hook is not None:
+        costs = _estimate_hook_costs(fleet, setup, setup.hook, sum(sizes))
+        rings[Averaging.COMPRESSED] = DDPRing(fleet, sizes, costs)
+    return rings
+
+
+def _estimate_hook_costs(fleet: Fleet, setup: Setup, hook: DDPHook, nbytes: float) -> HookCosts:
+    scale, parameters = find_value_scale(fleet, setup), setup.parameters
+    sent_bytes = [
+        [scale * count for count in hook.count_sent_bytes(p.shape, p.element_size())]
+        for p in parameters.trainable.values()
+    ]
+    if fleet.rates is None or fleet.law().measured:  # measured times need no estimate
+        return HookCosts(sent_bytes, work_s=0.0)
+    steps, has_gpu = {"own_pass": HOOK_PASSES[hook.name]}, parameters.device.type != "cpu"
+    byte_s = count_seconds(steps, fleet.rates, setup.method.compressor, has_gpu)
+    return HookCosts(sent_bytes, nbytes * byte_s)
 
 
 def _name_path(setup: Setup) -> str:

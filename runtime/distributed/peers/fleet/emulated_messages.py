@@ -11,6 +11,8 @@ model are not, or a method could do all its communication there:
   have hidden. They still occupy the link, and so delay the next round if the link is the limit.
 """
 
+from collections.abc import Mapping
+
 from offbeat.runtime.allreduce.quorum.attempt import MEAN, PART, RECEIPT
 from offbeat.runtime.allreduce.quorum.rounds import RESULT
 from offbeat.runtime.allreduce.quorum.snapshots import CHUNK
@@ -42,17 +44,21 @@ class MessageCosts:
         setup: The script's method.
         pacer: Has the machine's batch times, and whether it is evaluating.
         value_scale: The size of the emulated model as a multiple of the script's model.
-        ring: If the method is "ddp", it times the rounds in place of the links.
+        rings: If the method is "ddp", they time the rounds in place of the links.
     """
 
     def __init__(
-        self, setup: Setup, pacer: BatchPacer, value_scale: float, ring: DDPRing | None
+        self,
+        setup: Setup,
+        pacer: BatchPacer,
+        value_scale: float,
+        rings: Mapping[Averaging, DDPRing],
     ) -> None:
         self._is_gossip = setup.is_gossip
         self._hidden_steps = _count_hidden_steps(setup)
         self._pacer = pacer
         self._value_scale = value_scale
-        self._ring = ring
+        self._rings = rings
         self._last_whole_round = -1  # the last round that sent values outside an evaluation
 
     def adjust_message(self, message: Message, send: Send, value_bytes: int) -> None:
@@ -65,9 +71,11 @@ class MessageCosts:
             return
         if self._pacer.averaging is Averaging.REPEATED:
             message.nbytes = message.delay_ns = 0
-        elif self._ring is not None:
+        elif (ring := self._rings.get(self._pacer.averaging)) is not None:
+            if message.has_values:
+                message.nbytes -= round((1 - ring.sent_share) * self._value_scale * value_bytes)
             is_gradient = send.kind == PART and message.has_values
-            delay_s = self._ring.find_remaining_s(self._pacer.backward_s) if is_gradient else 0.0
+            delay_s = ring.find_remaining_s(self._pacer.backward_s) if is_gradient else 0.0
             message.delay_ns = to_ns(delay_s)
         if self._pacer.has_free_evaluations:
             self._discount_evaluation(message, send.number)
