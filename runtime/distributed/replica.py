@@ -312,6 +312,7 @@ class Replica:
         pacer, began_s = self.connection.pacer, clock.read_s()
         pacing = nullcontext() if pacer is None else pacer.evaluating(self.stepper.round_share)
         with pacing, self._holding_mean():
+            journal.note_weights()
             yield
         journal.note(Evaluated, began_s)
 
@@ -349,6 +350,7 @@ class Replica:
             self._average_between_machines()
             self.stepper.discard_messages()
             self._finish_training()
+            journal.note_weights()
             return_group(self.connection.ranks.group)
         else:
             self._leave()

@@ -1,7 +1,8 @@
-"""Logs the files that a script opens, and the error that ends it, if a study has started it.
+"""Logs a script's files, its weights and the error that ends it, if a study has started it.
 
 It sees what Python opens, which includes imports and ``torch.load``. It misses the files of
 subprocesses and of libraries in other languages, such as the one that ``torch.save`` writes.
+The checksums of the weights show a shared checkpoint however it was loaded.
 """
 
 import hashlib
@@ -53,7 +54,15 @@ class ScriptFailed(msgspec.Struct, tag=True):
     is_consequence: bool
 
 
-LogEntry = FileRead | FileWritten | ScriptFailed
+class WeightsSeen(msgspec.Struct, tag=True):
+    """The model had these weights at the script's first batch, or else in an evaluation or last."""
+
+    size: int
+    checksum: int
+    is_first: bool
+
+
+LogEntry = FileRead | FileWritten | ScriptFailed | WeightsSeen
 
 
 def read_version(path: str | Path) -> tuple[str, int]:
@@ -102,6 +111,10 @@ class FileWatcher:
         elif event == "os.rename":
             self._note_file(arguments[1], is_written=True)
 
+    def on_weights(self, size: int, checksum: int, is_first: bool) -> None:
+        """Log the checksum of a model with ``size`` weights."""
+        _write_entry(self._log_path, WeightsSeen(size, checksum, is_first and not self._is_restart))
+
     def _note_file(self, given: str | bytes | Path, is_written: bool) -> None:
         path = os.path.abspath(os.fsdecode(given))
         if path.endswith(".pyc") and not is_written:
@@ -127,6 +140,7 @@ def watch_files(own_folders: list[str]) -> None:
     if log_path := os.environ.get(LOG_VARIABLE):
         watcher = FileWatcher(log_path, [*own_folders, os.path.dirname(log_path)])
         sys.addaudithook(watcher.on_event)
+        journal.on_weights = watcher.on_weights
 
 
 def log_failure(error: BaseException) -> None:

@@ -6,8 +6,8 @@ A line has the cell's key (``cell``), the ``version`` and ``revision`` of offbea
 have ``method_notes``, on what its method has derived from the optimiser.
 
 The line of a script also has ``evaluations``, a second curve, and ``recorded``, the settings in
-its run folder. It may have its ``first_step``, and the files that were its ``inputs`` and
-``outputs``. A later line replaces an earlier one with the same key.
+its run folder. It may have its ``first_step``, checksums of its ``weights``, and the files that
+were its ``inputs`` and ``outputs``. A later line replaces an earlier one with the same key.
 """
 
 import hashlib

@@ -25,7 +25,12 @@ from offbeat.runtime.studies.cell import CellJob
 from offbeat.runtime.studies.lines import Line, encode_line, start_line
 from offbeat.runtime.studies.loop_line import describe_loop_run, drop_repeated_steps, read_rows
 from offbeat.runtime.studies.script_command import LAUNCH, OWN_FOLDER, STOP, replace_script_paths
-from offbeat.runtime.studies.script_inputs import KEEP_APART, describe_files, find_shared_checkpoint
+from offbeat.runtime.studies.script_inputs import (
+    KEEP_APART,
+    describe_files,
+    describe_weights,
+    find_shared_checkpoint,
+)
 
 OUTPUT = "output.log"  # in a cell's run folder
 SCRIPT_LOG = "script-log.jsonl"  # likewise
@@ -101,6 +106,7 @@ class Launch:
         entries = read_script_log(self._log)
         script = Path(os.path.abspath(os.path.expanduser(table["script"])))
         line |= describe_files(entries, script, Path.cwd(), self._began_ns)
+        line |= describe_weights(entries)
         digests = self.job.table.get("files", {})
 
         def check_digest(path: str, reads: Reads) -> str:

@@ -46,7 +46,21 @@ def find_unfair_runs(study: Study, done: Done, new_keys: set[str]) -> list[Line]
                 f"{min(steps.values())}. {KEEP_APART}"
             )
             failed.append(lines[key] | {"error": error})
-    return failed
+    return failed or _find_warm_starts(list(lines.values()))
+
+
+def _find_warm_starts(lines: Sequence[Line]) -> list[Line]:
+    """Return a failed line for each run that has begun with the weights that a run has trained."""
+    weights = [line["weights"] for line in lines if "weights" in line]
+    trained = {(one["size"], checksum) for one in weights for checksum in one["trained"]}
+    error = f"the run has resumed from weights that another run has trained. {KEEP_APART}"
+    return [
+        line | {"error": error}
+        for line in lines
+        if "weights" in line
+        and "error" not in line
+        and (line["weights"]["size"], line["weights"]["first"]) in trained
+    ]
 
 
 def check_target(study: Study, done: Done, is_final: bool) -> None:
@@ -76,6 +90,16 @@ def list_caveats(lines: Sequence[Line], stop_s: float | None) -> list[str]:
             path = name.removeprefix(BESIDE_SCRIPT)
             caveats.append(f"Several runs write {path}, so one may load another's. {KEEP_APART}")
             break
+    starts: dict[tuple[int, int], set[int]] = {}
+    for line in lines:
+        if weights := line.get("weights"):
+            model = line["settings"]["seed"], weights["size"]
+            starts.setdefault(model, set()).add(weights["first"])
+    if any(len(checksums) > 1 for checksums in starts.values()):
+        caveats.append(
+            "Runs with the same seed have begun with different weights. Unless a setting changes "
+            f"those, the script does not seed its model, or loads another run's. {KEEP_APART}"
+        )
     if step := min((line.get("first_step", 0) for line in lines), default=0):
         caveats.append(f"All runs have resumed a checkpoint, and are timed from step {step}.")
     if stop_s and (short := sum(line["final"]["time_s"] < stop_s for line in lines)):

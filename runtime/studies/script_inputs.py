@@ -13,6 +13,7 @@ from offbeat.runtime.launch.script_log import (
     FileRead,
     FileWritten,
     LogEntry,
+    WeightsSeen,
     read_version,
 )
 from offbeat.runtime.studies.lines import Line
@@ -20,6 +21,7 @@ from offbeat.runtime.studies.lines import Line
 BESIDE_SCRIPT = "{script}/"
 SETTINGS_SUFFIXES = (".py", ".toml", ".yaml", ".yml", ".json", ".ini", ".cfg", ".gin", ".env")
 CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
+MAX_CHECKSUMS = 1000  # of one run's weights
 KEEP_APART = (
     "Keep each run's checkpoints in its own folder, by an argument such as --save-dir {out}."
 )
@@ -47,6 +49,17 @@ def describe_files(entries: Sequence[LogEntry], script: Path, folder: Path, bega
             inputs[name_file(path)] = read.digest
     kept = sorted(path for path in outputs if path.isprintable() and Path(path).exists())
     return {"inputs": inputs, "outputs": list(map(name_file, kept))}
+
+
+def describe_weights(entries: Sequence[LogEntry]) -> Line:
+    """Return a run's ``weights``: their number, and checksums of the first and of later ones."""
+    seen = [entry for entry in entries if isinstance(entry, WeightsSeen)]
+    first = next((entry for entry in seen if entry.is_first), None)
+    if first is None:
+        return {}
+    later = dict.fromkeys(entry.checksum for entry in seen if entry.checksum != first.checksum)
+    trained = list(later)[-MAX_CHECKSUMS:]
+    return {"weights": {"size": first.size, "first": first.checksum, "trained": trained}}
 
 
 def _is_binary(path: str) -> bool:

@@ -8,7 +8,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -139,6 +139,9 @@ class Journal:
     Attributes:
         has_trained: Whether this process has fetched a batch.
         deadline_s: When the time ends that a study has given the run.
+        on_weights: In a study, it receives the model's size, a checksum of its weights, and
+            whether training begins with these.
+        read_weights: Returns that size and that checksum, in the run's first process.
     """
 
     def __init__(self) -> None:
@@ -147,6 +150,8 @@ class Journal:
         self._has_begun = self._has_warned = False
         self.has_trained = False
         self.deadline_s = math.inf
+        self.on_weights: Callable[[int, int, bool], None] | None = None
+        self.read_weights: Callable[[], tuple[int, int]] | None = None
 
     def open(self, folder: Path, rank: int = 0) -> None:
         """Write to ``folder`` from now on, as the process with this ``rank`` in its machine."""
@@ -169,6 +174,7 @@ class Journal:
     def note_batch(self, step: int, has_own_data: bool) -> None:
         """Note that the script is about to fetch a batch."""
         if not self._has_begun:
+            self.note_weights(is_first=not self.has_trained)
             self._has_begun = self.has_trained = True
             self.note(Began, step, has_own_data)
             if self._folder is not None and not self._rank and STOP_AFTER_S in os.environ:
@@ -177,6 +183,11 @@ class Journal:
                     deadline_s = clock.read_s() + float(os.environ[STOP_AFTER_S])
                     path.write_text(str(deadline_s), encoding="utf-8")
                 self.deadline_s = float(path.read_bytes())
+
+    def note_weights(self, is_first: bool = False) -> None:
+        """Tell a study which weights the script starts from, or might now save."""
+        if self.on_weights is not None and self.read_weights is not None:
+            self.on_weights(*self.read_weights(), is_first)
 
     def note_status(self, status: "RankStatus") -> None:
         """Note how far this process is."""

@@ -1,6 +1,7 @@
 """Sets up the journal and the emulation of a machine under ``offbeat launch --fleet``."""
 
 import os
+import zlib
 from functools import partial
 from pathlib import Path
 
@@ -8,8 +9,10 @@ import tomli_w
 import torch
 
 from offbeat.core.logs import log
+from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.allreduce.buckets import scale_bucket_sizes
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
+from offbeat.runtime.distributed.model.parameters import LoopParameters, compute_checksums
 from offbeat.runtime.distributed.peers.fleet.emulated_costs import (
     estimate_work_costs,
     find_value_scale,
@@ -43,7 +46,15 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
     if machine is not None and setup.is_ddp:
         table["algorithm"]["name"] = "ddp"
     journal.open(Path(launch.scratch), int(os.environ["LOCAL_RANK"]))
+    if journal.on_weights is not None and not (launch.index or int(os.environ["LOCAL_RANK"])):
+        journal.read_weights = partial(_summarize_weights, setup.parameters)
     journal.note(Opened, tomli_w.dumps(table), estimate_host_bytes(setup))
+
+
+def _summarize_weights(parameters: LoopParameters) -> tuple[int, int]:
+    """Return the number of trainable weights in this process, and a checksum of their bits."""
+    tensors = [get_local(tensor).detach() for tensor in parameters.parameters()]
+    return parameters.dim, zlib.crc32(repr(compute_checksums(tensors)).encode())
 
 
 def estimate_host_bytes(setup: Setup) -> int:
