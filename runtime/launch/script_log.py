@@ -39,6 +39,7 @@ class FileRead(msgspec.Struct, tag=True):
     digest: str
     modified_ns: int
     is_before_training: bool
+    is_writable: bool = False  # as with "r+"; it is an output only if it changes
 
 
 class FileWritten(msgspec.Struct, tag=True):
@@ -101,13 +102,18 @@ class FileWatcher:
             os.path.join(tempfile.gettempdir(), "torchinductor_"),
         )
         self._is_restart = os.environ["TORCHELASTIC_RESTART_COUNT"] != "0"
-        self._seen = {(log_path, True)}
+        self._seen = {(log_path, True, False)}
+        self._missing: set[str] = set()
         self._counts: Counter[str] = Counter()
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Log the file of an audit event, if it has one."""
         if event == "open" and not isinstance(arguments[0], int):
-            self._note_file(arguments[0], bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
+            flags = arguments[2]
+            is_written = bool(flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL))
+            self._note_file(arguments[0], is_written, is_writable=bool(flags & os.O_RDWR))
+        elif event == "sqlite3.connect" and os.path.isfile(arguments[0]):
+            self._note_file(arguments[0], is_written=False, is_writable=True)
         elif event == "os.rename":
             self._note_file(arguments[1], is_written=True)
 
@@ -115,24 +121,34 @@ class FileWatcher:
         """Log the checksum of a model with ``size`` weights."""
         _write_entry(self._log_path, WeightsSeen(size, checksum, is_first and not self._is_restart))
 
-    def _note_file(self, given: str | bytes | Path, is_written: bool) -> None:
+    def _note_file(
+        self, given: str | bytes | Path, is_written: bool, is_writable: bool = False
+    ) -> None:
         path = os.path.abspath(os.fsdecode(given))
         if path.endswith(".pyc") and not is_written:
             with suppress(ValueError):  # it is not the cache of a source file
                 path = importlib.util.source_from_cache(path)
-        if (path, is_written) in self._seen or path.startswith(self._ignored):
+        access = path, is_written, is_writable
+        if access in self._seen or path.startswith(self._ignored):
+            return
+        if path in self._missing and not (is_written or os.path.isfile(path)):
             return
         suffix = os.path.splitext(path)[1]
         is_installed = any(part in PACKAGE_FOLDERS for part in path.split(os.sep))
         if is_installed or (self._counts[suffix] >= MAX_FILES and suffix != ".py"):
             return
-        self._seen.add((path, is_written))  # first, since the digest opens the file too
+        # Both now, since the digest opens the file for reading too.
+        self._seen |= {access, (path, is_written, False)}
         self._counts[suffix] += 1
         if is_written:
             _write_entry(self._log_path, FileWritten(path))
         else:
             is_early = not (journal.has_trained or self._is_restart)
-            _write_entry(self._log_path, FileRead(path, *read_version(path), is_early))
+            read = FileRead(path, *read_version(path), is_early, is_writable)
+            if read.digest == MISSING:  # a subprocess may make it before the next attempt
+                self._seen -= {access, (path, False, False)}
+                self._missing.add(path)
+            _write_entry(self._log_path, read)
 
 
 def watch_files(own_folders: list[str]) -> None:

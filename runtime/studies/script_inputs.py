@@ -38,7 +38,12 @@ def describe_files(entries: Sequence[LogEntry], script: Path, folder: Path, bega
         return text
 
     outputs = {entry.path for entry in entries if isinstance(entry, FileWritten)}
-    first_reads = {one.path: one for one in reversed(entries) if isinstance(one, FileRead)}
+    reads = [entry for entry in reversed(entries) if isinstance(entry, FileRead)]
+    first_reads = {read.path: read for read in reads}
+    first_reads |= {read.path: read for read in reads if read.digest != MISSING}
+    for read in reads:
+        if read.is_writable and read_version(read.path) != (read.digest, read.modified_ns):
+            outputs.add(read.path)
     inputs = {}
     for path, read in sorted(first_reads.items()):
         digest, modified_ns = read_version(path)
