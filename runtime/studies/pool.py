@@ -7,7 +7,7 @@ import pickle
 import signal
 import sys
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from multiprocessing import Pipe
@@ -27,6 +27,11 @@ Function = Callable[[Any], Any]
 
 ENGINES = ("processes", "ray")
 POLL_S = 0.5  # between two checks of the time limit
+GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
+OUT_OF_MEMORY = (
+    "Ray has killed the run, since its node was short of memory. Use fewer workers or --jobs, or "
+    "a larger node."
+)
 # The fork server imports these once for all processes, if this process has imported them.
 PRELOADED = (
     "offbeat.runtime.studies.cell",
@@ -158,21 +163,31 @@ def run_on_ray(
     jobs: int,
     limit_s: float = math.inf,
     address: str = "",
+    retries: int = 0,
+    shows_gpus: bool = False,
     **task_options: int,
 ) -> Generator[tuple[int, Outcome], None, None]:
-    """Run jobs as Ray tasks, on the cluster at ``address`` or else on a new local Ray."""
+    """Run jobs as Ray tasks, on the cluster at ``address`` or else on a new local Ray.
+
+    A job whose process or node is lost is repeated up to ``retries`` times. That is not left to
+    Ray, which repeats a task without end if it has killed it for lack of memory. The tasks reserve
+    no GPU, so they see none, unless it ``shows_gpus``.
+    """
     from offbeat.runtime.engines.ray.start import load, start
 
     ray = load()
     session = start(address or "local")
     task = ray.remote(**{"num_cpus": 1, "max_retries": 0, **task_options})(_on_one_core)
     running: dict[object, tuple[int, float]] = {}  # Ray's reference -> job index and start time
-    todo = iter(range(len(work)))
+    todo = deque(range(len(work)))
+    losses: Counter[int] = Counter()
+    variables = {} if shows_gpus else dict.fromkeys(GPU_VARIABLES, "")
     try:
         shared = ray.put(function)  # once, since it may hold a project's files
         while True:
-            while len(running) < jobs and (index := next(todo, None)) is not None:
-                running[task.remote(shared, work[index])] = index, time.monotonic()
+            while len(running) < jobs and todo:
+                index = todo.popleft()
+                running[task.remote(shared, work[index], variables)] = index, time.monotonic()
             if not running:
                 return
             ready, _ = ray.wait(list(running), timeout=POLL_S)
@@ -181,7 +196,14 @@ def run_on_ray(
                 try:
                     yield index, ray.get(reference)
                 except ray.exceptions.RayError as error:  # its process died
+                    losses[index] += 1
+                    is_lost = not isinstance(error, ray.exceptions.RayTaskError)
+                    if is_lost and losses[index] <= retries:
+                        todo.appendleft(index)
+                        continue
                     *_, last = str(error).strip().splitlines()
+                    if isinstance(error, ray.exceptions.OutOfMemoryError):
+                        last = OUT_OF_MEMORY
                     yield index, (None, f"{type(error).__name__}: {last}")
             for reference, (index, since_s) in list(running.items()):
                 if time.monotonic() - since_s > limit_s:
@@ -194,16 +216,19 @@ def run_on_ray(
         session.stop()
 
 
-def _on_one_core(function: Function, item: object) -> Outcome:
+def _on_one_core(function: Function, item: object, variables: dict[str, str]) -> Outcome:
+    from offbeat.runtime.engines.ray.loopback import override_variables
+
     limit_to_one_thread()
-    return attempt(function, item)
+    with override_variables(variables):
+        return attempt(function, item)
 
 
-def find_runner(text: str) -> CellRunner:
+def find_runner(text: str, shows_gpus: bool = False) -> CellRunner:
     """Return the runner for "processes", "ray" or "ray:ADDRESS"; raise ConfigError otherwise."""
     name, _, address = text.partition(":")
     if name == "ray":
-        return functools.partial(run_on_ray, address=address)
+        return functools.partial(run_on_ray, address=address, shows_gpus=shows_gpus)
     if text != "processes":
         raise ConfigError(f'engine: studies have no engine "{text}"{suggest_name(name, ENGINES)}')
     return run_in_processes

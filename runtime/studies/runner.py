@@ -1,6 +1,7 @@
 """Run the cells of a study that its folder does not have yet."""
 
 import logging
+import re
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import closing
@@ -35,6 +36,8 @@ from offbeat.runtime.studies.stored import (
     write_study_table,
 )
 from offbeat.runtime.studies.study import Cell, Study
+
+NAMED_GPU = re.compile(r"\bcuda\b")  # in the settings of a task
 
 Progress = Callable[[int, int, int], None]  # receives the cells done, to do in all, and failed
 
@@ -164,7 +167,8 @@ def _run_jobs(
 
     The processes' messages about the script's variables are logged, unless they are in ``logged``.
     """
-    limit_s, runner = study.limits.cell_s, pool.find_runner(engine)
+    names_gpu = any(NAMED_GPU.search(str(job.table.get("task"))) for job in work)
+    limit_s, runner = study.limits.cell_s, pool.find_runner(engine, shows_gpus=names_gpu)
     if study.script is not None and runner is not pool.run_in_processes:
         from offbeat.runtime.studies.script_ray import run_script_cells_on_ray
 

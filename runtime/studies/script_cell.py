@@ -106,7 +106,7 @@ class Launch:
         entries = read_script_log(self._log)
         script = Path(os.path.abspath(os.path.expanduser(table["script"])))
         line |= describe_files(entries, script, Path.cwd(), self._began_ns)
-        line |= describe_weights(entries)
+        line |= describe_weights(entries, table["seed"])
         digests = self.job.table.get("files", {})
 
         def check_digest(path: str, reads: Reads) -> str:

@@ -93,7 +93,7 @@ def list_caveats(lines: Sequence[Line], stop_s: float | None) -> list[str]:
     starts: dict[tuple[int, int], set[int]] = {}
     for line in lines:
         if weights := line.get("weights"):
-            model = line["settings"]["seed"], weights["size"]
+            model = weights["seed"], weights["size"]
             starts.setdefault(model, set()).add(weights["first"])
     if any(len(checksums) > 1 for checksums in starts.values()):
         caveats.append(

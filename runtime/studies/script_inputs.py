@@ -56,7 +56,14 @@ def describe_files(entries: Sequence[LogEntry], script: Path, folder: Path, bega
     return {"inputs": inputs, "outputs": list(map(name_file, kept))}
 
 
-def describe_weights(entries: Sequence[LogEntry]) -> Line:
+def locate_file(name: str, script: str) -> Path:
+    """Return the path of an input or an output of a run of ``script``."""
+    if name.startswith(BESIDE_SCRIPT):
+        return Path(script).expanduser().parent / name.removeprefix(BESIDE_SCRIPT)
+    return Path(name)
+
+
+def describe_weights(entries: Sequence[LogEntry], seed: int) -> Line:
     """Return a run's ``weights``: their number, and checksums of the first and of later ones."""
     seen = [entry for entry in entries if isinstance(entry, WeightsSeen)]
     first = next((entry for entry in seen if entry.is_first), None)
@@ -64,7 +71,8 @@ def describe_weights(entries: Sequence[LogEntry]) -> Line:
         return {}
     later = dict.fromkeys(entry.checksum for entry in seen if entry.checksum != first.checksum)
     trained = list(later)[-MAX_CHECKSUMS:]
-    return {"weights": {"size": first.size, "first": first.checksum, "trained": trained}}
+    weights = {"size": first.size, "seed": seed, "first": first.checksum, "trained": trained}
+    return {"weights": weights}
 
 
 def _is_binary(path: str) -> bool:
@@ -102,9 +110,7 @@ class InputChecker:
         """Return the files that have changed since a run of ``script`` has read them."""
         changed = []
         for name, digest in line.get("inputs", {}).items():
-            path = Path(name)
-            if name.startswith(BESIDE_SCRIPT):
-                path = Path(script).expanduser().parent / name.removeprefix(BESIDE_SCRIPT)
+            path = locate_file(name, script)
             if path not in self._digests:
                 self._digests[path] = read_version(path)[0]
             if name not in self._outputs and self._digests[path] != digest:

@@ -8,7 +8,7 @@ from collections.abc import Generator, Sequence
 from contextlib import ExitStack, chdir, closing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from offbeat.core.logs import log
 from offbeat.runtime.emulation.fleets import parse_fleet
@@ -22,11 +22,25 @@ from offbeat.runtime.studies.cell import CellJob
 from offbeat.runtime.studies.graphs import GRAPHS
 from offbeat.runtime.studies.lines import Line, decode_line, encode_line, start_line
 from offbeat.runtime.studies.script_cell import clear_run_folder, run_script_cells
+from offbeat.runtime.studies.script_inputs import locate_file
 
-MAX_RETRIES = 3  # of a run whose node or process is lost
+MAX_RETRIES = 3  # of a run whose node or process is lost, as for lack of memory
 
-# A run's line, the files of its folder, and the names of those that were too large to send.
-Reply = tuple[Line, shipping.Files, list[str]]
+
+class Reply(NamedTuple):
+    """What a task returns.
+
+    Attributes:
+        line: The run's line.
+        files: The files of its folder.
+        too_large: The names of those that could not be sent.
+        generated: The inputs that the run itself has made in its copy of the code.
+    """
+
+    line: Line
+    files: shipping.Files
+    too_large: list[str]
+    generated: list[str]
 
 
 def run_script_cells_on_ray(
@@ -57,10 +71,10 @@ def run_script_cells_on_ray(
         )
         memory = min(SCRIPT_BYTES * max(fleet.workers for fleet in fleets), largest)
         run_one = partial(_run_in_copy, files, limit_s)
-        outcomes = pool.run_on_ray(run_one, sent, jobs, max_retries=MAX_RETRIES, memory=int(memory))
+        outcomes = pool.run_on_ray(run_one, sent, jobs, retries=MAX_RETRIES, memory=int(memory))
         for index, (reply, error) in stack.enter_context(closing(outcomes)):
             job = work[index]
-            line = {"error": error} if reply is None else _store_reply(reply, Path(str(job.folder)))
+            line = {"error": error} if reply is None else _store_reply(reply, job)
             yield encode_line(line | start_line(job.cell, job.table))
 
 
@@ -93,11 +107,15 @@ def _run_in_copy(files: shipping.Files, limit_s: float, job: CellJob) -> Reply:
         for name, path in sorted(paths.items(), key=lambda item: item[1].stat().st_size):
             if (room := room - path.stat().st_size) >= 0:
                 packed[name] = path.read_bytes(), path.stat().st_mode
-        return line, packed, sorted(paths.keys() - packed.keys())
+        made = {code / name for name, _ in written}
+        script = job.table["script"]
+        generated = [name for name in line["inputs"] if code / locate_file(name, script) in made]
+        return Reply(line, packed, sorted(paths.keys() - packed.keys()), generated)
 
 
-def _store_reply(reply: Reply, folder: Path) -> Line:
-    line, files, too_large = reply
+def _store_reply(reply: Reply, job: CellJob) -> Line:
+    line, files, too_large, generated = reply
+    folder = Path(str(job.folder))
     clear_run_folder(folder)
     shipping.unpack_files(files, folder)
     if too_large:
@@ -113,4 +131,6 @@ def _store_reply(reply: Reply, folder: Path) -> Line:
         for name, digest in line["inputs"].items()
         if not os.path.isabs(name) or read_version(name)[0] == digest
     }
+    for name in generated:  # another run is due if the project's own file appears or changes
+        inputs[name] = read_version(locate_file(name, job.table["script"]))[0]
     return line | {"inputs": inputs}

@@ -13,6 +13,7 @@ from ray_nodes import add_node
 
 import offbeat
 from offbeat.runtime.engines.ray.loopback import loopback_only
+from offbeat.runtime.report.report import collect_data
 
 SCRIPT = """
 import importlib, json, os, sys, time
@@ -94,6 +95,33 @@ def test_a_run_that_raises_or_loads_the_weights_of_another_is_a_failed_row():
     assert first is None
     assert "last.pt, which a run of this study has written" in second
     assert "{out}" in second
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("scale", [1, 3], ids=["the last weights", "other weights"])
+def test_weights_that_no_log_of_files_shows_are_noticed(scale):
+    load = 'float(subprocess.getoutput("cat last 2>/dev/null") or 8)'
+    script = SCRIPT.replace('importlib.import_module("sta" + "rt").START', load)
+    script = script.replace("import importlib,", "import subprocess,")
+    script += f'    os.system(f"echo {{{scale} * model.weight.item()}} >last")\n'
+    Path("train.py").write_text(script)
+    result = offbeat.study(describe_study("{mode}", {"mode": ["first", "second"]}), jobs=1)
+    first, second = (row["error"] or "" for row in result.rows)
+    warnings = " ".join(collect_data([result.folder])["warnings"])
+    assert not first
+    assert ("weights that another run has trained" in second) == (scale == 1)
+    assert ("have begun with different weights" in warnings) == (scale != 1)
+
+
+@pytest.mark.wide
+def test_a_file_that_a_run_generates_on_ray_counts_as_missing_from_the_project():
+    Path("conf/rate.json").unlink()
+    generate = 'os.path.exists("conf/rate.json") or os.system("echo 0.5 >conf/rate.json")\nlr = '
+    Path("train.py").write_text(SCRIPT.replace("lr = ", generate))
+    assert offbeat.study(describe_study(), engine="ray").rows[0]["val_loss"] == 8 / 2**8
+    assert offbeat.study(describe_study()).reused == 1
+    Path("conf/rate.json").write_text("0.75")
+    assert offbeat.study(describe_study()).rows[0]["val_loss"] == 8 / 4**8
 
 
 @pytest.mark.wide
