@@ -28,6 +28,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.deprecation import accepts_old_arguments, old_names
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.system import read_container_memory_limits
+from offbeat.deploy.bandwidth import MeasuredLink, choose_targets, send_stream
 from offbeat.deploy.plan import SERVER, as_run
 from offbeat.deploy.resources import MARGIN
 from offbeat.runtime.allreduce.quorum.rounds import count_majority
@@ -62,8 +63,6 @@ __all__ = [
 CONNECT_S = 3.0  # connection timeout
 TRIES = 3  # connections, of which the fastest gives the latency
 MAX_CONNECTIONS = 32  # connections in parallel
-PROBE_BYTES = 2**24  # sent to measure the bandwidth
-PROBE_S = 10.0  # the timeout of that
 PACKAGES = ("offbeat", "torch", "numpy", "pyzmq", "msgspec")
 DOCTOR = b"offbeat doctor\n"  # the greeting of a listening doctor
 # A ZeroMQ connection starts with this; bytes 12 to 31 of the reply name the security mechanism.
@@ -86,11 +85,12 @@ class Finding(NamedTuple):
 
 
 class Found:
-    """Collects findings of one host."""
+    """Collects findings of one host, and its ``links`` to the doctors of the others by name."""
 
     def __init__(self, host: str) -> None:
         self.host = host
         self.all: list[Finding] = []
+        self.links: dict[str, MeasuredLink] = {}
 
     @accepts_old_arguments
     def good(self, check: str, text: str) -> None:
@@ -147,8 +147,21 @@ def look(
         keys: The key folder of its node, or a folder with one such folder per node.
         experiment: The experiment file or the training script, to check that it can be read.
         bind: Also check that this machine's own ports can be bound.
-        bandwidth: Also measure the bandwidth to each listening doctor.
+        bandwidth: Also measure the bandwidth to the listening doctors; among more than eight
+            hosts, to four of them.
     """
+    return run_checks(hosts, here, keys, experiment, bind, bandwidth).all
+
+
+def run_checks(
+    hosts: Hosts,
+    here: Host | None,
+    keys: Path | None,
+    experiment: Path | None,
+    bind: bool,
+    bandwidth: bool,
+) -> Found:
+    """Return the findings and the links of this machine. ``look`` describes the arguments."""
     notes = Found(here.name if here else "here")
     if here is None:
         text = "this machine matches no host, or several: only the connections are checked"
@@ -171,16 +184,24 @@ def look(
         _check_relay(notes, hosts.through)
     known = [host for host in hosts.hosts if not hosts.through and _check_name(notes, host)]
     others = [
-        address
+        (host, address)
         for host in known
         if host is not here
         for address in list_listening_addresses(hosts, host)
     ]
     with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
-        replies = list(pool.map(_connect, others))
-    for reply in replies:
-        _report_connection(notes, reply, keys is not None, bandwidth)
-    return notes.all
+        replies = list(pool.map(_connect, [address for _, address in others]))
+    targets = list(hosts.hosts)
+    if here is not None and hosts.server is None:
+        targets = choose_targets(targets, targets.index(here))
+    for (host, address), reply in zip(others, replies, strict=True):
+        rate = None
+        if reply.greeting.startswith(DOCTOR) and host.name not in notes.links:
+            if bandwidth and host in targets:
+                rate = send_stream(address, reply.latency_s)
+            notes.links[host.name] = MeasuredLink(reply.latency_s / 2, rate)
+        _report_connection(notes, reply, keys is not None, rate)
+    return notes
 
 
 def versions() -> dict[str, str]:
@@ -516,7 +537,9 @@ def _read_greeting(one: socket.socket) -> bytes:
     return greeting
 
 
-def _report_connection(notes: Found, reached: Reached, keys: bool, bandwidth: bool = True) -> None:
+def _report_connection(
+    notes: Found, reached: Reached, keys: bool, bandwidth: float | None = None
+) -> None:
     where = endpoint(*reached.ear)
     error = reached.error
     ms = 1000 * reached.latency_s
@@ -533,8 +556,8 @@ def _report_connection(notes: Found, reached: Reached, keys: bool, bandwidth: bo
     greeting = reached.greeting
     if greeting.startswith(DOCTOR):
         text = f"{where} in {ms:.1f} ms"
-        if bandwidth:
-            text += f", {_measure_bandwidth(reached.ear) / 1e6:,.0f} MB/s"
+        if bandwidth is not None:
+            text += f", {bandwidth / 1e6:,.{0 if bandwidth >= 1e7 else 2}f} MB/s"
         return notes.good("reach", text)
     if not greeting:
         text = f"{where} accepts connections, but sends nothing in {CONNECT_S:g} s"
@@ -547,21 +570,6 @@ def _report_connection(notes: Found, reached: Reached, keys: bool, bandwidth: bo
         text = f"{where} listens without keys ({mechanism})"
         return notes.wrong("reach", text, "start it with --keys, too")
     return notes.good("reach", f"{where} in {ms:.1f} ms, {mechanism}")
-
-
-def _measure_bandwidth(address: Address) -> float:
-    """Measure the bytes per second to a listening doctor; 0 if it has stopped."""
-    start_s = time.monotonic()
-    try:
-        with socket.create_connection(address, CONNECT_S) as one:
-            one.settimeout(PROBE_S)
-            one.sendall(bytes(PROBE_BYTES))
-            one.shutdown(socket.SHUT_WR)
-            while one.recv(64):  # it closes the connection once it has received everything
-                pass
-    except OSError:  # the host was reachable; the bandwidth is only extra information
-        return 0.0
-    return PROBE_BYTES / (time.monotonic() - start_s)
 
 
 __getattr__ = old_names(__name__)

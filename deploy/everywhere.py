@@ -15,9 +15,10 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 from offbeat.core.deprecation import accepts_old_arguments
+from offbeat.deploy.bandwidth import MeasuredLink, receive_stream
 from offbeat.deploy.doctor import (
     CONNECT_S,
     DOCTOR,
@@ -28,8 +29,8 @@ from offbeat.deploy.doctor import (
     get_mailbox_subfolder,
     list_listening_addresses,
     listening,
-    look,
     public_keys,
+    run_checks,
     versions,
 )
 from offbeat.deploy.logins import MAX_LOGINS, Login
@@ -39,7 +40,7 @@ from offbeat.runtime.network.routes.mailbox_store import Letters
 
 __all__ = ["compare", "everywhere", "listen", "report"]
 
-LISTEN_S = 600.0  # how long a host listens for the others, at most
+LISTEN_S = 600.0  # how long a host listens at most, besides the time of the others' checks
 SSH_S = 90.0  # timeout of one host's checks
 SKEW_S = 1.0  # a larger clock difference gets a note; it only makes logs hard to read
 SENT = "doctor.hosts.toml"  # the copy of the host file on each host
@@ -52,6 +53,14 @@ class HostReport(TypedDict):
     versions: dict[str, str]
     keys: dict[str, dict[str, str]]
     settings: dict[str, object]
+    links: dict[str, tuple[float, float | None]]
+
+
+class HostChecks(NamedTuple):
+    """The findings of all hosts, and the links between them by sender and receiver."""
+
+    findings: list[Finding]
+    links: dict[tuple[str, str], MeasuredLink]
 
 
 def listen(hosts: Hosts, here: Host) -> None:
@@ -71,11 +80,11 @@ def listen(hosts: Hosts, here: Host) -> None:
             if server is not None:
                 threading.Thread(target=_serve_greetings, args=(server,), daemon=True).start()
         print(json.dumps([finding._asdict() for finding in notes.all]), flush=True)
-        select.select([sys.stdin], [], [], LISTEN_S)
+        select.select([sys.stdin], [], [], LISTEN_S + SSH_S * len(hosts.hosts))
 
 
 def _serve_greetings(server: socket.socket) -> None:
-    """Greet each client and discard what it sends, until the socket is closed."""
+    """Greet each client and time what it sends, until the socket is closed."""
     while True:
         try:
             one, _ = server.accept()
@@ -85,8 +94,7 @@ def _serve_greetings(server: socket.socket) -> None:
             one.settimeout(CONNECT_S)
             try:
                 one.sendall(DOCTOR)
-                while one.recv(2**20):
-                    pass
+                receive_stream(one)
             except OSError:  # the client disconnected or timed out
                 continue
 
@@ -95,13 +103,15 @@ def report(
     hosts: Hosts, here: Host, keys: Path | None, experiment: Path | None, *, bandwidth: bool = True
 ) -> str:
     """Return this host's findings, versions, public keys and settings as JSON."""
-    findings = look(hosts, here, keys=keys, experiment=experiment, bind=False, bandwidth=bandwidth)
+    found = run_checks(hosts, here, keys, experiment, bind=False, bandwidth=bandwidth)
+    findings = found.all
     broken = any(one.check == "experiment" and one.state == "wrong" for one in findings)
     facts = {
         "findings": [finding._asdict() for finding in findings],
         "versions": versions(),
         "keys": public_keys(hosts, here, keys) if keys is not None else {},
         "settings": fingerprint(experiment) if experiment is not None and not broken else {},
+        "links": found.links,
     }
     return json.dumps(facts, default=str)
 
@@ -125,12 +135,12 @@ def everywhere(
     options = {"keys": keys, "experiment": experiment}
     flags = "".join(f" --{name} {path}" for name, path in options.items() if path is not None)
     logins = {host.name: Login(host.remote, offbeat) for host in hosts.hosts}
-    return check_hosts(hosts, logins, folder, flags)
+    return check_hosts(hosts, logins, folder, flags).findings
 
 
 def check_hosts(
     hosts: Hosts, logins: Mapping[str, Login], folder: str, flags: str, bandwidth: bool = True
-) -> list[Finding]:
+) -> HostChecks:
     """Like ``everywhere``, with a login for each host. ``folder`` and ``flags`` are shell code.
 
     To measure the ``bandwidth``, the hosts take turns. Otherwise several are checked at once.
@@ -171,7 +181,12 @@ def check_hosts(
                 if reply is not None:
                     replies[host.name] = reply
     compare(notes, replies)
-    return notes
+    links = {
+        (sender, receiver): MeasuredLink(*link)
+        for sender, reply in replies.items()
+        for receiver, link in reply.get("links", {}).items()  # earlier releases report none
+    }
+    return HostChecks(notes, links)
 
 
 def _get_last_line(output: str) -> str:

@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Mapping
 from contextlib import closing
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -16,7 +17,7 @@ from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.toml_files import load_toml
 from offbeat.deploy import render
 from offbeat.deploy.doctor import Finding
-from offbeat.deploy.everywhere import check_hosts
+from offbeat.deploy.everywhere import HostChecks, check_hosts
 from offbeat.deploy.plan import Deployment
 from offbeat.deploy.remote.following import RECIPE, RunFollower, show_line
 from offbeat.deploy.remote.host_lists import read_host_list
@@ -93,12 +94,21 @@ def run_on_hosts(request: HostsRequest) -> int:
         raise StorageError(f"{error.filename or out}: {error.strerror}") from error
 
 
+class PreparedHosts(NamedTuple):
+    """The host file with which a run can start, and what the checks of its hosts have found."""
+
+    hosts: Hosts
+    facts: Mapping[str, HostFacts]
+    checks: HostChecks
+
+
 class HostsDriver:
     """Runs a ``request``. It keeps the ssh recipe of the run in the run folder."""
 
     _record: LaunchRecord
     _files: ScriptFiles
     _code: str
+    _measures_bandwidth = False
 
     def __init__(self, request: HostsRequest) -> None:
         self._request = request
@@ -186,7 +196,7 @@ class HostsDriver:
 
     # -- Before a start ----------------------------------------------------------------------------
 
-    def _prepare_hosts(self, states: Mapping[str, State]) -> None:
+    def _prepare_hosts(self, states: Mapping[str, State]) -> PreparedHosts:
         """Check the hosts, and give them the files and new keys. No node is running."""
         request, record = self._request, self._record
         show_line(f"checking {', '.join(self._logins)}.")
@@ -204,13 +214,13 @@ class HostsDriver:
         problems: list[str] = []
         for hosts in candidates:
             self._push_recipe(hosts, facts)
-            findings = self._run_doctor(hosts, facts)
-            if not (wrong := list(filter(_prevents_start, findings))):
+            checks = self._run_doctor(hosts, facts)
+            if not (wrong := list(filter(_prevents_start, checks.findings))):
                 break
             problems += map(_describe_finding, wrong)
         else:
             raise make_host_error(list(dict.fromkeys(problems)))
-        for finding in findings:
+        for finding in checks.findings:
             if finding.state == "note" and finding.check == "versions":
                 show_line(_describe_finding(finding))
         for note in share_hosts(hosts, facts, request.processes)[1]:
@@ -218,6 +228,7 @@ class HostsDriver:
         record.nodes, record.code, record.is_open = nodes, self._code, True
         record.hosts, record.words = self._describe_hosts(), request.list_launch_words()
         self._write_record()
+        return PreparedHosts(hosts, facts, checks)
 
     def _check_can_continue(self, nodes: list[str], states: Mapping[str, State]) -> None:
         """Raise ConfigError if the run would silently begin at step 0, or start twice."""
@@ -287,15 +298,15 @@ class HostsDriver:
             if folder.exists():
                 shutil.rmtree(folder)
 
-    def _run_doctor(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> list[Finding]:
+    def _run_doctor(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> HostChecks:
         logins = {name: host.login for name, host in facts.items()}
         if all(login.local_home for login in logins.values()):
-            return []
+            return HostChecks([], {})
         request, flags = self._request, ["--keys", "keys"]
         if not request.module and request.script.suffix == ".py":
             script = request.script.resolve().relative_to(request.root)
             flags += ["--experiment", f"{self._code}/{script}"]
-        return check_hosts(hosts, logins, self._folder, shlex.join(flags), bandwidth=False)
+        return check_hosts(hosts, logins, self._folder, shlex.join(flags), self._measures_bandwidth)
 
 
 def _is_port_taken(finding: Finding) -> bool:
