@@ -10,12 +10,11 @@ from statistics import median, median_low
 from typing import Any, NamedTuple
 
 import numpy as np
-import tomli_w
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
 from offbeat.runtime.api.ranks import is_follower
 from offbeat.runtime.api.shown import open_progress
@@ -29,6 +28,7 @@ from offbeat.runtime.calibration.measure import (
     measure_method,
     time_jobs,
 )
+from offbeat.runtime.calibration.output import check_output, round_figure, write_fleet
 from offbeat.runtime.calibration.rates import measure_rates
 from offbeat.runtime.engines.link_probe import LinkTimes
 from offbeat.runtime.engines.torch.group import RankGroup
@@ -36,7 +36,6 @@ from offbeat.runtime.experiment.components import component_to_value, make_fleet
 from offbeat.runtime.experiment.engines import EngineSettings, Ray, Torch
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.method_costs import LARGE_MODEL
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.topologies.convert import TopologyLike
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.links import describe_switch
@@ -45,7 +44,6 @@ from offbeat.workers.tasks import Task
 SECONDS = 8.0  # per method, in all passes together
 PASSES = 3
 MAX_PASSES = 100
-HEADER = "# Measured by offbeat calibrate"
 UNEQUAL_LINKS = 2.0  # the ratio of bandwidths that gets a note
 MAX_MISFIT = 0.1
 MAX_SPREAD = 0.2
@@ -130,14 +128,13 @@ def run_calibration(
 
     ``announce`` is called with a line of text at the start of each stage.
     """
-    if isinstance(seconds, bool) or not (isinstance(seconds, int | float) and 0 < seconds < 1e6):
-        raise ConfigError(f"seconds must be a positive number, not {seconds!r}.")
+    check_seconds(seconds)
     if isinstance(passes, bool) or not (isinstance(passes, int) and 0 < passes <= MAX_PASSES):
         raise ConfigError(f"passes must be a whole number from 1 to {MAX_PASSES}, not {passes!r}.")
     first = experiments[0]
     is_leader = not is_follower(first)
     if is_leader and out is not None:
-        _check_output(out, overwrite)
+        check_output(out, overwrite)
     for experiment in experiments:
         check_stand_in(experiment)
     stages = passes * len(experiments) + 1
@@ -170,6 +167,12 @@ def run_calibration(
     if is_leader and out is not None:
         _write_file(found, first, out)
     return found
+
+
+def check_seconds(seconds: object) -> None:
+    """Raise ConfigError unless a measurement can last that long."""
+    if isinstance(seconds, bool) or not (isinstance(seconds, int | float) and 0 < seconds < 1e6):
+        raise ConfigError(f"seconds must be a positive number, not {seconds!r}.")
 
 
 def _finish(measurements: Sequence[Measurement]) -> Calibration:
@@ -209,7 +212,7 @@ def summarize(measurements: Sequence[Measurement], links: Sequence[LinkTimes]) -
     for name, fit in fits.items():
         factors = [one for owner, one in zip(names, speeds.factors, strict=True) if owner == name]
         values = {"compute_factor": float(np.mean(factors)), **fit.costs}
-        methods[name] = {key: _round(value) for key, value in sorted(values.items()) if value}
+        methods[name] = {key: round_figure(value) for key, value in sorted(values.items()) if value}
         if name in spreads:
             methods[name]["spread"] = spreads[name]
     costs: dict[str, Any] = {"parameters": first.task.dim}
@@ -217,20 +220,20 @@ def summarize(measurements: Sequence[Measurement], links: Sequence[LinkTimes]) -
         costs["spread"] = round(median(spreads.values()), 3)
     for measured in typical:
         if not isinstance(measured.experiment.algorithm, Gossip) and "evaluation_s" not in costs:
-            costs["evaluation_s"] = _round(measure_evaluation(measured.experiment))
-    mean = [_round(seconds) for seconds in speeds.mean]
+            costs["evaluation_s"] = round_figure(measure_evaluation(measured.experiment))
+    mean = [round_figure(seconds) for seconds in speeds.mean]
     sigma = [round(one, 3) for one in speeds.sigma]
     fleet = {
         "workers": first.fleet.workers,
         "speeds": f"calibrated(mean={mean}, sigma={sigma})",
-        "links": describe_switch(_round(link.bandwidth), _round(link.latency_s)),
+        "links": describe_switch(round_figure(link.bandwidth), round_figure(link.latency_s)),
         "costs": costs | {"methods": methods},
     }
     if (fixed_cost := measure_fixed_cost(first)) is not None:
         fleet["fixed_cost"] = round(fixed_cost, 3)
     if first.task.dim >= LARGE_MODEL:  # for a smaller one they hardly matter
         rates = measure_rates(first.fleet.workers if _is_one_machine(first) else 1)
-        fleet["rates"] = {name: _round(rate) for name, rate in rates.items()}
+        fleet["rates"] = {name: round_figure(rate) for name, rate in rates.items()}
     notes = _describe_machines(first, links, speeds.unmeasured)
     for measured in typical:
         notes += _describe_fit(measured, fits[measured.name])
@@ -260,10 +263,6 @@ def _describe_spreads(spreads: Mapping[str, float]) -> list[str]:
         f"The time per job varied between passes by {', '.join(large)}. Predictions may be off by "
         "as much. Calibrate on an idle machine, or for more seconds."
     ]
-
-
-def _round(value: float) -> float:
-    return float(f"{value:.4g}")
 
 
 def _describe_machines(
@@ -319,31 +318,7 @@ def _describe_fit(measured: Measurement, fit: Fit) -> list[str]:
     return notes
 
 
-def _check_output(path: Path, overwrite: bool) -> None:
-    """Raise now if the file could not or should not be written after the measurements."""
-    if path.suffix.lower() != ".toml":
-        raise ConfigError(f'{path}: the name of a fleet file ends in ".toml".')
-    try:
-        if path.exists() and not (path.is_file() and HEADER.encode() in path.read_bytes()):
-            raise ConfigError(f"{path}: exists, and is not a measured fleet. Choose another name.")
-        if path.exists() and not overwrite:
-            raise ConfigError(
-                f"{path}: exists. Choose another name, or replace it with --overwrite "
-                "(overwrite=True in Python)."
-            )
-        path.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
-    if not os.access(path.parent, os.W_OK):
-        raise StorageError(f"{path}: cannot be written (its folder is read-only)")
-
-
 def _write_file(found: Calibration, experiment: Experiment, path: Path) -> None:
     engine = component_to_value(experiment.engine)
     name = engine if isinstance(engine, str) else engine["name"]
-    lines = [f"{HEADER}, on the engine {name}.", *(f"# {note}" for note in found.notes)]
-    text = "\n".join([*lines, tomli_w.dumps({"fleet": found.fleet})])
-    try:
-        write_atomically(path, text.encode())
-    except OSError as error:
-        raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
+    write_fleet(path, found.fleet, f"on the engine {name}", found.notes)
