@@ -82,6 +82,7 @@ LAYERS = (
     "integrations/",
     "deploy/",
     "runtime/cli/launch.py",
+    "runtime/cli/calibrate.py",
     "runtime/cli/commands.py",
     "runtime/cli/start.py",
     "runtime/compat/",

@@ -83,7 +83,7 @@ class Launcher:
                 raise HostError(f"{command} has failed on {node} ({why or 'connection lost'})")
 
     def call(self, command: str, node: str) -> None:
-        """Push, start or stop a node, or raise HostError."""
+        """Push, start, stop or remove a node, or raise HostError."""
         with self._open(command, node) as output:
             output.read()
 

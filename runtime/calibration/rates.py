@@ -1,4 +1,4 @@
-"""Measures the host's part of ``fleet.rates``, as the processor time of small fixed workloads."""
+"""Measures ``fleet.rates`` with small fixed workloads. The host's count processor time."""
 
 import os
 import statistics
@@ -19,6 +19,7 @@ from offbeat.core.system import retain_memory_of_threads
 ENTRIES = 2**23  # of float32: about one of DDP's buckets
 PARTS = 4  # of the quantised all-reduce
 MAX_THREADS = 4  # each needs about 200 MB
+GPU_PASS_VECTORS = 8  # so that a pass does not fit into a GPU's cache
 REPEATS = 3
 TIMEOUT_S = 60
 
@@ -42,6 +43,40 @@ def measure_rates(ranks: int = 1) -> dict[str, float]:
     for name, (workload, vectors) in workloads.items():
         seconds = _time_workload(workload, x, min(running, MAX_THREADS))
         rates[name] = vectors * x.nbytes / seconds * running / ranks
+    return rates
+
+
+def measure_gpu_rates(device: str) -> dict[str, float]:
+    """Return the rates of a rank that has this device to itself."""
+    import torch
+
+    from offbeat.algorithms.compression.partition import Partition, PartReducer
+
+    on_host = torch.from_numpy(rng(0, "rates").standard_normal(ENTRIES, np.float32))
+    x = on_host.to(device)
+    large = x.repeat(GPU_PASS_VECTORS)
+    partition = Partition(COMPRESSORS.parse("int4"), [ENTRIES], np.dtype(np.float32), PARTS)
+    reducer, compressor = PartReducer(partition, 0), COMPRESSORS.parse("topk(0.01)")
+
+    def quantise() -> None:
+        mean: Any = reducer.average_part(reducer.encode(x))
+        reducer.decode(mean.repeat(PARTS))
+
+    jobs: dict[str, tuple[Job, int]] = {  # and for how many vectors each works
+        "gpu_copy": (lambda: on_host.to(device).cpu(), 2),
+        "gpu_pass": (lambda: large * 0.5, GPU_PASS_VECTORS),
+        "gpu_quantise": (quantise, 1),
+        "gpu_sparsify": (lambda: compressor.compress(x[None], rng(0, "rates", 1)).encode(), 1),
+    }
+    rates = {}
+    for name, (job, vectors) in jobs.items():
+        times_s = []
+        for _ in range(1 + REPEATS):  # the first loads kernels and allocates
+            start_s = time.perf_counter()
+            job()
+            x[0].item()  # waits for the device
+            times_s.append(time.perf_counter() - start_s)
+        rates[name] = vectors * on_host.nbytes / statistics.median(times_s[1:])
     return rates
 
 

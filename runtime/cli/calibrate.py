@@ -1,21 +1,36 @@
 """``offbeat calibrate``."""
 
+import json
+import shlex
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.api.ranks import is_follower
 from offbeat.runtime.api.shown import ProgressBar, build_table
-from offbeat.runtime.calibration.calibrate import PASSES, SECONDS, Calibration, run_calibration
+from offbeat.runtime.calibration.calibrate import (
+    PASSES,
+    SECONDS,
+    Calibration,
+    check_seconds,
+    run_calibration,
+)
 from offbeat.runtime.calibration.experiments import build_experiments, read_experiment
-from offbeat.runtime.cli.runs import console, print_plain
+from offbeat.runtime.calibration.output import check_output, write_fleet
+from offbeat.runtime.calibration.rates import measure_gpu_rates, measure_rates
+from offbeat.runtime.cli.launch import has_address
+from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
+from offbeat.runtime.launch.modules import find_script
 
 
 def calibrate(
-    file: Annotated[Path | None, typer.Argument(help="An experiment file (TOML).")] = None,
+    file: Annotated[
+        str | None, typer.Argument(help="An experiment file (TOML). With --script, leave it out.")
+    ] = None,
     algorithm: Annotated[
         list[str] | None,
         typer.Option(help="A method to measure instead of the file's. Repeat it for several."),
@@ -28,7 +43,9 @@ def calibrate(
         str | None,
         typer.Option(help='zmq (the default), "ray(address=auto)", or torch under torchrun.'),
     ] = None,
-    seconds: Annotated[float, typer.Option(help="How long each method is timed.")] = SECONDS,
+    seconds: Annotated[
+        float, typer.Option(help="How long each method, or a script after its warm-up, is timed.")
+    ] = SECONDS,
     passes: Annotated[
         int, typer.Option(help="How often the methods take turns within those seconds.")
     ] = PASSES,
@@ -40,10 +57,46 @@ def calibrate(
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace an earlier calibration in --out.")
     ] = False,
+    script: Annotated[
+        Path | None, typer.Option(help="A script with DistributedOptimizer, to time on --hosts.")
+    ] = None,
+    hosts: Annotated[
+        str | None, typer.Option(help="Its machines, as for launch: gpu1,gpu2 or a host file.")
+    ] = None,
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="The script's arguments, after --. {out} becomes a temporary folder, and {seed} 0."
+        ),
+    ] = None,
+    rates_of: Annotated[
+        str | None, typer.Option(help="Print this host's rates for a device.", hidden=True)
+    ] = None,
 ) -> None:
     """Measure step times, links and methods' costs on real processes, and write a fleet file."""
     release_torch_threads()
-    table: dict[str, Any] = {} if file is None else read_experiment(file)
+    if rates_of is not None:
+        _print_rates(rates_of, workers or 1)
+        return
+    if script is not None or hosts is not None:
+        # Without a file, the parser takes the script's first argument for one.
+        words = [] if file is None else [file, *(arguments or ())]
+        _check_script_options(
+            words,
+            algorithm=algorithm or None,
+            task=task,
+            workers=workers,
+            engine=engine,
+            passes=None if passes == PASSES else passes,
+            set=overrides or None,
+        )
+        _calibrate_script(script, hosts, words, seconds, out.expanduser(), overwrite)
+        return
+    if arguments:
+        raise ConfigError(
+            f'"{arguments[0]}" has no use. Give one experiment file, or --script and --hosts.'
+        )
+    table: dict[str, Any] = {} if file is None else read_experiment(Path(file))
     given = {key: value for key, value in (("task", task), ("algorithm", algorithm)) if value}
     apply_overrides(table, given, overrides or [])
     experiments, notes = build_experiments(table, engine, workers)
@@ -54,6 +107,85 @@ def calibrate(
     if not is_follower(experiments[0]):
         _print_calibration(found)
         print_plain(f"fleet: {out}")
+
+
+def _check_script_options(words: list[str], **unused: object) -> None:
+    """Raise ConfigError for what only an experiment takes. The ``words`` are positional."""
+    if has_address(words):
+        raise ConfigError(
+            f'"{words[0]}" has no use beside --script and --hosts. Join the hosts by commas '
+            "without spaces, as in gpu1,gpu2, and put the script's arguments after --."
+        )
+    if given := [option for option, value in unused.items() if value is not None]:
+        raise ConfigError(
+            f"--{given[0]} is for an experiment, and cannot be combined with --script or --hosts. "
+            "Leave it out, or put it after -- if it is the script's."
+        )
+
+
+def _calibrate_script(
+    script: Path | None,
+    hosts: str | None,
+    words: list[str],
+    seconds: float,
+    out: Path,
+    overwrite: bool,
+) -> None:
+    from offbeat.deploy.remote.measuring import measure_hosts  # torch is slow to import
+    from offbeat.runtime.calibration.script_fleet import build_fleet_table
+
+    if script is None or hosts is None:
+        raise ConfigError(
+            "--script and --hosts belong together, as in --script train.py --hosts gpu1,gpu2. To "
+            'measure two workers on this machine, pass --hosts "localhost slots=2".'
+        )
+    script = find_script(script, "")
+    check_seconds(seconds)
+    check_output(out, overwrite)
+    try:
+        measured = measure_hosts(hosts, script, words, seconds)
+    except KeyboardInterrupt:
+        print_plain(f"interrupted; {out} was not written.")
+        raise typer.Exit(INTERRUPTED) from None
+    fleet, notes = build_fleet_table(*measured)
+    write_fleet(out, fleet, f"with {script.name!r} on {', '.join(measured.slots)}", notes)
+
+    rows = [
+        [name, machine.model.device, f"{1000 * machine.batch_s:,.1f}", f"{machine.batches:,}"]
+        for name, machine in measured.machines.items()
+    ]
+    header = ["machine", "device", "ms per batch", "timed batches"]
+    console.print(build_table(header, rows, text_columns=2))
+    if links := measured.links.values():
+        latencies = _format_range([1000 * link.latency_s for link in links], "ms")
+        rates = _format_range(
+            [link.bandwidth / 125e3 for link in links if link.bandwidth], "Mbit/s"
+        )
+        print_plain(f"links: {latencies}, {rates}")
+    print_plain(f"parameters: {fleet['parameters']:,}")
+    for note in notes:
+        console.print(note, style="yellow", markup=False, highlight=False)
+    command = ["offbeat", "advise", "--script", _name_path(script), _name_path(out)]
+    command += ["--", *words] if words else []
+    print_plain(f"fleet: {out}\nTo find the best method for it, run:\n{shlex.join(command)}")
+
+
+def _name_path(path: Path) -> str:
+    """Return a path as a word that is short, and that no parser takes for an option."""
+    path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+    return f"./{path}" if str(path).startswith("-") else str(path)
+
+
+def _format_range(values: list[float], unit: str) -> str:
+    ends = dict.fromkeys(f"{float(f'{end:.3g}'):,g}" for end in (min(values), max(values)))
+    return f"{' to '.join(ends)} {unit}"
+
+
+def _print_rates(device: str, ranks: int) -> None:
+    from offbeat.deploy.remote.measuring import RATES_PREFIX
+
+    rates = measure_rates(ranks) | ({} if device == "cpu" else measure_gpu_rates(device))
+    print(RATES_PREFIX + json.dumps(rates))
 
 
 def _print_calibration(found: Calibration) -> None:

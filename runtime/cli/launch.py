@@ -154,6 +154,9 @@ def launch(
     module: Annotated[
         str, typer.Option("--module", "-m", help="In place of --script, a module as for python -m.")
     ] = "",
+    time_batches: Annotated[
+        float | None, typer.Option(help="For calibrate, time them alone so long.", hidden=True)
+    ] = None,
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
     script = find_script(script, module)
@@ -260,6 +263,10 @@ def launch(
         words = [*name_script(script, module), *map(_expand_home, arguments or ())]
         restarts = MAX_RESTARTS if max_restarts is None else max_restarts
         start_method = choose_start_method(start_method, is_local_fleet=False)
+        if time_batches is not None:
+            from offbeat.runtime.launch.timing import time_script
+
+            raise typer.Exit(time_script(words, settings, listed, time_batches))
         raise typer.Exit(Supervisor(words, settings, restarts, start_method).run())
     if unused := [*given, *(key for key, value in supervision.items() if value is not None)]:
         option = unused[0].replace("_", "-")
@@ -293,7 +300,7 @@ def _check_can_continue(address: str | None, fleet: str | None) -> None:
         )
 
 
-def _has_address(words: list[str]) -> bool:
+def has_address(words: list[str]) -> bool:
     """Return whether the first of the positional ``words`` stands before any --."""
     after_dashes = sys.argv[sys.argv.index("--") + 1 :] if "--" in sys.argv else []
     return len(words) > len(after_dashes)
@@ -301,14 +308,14 @@ def _has_address(words: list[str]) -> bool:
 
 def _names_experiment(words: list[str], name: str) -> bool:
     """Return whether a command with --hosts starts one node of a run of ``offbeat.join``."""
-    if not words or not (name or _has_address(words)):
+    if not words or not (name or has_address(words)):
         return False
     return "/" in words[0] or words[0].endswith(".toml") or os.path.isfile(words[0])
 
 
 def _check_hosts_options(words: list[str], **unused: object) -> None:
     """Raise ConfigError for what has no meaning when --hosts starts all machines."""
-    if _has_address(words):
+    if has_address(words):
         raise ConfigError(
             f'--hosts takes one word, so "{words[0]}" has no use. Join the hosts by commas without '
             "spaces, as in gpu1,gpu2, and put the script's arguments after --."
@@ -322,7 +329,7 @@ def _check_hosts_options(words: list[str], **unused: object) -> None:
 
 def _check_fleet_options(words: list[str], device: str, **unused: object) -> None:
     """Raise ConfigError for what only a single machine takes. The ``words`` are positional."""
-    if _has_address(words):
+    if has_address(words):
         raise ConfigError(
             f'--fleet takes the place of a host file or an address, so "{words[0]}" has no use. '
             "Remove it, or put it after -- if it is an argument of the script."

@@ -71,6 +71,10 @@ def main() -> None:
     if (preloaded := get_preloaded()) is not None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
     watch_files([launch.scratch, launch.emulation])
+    if launch.timing is not None:
+        from offbeat.runtime.launch.timing_guards import guard_timed_script
+
+        guard_timed_script(launch)
     try:
         run_script()
     except Exception as error:

@@ -72,6 +72,28 @@ done
 END
 }
 
+# Kills whatever still works in the run's folder, and deletes that. Other nodes may share it.
+remove() {
+    {
+        echo "cd $dir 2>/dev/null || exit 0"
+        cat <<'END'
+folder=$(pwd -P) || exit 0
+cd /
+for process in /proc/[0-9]*; do
+    case $(readlink "$process/cwd" 2>/dev/null) in
+        "$folder" | "$folder"/* | "$folder (deleted)") kill -KILL "${process#/proc/}" 2>/dev/null ;;
+    esac
+done
+for _ in 1 2 3 4 5; do
+    rm -rf "$folder" && break
+    sleep 0.5
+done
+rmdir "${folder%/*}" 2>/dev/null
+[ ! -e "$folder" ]
+END
+    } | there "$1"
+}
+
 records() {  # an archive of the node's run folder, without its saved state
     in_run_folder "$1" <<'END'
 set -eo pipefail

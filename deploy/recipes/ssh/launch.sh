@@ -232,7 +232,7 @@ done
 [ $# -gt 0 ] || set -- "${nodes[@]}"
 case $command in
 {% if code %}
-    state | follow | records | outputs) "$command" "$1" ;;
+    state | follow | records | outputs | remove) "$command" "$1" ;;
 {% elif plan.keyed %}
     keys) "$command" ;;
 {% endif %}

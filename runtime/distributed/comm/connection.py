@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
+from offbeat.runtime.distributed.batch_timer import BatchTimer
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.exchange_tracker import ExchangeTracker
 from offbeat.runtime.distributed.comm.groups import open_store
@@ -37,6 +38,7 @@ class GroupConnection:
         thread_store: The same keys, for requests that are made beside the script.
         counts: The "bytes" that this rank has sent in training, among the node's other counters.
         pacer: On an emulated fleet, it holds a gradient back until its worker would have it.
+            Under ``offbeat calibrate``, it times the batches.
         lock: Held while communicating, which the script and the background thread both do.
     """
 
@@ -56,7 +58,7 @@ class GroupConnection:
         self.board = StatusBoard(self.store, self.all_ranks)
         self.exchanges = ExchangeTracker(self.transport, self.store, self.board.raise_failure)
         self.counts: Counter[str] = Counter()
-        self.pacer: BatchPacer | None = None
+        self.pacer: BatchPacer | BatchTimer | None = None
         self.lock = threading.RLock()
         self._world = weakref.ref(dist.group.WORLD)
         self._has_failed = False

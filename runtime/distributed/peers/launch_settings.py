@@ -15,6 +15,22 @@ SAVE_EVERY_S = 300.0
 NO_BALANCE = "none"
 
 
+class TimingSettings(msgspec.Struct, frozen=True):
+    """Has a machine train alone and time its batches, for ``offbeat calibrate --script``.
+
+    Attributes:
+        seconds: How long the batches are timed, after a warm-up of at least as many.
+        first_rank: What ``offbeat.get_rank`` would return in the real run.
+        world_size: The same for ``offbeat.get_world_size``. Batch sizes may depend on it.
+        neighbours: The other machines on this host, which compete for its cores.
+    """
+
+    seconds: float
+    first_rank: int
+    world_size: int
+    neighbours: list[str]
+
+
 class LaunchSettings(msgspec.Struct, frozen=True):
     """The host file and the options of the command. The lists have an entry for each machine."""
 
@@ -35,6 +51,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     scratch: str = ""  # a folder that lasts as long as the supervisor
     has_driver: bool = False  # under --fleet
     emulation: str = ""  # the folder of its clock, if that fleet is emulated
+    timing: TimingSettings | None = None
     # Each of these replaces an argument of DistributedOptimizer, unless it is empty.
     algorithm: str = ""
     topology: str = ""
@@ -64,7 +81,8 @@ class LaunchSettings(msgspec.Struct, frozen=True):
 
     def to_environment(self) -> dict[str, str]:
         """Return the variables that ``read_launch_settings`` and ``find_place`` read."""
-        place = {FIRST_RANK: str(self.first_rank), RUN_SIZE: str(self.world_size)}
+        run = self.timing or self
+        place = {FIRST_RANK: str(run.first_rank), RUN_SIZE: str(run.world_size)}
         return place | {RUN_NAME: self.run, VARIABLE: msgspec.json.encode(self).decode()}
 
 

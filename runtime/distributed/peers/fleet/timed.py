@@ -1,0 +1,150 @@
+"""Records the batches of a machine under ``offbeat calibrate --script``, and ends its script.
+
+The earlier half of the shares is the warm-up. So the longer a script compiles or fills its caches,
+the longer it runs. The script is then ended without its exit handlers, which might save a model.
+"""
+
+import json
+import os
+import sys
+import time
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+import psutil
+import torch
+
+from offbeat.runtime.distributed.batch_timer import BatchTimer, ShareTime
+from offbeat.runtime.distributed.comm.transport import wait_for_stream
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.settings import Setup
+
+TIMING_FILE = "timing.jsonl"  # in the machine's run folder
+READY, DONE = "ready", "done"  # suffixes of files beside that folder, which its neighbours see
+ENDED_CODE = 75  # the exit code of a script that offbeat has ended
+MIN_TIMED_SHARES = 5
+MAX_TIMED_SHARES = 2000
+POLL_S = 0.02
+
+
+class ModelOpened(msgspec.Struct, tag=True):
+    """The shares that follow train a model with so many trainable parameters."""
+
+    parameters: int
+    device: str
+
+
+class ShareTimed(msgspec.Struct, tag=True):
+    """The script has finished a share."""
+
+    share: ShareTime
+
+
+class ScriptEnded(msgspec.Struct, tag=True):
+    """The script was ended before it had been timed in full."""
+
+    reason: str
+
+
+TimingEntry = ModelOpened | ShareTimed | ScriptEnded
+
+
+def write_entry(launch: LaunchSettings, entry: TimingEntry) -> None:
+    """Add an entry to the machine's file."""
+    line = json.dumps(msgspec.to_builtins(entry))  # unlike msgspec, it takes any file's name
+    with Path(launch.folder, TIMING_FILE).open("ab", buffering=0) as file:
+        file.write(f"{line}\n".encode())
+
+
+def read_entries(folder: Path) -> list[TimingEntry]:
+    """Return the entries in a machine's run folder. A kill may have cut off the last one."""
+    path = folder / TIMING_FILE
+    lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+    return [msgspec.convert(json.loads(line), TimingEntry) for line in lines]
+
+
+def get_marker(launch: LaunchSettings, name: str, stage: str) -> Path:
+    """Return the file that exists once the machine ``name`` of this host has reached a stage."""
+    return Path(launch.folder).with_name(f"{name}.{stage}")
+
+
+def kill_descendants() -> None:
+    """Kill the processes that this one has started, and theirs."""
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            child.kill()
+
+
+def end_script() -> NoReturn:
+    """End this process at once, so that no handler or ``finally`` block of the script runs."""
+    try:
+        kill_descendants()
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(ENDED_CODE)
+
+
+class ShareRecorder:
+    """Writes the shares of all the script's ``DistributedOptimizer`` objects.
+
+    The machines of a host begin together, and each goes on until all are timed.
+    """
+
+    def __init__(self) -> None:
+        self._model: ModelOpened | None = None
+        self._times_s: list[float] = []
+        self._is_done = False
+
+    def prepare_share(self, launch: LaunchSettings, model: ModelOpened) -> None:
+        """Wait for the neighbours before the first share, and begin again for another model."""
+        if self._model is None:
+            get_marker(launch, launch.name, READY).touch()
+            while not _have_neighbours_reached(launch, READY):
+                time.sleep(POLL_S)
+        if model != self._model and not self._is_done:
+            self._model, self._times_s = model, []
+            write_entry(launch, model)
+
+    def add_share(self, launch: LaunchSettings, share: ShareTime) -> None:
+        """Record a share, and end the script if no further one is needed."""
+        assert launch.timing is not None
+        if not self._is_done:
+            write_entry(launch, ShareTimed(share))
+            self._times_s.append(share.seconds)
+            timed_s = self._times_s[(len(self._times_s) + 1) // 2 :]
+            is_long = sum(timed_s) >= launch.timing.seconds or len(timed_s) >= MAX_TIMED_SHARES
+            if is_long and len(timed_s) >= MIN_TIMED_SHARES:
+                self._is_done = True
+                get_marker(launch, launch.name, DONE).touch()
+        if self._is_done and _have_neighbours_reached(launch, DONE):
+            end_script()
+
+
+def _have_neighbours_reached(launch: LaunchSettings, stage: str) -> bool:
+    assert launch.timing is not None
+    return all(get_marker(launch, name, stage).exists() for name in launch.timing.neighbours)
+
+
+@cache
+def _get_recorder() -> ShareRecorder:
+    return ShareRecorder()
+
+
+def make_timer(launch: LaunchSettings, setup: Setup) -> BatchTimer | None:
+    """Return the timer of a machine's first process, and None for its others."""
+    if int(os.environ["LOCAL_RANK"]):
+        return None
+    device, recorder = setup.parameters.device, _get_recorder()
+    model = ModelOpened(sum(p.numel() for p in setup.parameters.trainable.values()), device.type)
+
+    def wait_for_device() -> None:
+        if device.type == "mps":  # it has no streams
+            torch.mps.synchronize()
+        wait_for_stream(device)
+
+    before_share = partial(recorder.prepare_share, launch, model)
+    return BatchTimer(before_share, partial(recorder.add_share, launch), wait_for_device)

@@ -1,0 +1,231 @@
+"""``offbeat calibrate --script``, on localhost and over a real sshd."""
+
+import os
+import shlex
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+
+import namespaces
+import psutil
+import pytest
+from cluster import wait_for
+from forks import ForkedPopen
+from processes import command
+from ssh_hosts import SSHD, start_ssh_hosts
+
+from offbeat.runtime.emulation.fleets import parse_fleet
+
+# Its clock is virtual, so the times that calibrate must find are exact. A micro-batch takes 0.1 s
+# on rank 0 and 0.3 s on the others, and a step of two micro-batches 0.02 s more.
+SCRIPT = """
+import atexit, os, subprocess, sys, time, types
+from pathlib import Path
+import torch
+import offbeat
+from offbeat.runtime.distributed import batch_timer
+
+case, notes, out, seed = sys.argv[1:5]
+torch.distributed.init_process_group("gloo")
+rank, size, now_s = offbeat.get_rank(), offbeat.get_world_size(), 0.0
+batch_timer.time = types.SimpleNamespace(perf_counter=lambda: now_s)
+assert seed == "0" and os.path.isdir(out) and sys.argv[5:] == ["a b", "{x}"]
+subprocess.Popen(["sleep", "1000"], start_new_session=True)
+subprocess.run(["touch", f"{notes}/started-{rank}-of-{size}"])
+atexit.register(subprocess.run, ["touch", f"{notes}/exited"])
+os.makedirs(f"{notes}/new/folder", exist_ok=True)
+model = torch.nn.Linear(4, 3)
+model.bias.requires_grad = False
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+while case == "unported":
+    optimizer.step()
+optimizer = offbeat.DistributedOptimizer(model, optimizer, "motef-auto", "ring:3")
+loader = list(torch.randn(16, 8, 4))
+for step in range(2 if case == "short" else 10**6):
+    for micro_batches in optimizer.batches(loader, accumulate=2):
+        now_s += 5.0 * (step < 3)  # it compiles
+        optimizer.zero_grad()
+        for inputs in micro_batches:
+            model(inputs).square().mean().backward()
+            now_s += 0.3 if rank else 0.1
+        optimizer.step()
+        assert not (case == "crashes" and rank == 1), "a mistake in the script"
+        time.sleep(1000 * (case in ("hangs", "crashes")))
+    now_s += 0.02
+    if step % 3 == 0:
+        with optimizer.averaged():
+            now_s += 7.0
+        now_s += 2.0
+        torch.save(model.state_dict(), "model.pt")
+        torch.save(model.state_dict(), f"{notes if case == 'saves' else out}/model.pt")
+"""
+TWO_SLOTS = "localhost slots=2"
+
+
+class Calibration:
+    """One command in ``project``, which has its temporary files in ``temporary``."""
+
+    def __init__(self, project, temporary, hosts, case, *options):
+        self.project, self.temporary = project, temporary
+        self.words = [case, str(project / "notes"), "{out}", "{seed}", "a b", "{x}"]
+        words = ["--script", "train.py", "--hosts", hosts, "--seconds", "2", *options]
+        with (project.parent / "output").open("w") as output:
+            self.process = ForkedPopen(
+                command("calibrate", *words, "--", *self.words),
+                cwd=project,
+                env=os.environ | {"TMPDIR": str(temporary)},
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+
+    @property
+    def output(self):
+        return (self.project.parent / "output").read_text()
+
+    def list_processes(self):
+        return [
+            process
+            for process in psutil.process_iter(["cwd"])
+            if (process.info["cwd"] or "").startswith(str(self.temporary))
+        ]
+
+    def check_end(self, code):
+        """Assert the exit code, and that no process or file is left."""
+        assert self.process.wait(600) == code, self.output
+        wait_for(lambda: not self.list_processes())
+        assert not [path for path in self.temporary.iterdir() if "offbeat" in path.name]
+        written = set() if code else {"fleet.toml"}
+        assert set(os.listdir(self.project)) == {"train.py", "model.pt", "notes", *written}
+        for folder in self.project, self.project / "notes":
+            assert (folder / "model.pt").read_text() == "of a real run"
+        assert not (self.project / "notes" / "new").exists()
+
+
+@pytest.fixture
+def calibrate(tmp_path):
+    project, runs = tmp_path / "my project", []
+    (project / "notes").mkdir(parents=True)
+    (project / "train.py").write_text(SCRIPT)
+    for folder in project, project / "notes":
+        (folder / "model.pt").write_text("of a real run")
+
+    with tempfile.TemporaryDirectory() as temporary:
+
+        def calibrate(*arguments):
+            runs.append(Calibration(project, Path(temporary), *arguments))
+            return runs[-1]
+
+        yield calibrate
+        for run in runs:  # only a failed test leaves a process
+            run.process.kill()
+            run.process.wait()
+            for process in run.list_processes():
+                process.kill()
+
+
+@pytest.fixture
+def hosts(tmp_path, monkeypatch):
+    if namespaces.WHY or not SSHD:
+        pytest.skip(namespaces.WHY or "not installed: sshd (Debian: apt install openssh-server)")
+    with start_ssh_hosts(tmp_path / "hosts", monkeypatch) as started:
+        yield started
+
+
+def check_hosts_are_clean(hosts):
+    wait_for(lambda: not any(host.count_user_processes() for host in hosts.values()))
+    for host in hosts.values():
+        assert not (host.home / "offbeat-runs").exists()
+        assert not list(host.folder.glob("offbeat-*"))
+
+
+def read_fleet(run, means):
+    fleet = parse_fleet(str(run.project / "fleet.toml"))
+    assert fleet.speeds == f"calibrated(mean={means}, sigma={[0.0] * len(means)})"
+    assert (fleet.workers, fleet.parameters, fleet.device) == (len(means), 12, "cpu")
+    return fleet
+
+
+def test_it_times_micro_batches_without_warm_up_and_evaluations(calibrate):
+    run = calibrate(TWO_SLOTS, "trains")
+    run.check_end(0)
+    fleet = read_fleet(run, [0.11, 0.31])
+    assert fleet.bandwidth == fleet.rates.gloo
+    started = {"model.pt", "started-0-of-2", "started-1-of-2"}
+    assert set(os.listdir(run.project / "notes")) == started
+    words = shlex.split(run.output.splitlines()[-1])
+    assert words[:5] == ["offbeat", "advise", "--script", "train.py", "fleet.toml"]
+    assert words[words.index("--") + 1 :] == run.words
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("case", "code", "text"),
+    [
+        ("crashes", 5, "a mistake in the script"),
+        ("short", 2, "has ended after 2 of the 4 steps"),
+        ("unported", 2, "steps without offbeat.DistributedOptimizer"),
+        ("saves", 2, "was about to change"),
+    ],
+)
+def test_a_script_that_cannot_be_timed_leaves_nothing(calibrate, case, code, text):
+    run = calibrate(TWO_SLOTS, case)
+    run.check_end(code)
+    assert text in run.output
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        (["--out", "train.py"], 'ends in ".toml"'),
+        (["--workers", "4"], "--workers is for an experiment"),
+        (["gpu2"], '"gpu2" has no use'),
+    ],
+)
+def test_mistakes_are_reported_before_anything_starts(calibrate, options, text):
+    run = calibrate(TWO_SLOTS, "trains", *options)
+    run.check_end(2)
+    assert text in run.output
+    assert "checking" not in run.output
+
+
+def test_an_earlier_calibration_is_kept_without_overwrite(calibrate, tmp_path):
+    earlier = tmp_path / "earlier.toml"
+    earlier.write_text("# Measured by offbeat calibrate\n")
+    run = calibrate(TWO_SLOTS, "trains", "--out", str(earlier))
+    run.check_end(2)
+    assert "--overwrite" in run.output
+    assert earlier.read_text() == "# Measured by offbeat calibrate\n"
+
+
+@pytest.mark.wide
+def test_it_finds_the_slow_link_among_hosts_with_slots(hosts, calibrate):
+    hosts["gpu1"].network.limit("80mbit")
+    hosts["gpu2"].network.limit("8mbit")
+    run = calibrate("gpu1:2,gpu2,localhost", "trains")
+    run.check_end(0)
+    check_hosts_are_clean(hosts)
+    links = read_fleet(run, [0.11, 0.31, 0.31, 0.31]).links
+    assert links.regions == [[0, 1], [2], [3]]
+    # The limits bound the rates from above; a busy machine can only lower them.
+    for pair in (0, 2), (2, 1), (2, 3), (3, 2):
+        assert links.route(*pair).bandwidth < 1.1e6
+    assert links.route(0, 2).bandwidth < links.route(0, 3).bandwidth < 1.1e7
+    assert not links.route(0, 1).shared
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("number", "stage"), [(signal.SIGINT, "links"), (signal.SIGINT, ""), (signal.SIGTERM, "")]
+)
+def test_an_interrupt_leaves_nothing_on_the_hosts(hosts, calibrate, number, stage):
+    run = calibrate("gpu1,gpu2", "hangs")
+    if stage:
+        wait_for(lambda: list(hosts["gpu2"].home.rglob("doctor.hosts.toml")))
+    else:
+        wait_for(lambda: (run.project / "notes" / "started-1-of-2").exists())
+    os.killpg(run.process.pid, number)
+    run.check_end(130)
+    check_hosts_are_clean(hosts)
+    assert not (run.project / "notes" / "exited").exists()
