@@ -41,7 +41,9 @@ optimizer = torch.optim.SGD(model.parameters(), 0.05)
 while case == "unported":
     optimizer.step()
 optimizer = offbeat.DistributedOptimizer(model, optimizer, "motef-auto", "ring:3")
-loader = list(torch.randn(16, 8, 4))
+assert (optimizer.rank, optimizer.world_size) == (rank, size)
+data = torch.randn(100, 4)
+loader = torch.utils.data.DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, 8))
 for step in range(2 if case == "short" else 10**6):
     for micro_batches in optimizer.batches(loader, accumulate=2):
         now_s += 5.0 * (step < 3)  # it compiles

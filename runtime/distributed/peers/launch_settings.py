@@ -73,6 +73,12 @@ class LaunchSettings(msgspec.Struct, frozen=True):
         """The rank of this machine's first process in the whole run."""
         return sum(self.processes[: self.index])
 
+    @property
+    def script_place(self) -> tuple[int, int]:
+        """The first rank and the world size that the script sees, also if it is timed alone."""
+        run = self.timing or self
+        return run.first_rank, run.world_size
+
     def read_endpoints(self) -> list[str]:
         """Return the machines' addresses. A driver may have moved one to another host."""
         if not self.has_driver:
@@ -81,8 +87,8 @@ class LaunchSettings(msgspec.Struct, frozen=True):
 
     def to_environment(self) -> dict[str, str]:
         """Return the variables that ``read_launch_settings`` and ``find_place`` read."""
-        run = self.timing or self
-        place = {FIRST_RANK: str(run.first_rank), RUN_SIZE: str(run.world_size)}
+        first_rank, world_size = self.script_place
+        place = {FIRST_RANK: str(first_rank), RUN_SIZE: str(world_size)}
         return place | {RUN_NAME: self.run, VARIABLE: msgspec.json.encode(self).decode()}
 
 

@@ -336,7 +336,7 @@ class LedgerDealer:
         return turn
 
     def _add_loader(self, loader: Iterable[Any]) -> Feed:
-        feed, size = make_feed(loader), self._session.launch.world_size
+        feed, size = make_feed(loader), self._session.launch.script_place[1]
         sampler = feed.sampler
         if isinstance(sampler, SharedBatchSampler | DistributedSampler):
             if sampler.num_replicas != size:

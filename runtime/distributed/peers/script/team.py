@@ -72,7 +72,8 @@ class PeerTeam:
     def get_place(self) -> tuple[int, int]:
         session, launch = self._session, self._session.launch
         session.knows_rank = True
-        return launch.first_rank + session.island.rank, launch.world_size
+        first_rank, world_size = launch.script_place
+        return first_rank + session.island.rank, world_size
 
     # -- Joining ---------------------------------------------------------------------------------
 
