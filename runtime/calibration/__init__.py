@@ -3,7 +3,10 @@
 ``experiments`` builds the runs, ``measure`` and ``links`` take the measurements, ``fit`` finds the
 costs with which the simulator repeats them, and ``calibrate`` writes the fleet.
 
-The keys of the fleet are measured as follows:
+With ``--script``, ``deploy/remote/measuring.py`` takes the measurements on the hosts, and
+``script_fleet`` turns them into a fleet.
+
+For an experiment, the keys of the fleet are measured as follows:
 
 * ``speeds``: each worker's seconds per gradient and their log-normal spread, without its first two
   jobs. In a larger fleet the workers repeat.

@@ -16,7 +16,8 @@ class Rates:
     """Bytes per second of one rank, from which advise, plan and whatif derive a method's costs.
 
     An emulated script is charged for them, and a simulated run is not. The host's defaults were
-    measured on one 2 GHz Xeon core, and ``calibrate`` measures them again. A GPU's are assumed.
+    measured on one 2 GHz Xeon core, and ``calibrate`` measures them again. A GPU's are assumed,
+    unless ``calibrate --script`` has measured them.
 
     Args:
         gloo: What gloo sends while it receives as much, on an unlimited link.
