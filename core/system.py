@@ -214,6 +214,11 @@ def find_file_path(file: IO[bytes]) -> str:
     return file.name if isinstance(file.name, str) else f"/proc/{os.getpid()}/fd/{file.fileno()}"
 
 
+def find_descriptor_path(descriptor: int) -> str:
+    """Return a link to the file or folder that this process has open, on Linux."""
+    return f"/proc/self/fd/{descriptor}"
+
+
 def make_socket_folder() -> str:
     """Create a private temporary folder whose path is short enough for Unix sockets."""
     parent = tempfile.gettempdir()
@@ -437,6 +442,12 @@ def signal_main_thread(number: int) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, number)
     else:
         signal.raise_signal(number)
+
+
+def list_ending_signals() -> list[signal.Signals]:
+    """Return the signals of Ctrl-C, of a kill and, where there is one, of a closed terminal."""
+    hangup = [signal.SIGHUP] if hasattr(signal, "SIGHUP") else []
+    return [signal.SIGINT, signal.SIGTERM, *hangup]
 
 
 def get_alarm_signal() -> signal.Signals:

@@ -83,7 +83,7 @@ def measure_hosts(
 @contextmanager
 def _handling_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
     """Handle Ctrl-C, a kill and a closed terminal, unless they are ignored as under nohup."""
-    numbers = [signal.Signals[name] for name in ("SIGINT", "SIGTERM", "SIGHUP")]
+    numbers = system.list_ending_signals()
     handled = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
     before = {number: signal.signal(number, handler) for number in handled}
     try:

@@ -20,6 +20,7 @@ import psutil
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from offbeat.core.system import find_descriptor_path
 from offbeat.runtime.distributed.peers.fleet.timed import ScriptEnded, end_script, write_entry
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.place import before_wrapping
@@ -67,7 +68,7 @@ class WriteGuard:
         for path_index, folder_index in CHANGED_PATHS.get(event, ()):
             path, folder = arguments[path_index], arguments[folder_index]
             if folder not in (None, -1):
-                path = Path(f"/proc/self/fd/{folder}", os.fsdecode(path))
+                path = Path(find_descriptor_path(folder), os.fsdecode(path))
             self._check_file(path)
 
     def check_checkpoint(self, given: object) -> None:
