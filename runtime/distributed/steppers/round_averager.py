@@ -37,6 +37,7 @@ from offbeat.runtime.distributed.steppers.early_sender import EarlySender, Gradi
 from offbeat.runtime.distributed.steppers.emulated_ddp import EmulatedDDP
 from offbeat.runtime.distributed.steppers.gradient_copy import GradientCopy
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
+from offbeat.runtime.emulation.batches import BatchPacer
 
 
 class BatchState(Enum):
@@ -82,7 +83,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
     def connect(self, rounds: Rounds, setup: Setup) -> LockStepUpdates:
         """Send through ``rounds`` from now on, and return the part that runs on their thread."""
         self.rounds = rounds
-        if setup.is_ddp and self._connection.pacer is not None:
+        if setup.is_ddp and isinstance(self._connection.pacer, BatchPacer):
             self.ddp = EmulatedDDP(setup, self._connection.pacer, rounds.replicas)
         self._early = EarlySender(
             self._copy, rounds, self._connection, self._divider, _expect_payload
