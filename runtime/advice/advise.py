@@ -11,7 +11,7 @@ import tomli_w
 
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
-from offbeat.runtime.advice.cluster import has_unequal_workers
+from offbeat.runtime.advice.cluster import DEVICES, has_unequal_workers
 from offbeat.runtime.advice.page import render_page
 from offbeat.runtime.advice.recipe import (
     format_command,
@@ -40,7 +40,6 @@ FOLDER = "runs/advice"
 PAGE = "advice.html"
 WINNER = "winner.toml"
 SAFE = "safe.toml"
-DEVICES = "cpu", "cuda", "mps", "xpu"
 FREE_MICRO_BATCHES = (
     "Assuming that smaller micro-batches take proportionally less time. If a tiny one takes a "
     "fifth of a whole step, add fixed_cost=0.2 to the fleet."

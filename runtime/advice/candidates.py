@@ -10,13 +10,13 @@ from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.advice.trials import Trials
 from offbeat.runtime.advice.workload import DIVIDED, REFERENCE, Setting
 from offbeat.runtime.studies.lines import Line
+from offbeat.runtime.studies.race import MIN_GAIN
 from offbeat.workers.fleet.fleet import Fleet
 
 BALANCED = "balanced allreduce"
 MIN_LOCAL_STEPS = 4
 MAX_LOCAL_STEPS = 128
 MIN_ROUNDS = 12  # of local steps in the user's run
-MIN_GAIN = 1.1  # in speed, below which a change is not worth its risk
 QUANTISERS = "int8", "int4"
 
 

@@ -15,6 +15,7 @@ from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.links import MACHINE, Links
 
+DEVICES = "cpu", "cuda", "mps", "xpu"
 SAMPLED_STEPS = 64
 SHARDED_PASSES = 3  # of the model in a step of fully_shard: two all-gathers, one reduce-scatter
 

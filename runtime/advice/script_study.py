@@ -5,76 +5,181 @@ and whether each worker has its own data. The other methods' settings follow fro
 """
 
 import json
-import re
-import shlex
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.core.errors import ConfigError
-from offbeat.runtime.advice.candidates import MIN_GAIN
-from offbeat.runtime.advice.cluster import has_unequal_workers
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.runtime.advice.candidates import MAX_LOCAL_STEPS, MIN_LOCAL_STEPS, MIN_ROUNDS
+from offbeat.runtime.advice.cluster import DEVICES, has_unequal_workers
+from offbeat.runtime.advice.script_arguments import parse_candidates, parse_length, write_command
 from offbeat.runtime.emulation.fleets import needs_emulation, parse_fleet
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.fitting import get_own_topology
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.experiment.memory import count_neighbours
-from offbeat.runtime.report.recorded import RecordedRun
-from offbeat.runtime.run.loop_folder import TRAINING_LOOP
-from offbeat.runtime.studies import script_metrics
-from offbeat.runtime.studies.lines import Line, Table
+from offbeat.runtime.studies import race, script_metrics
+from offbeat.runtime.studies.lines import Line, Table, get_curve
 from offbeat.runtime.studies.plan import format_gigabytes
+from offbeat.runtime.studies.script_command import PLACEHOLDER
+from offbeat.runtime.studies.study_table import Grid
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
+
+INT4_SHARE = 1 / 8  # of the bytes of float32
 
 
 class Choice(NamedTuple):
-    """A method with its options, and whether it divides each step's micro-batches."""
+    """A method with its options, whether it divides micro-batches, and its local steps if not 0."""
 
     algorithm: str
     is_balanced: bool = False
+    local_steps: int = 0
 
 
 DDP = {"ddp": Choice("ddp")}
+HOOKS = {
+    "bf16 hook": Choice("ddp(hook=bf16)"),
+    "PowerSGD hook": Choice("ddp(hook=powersgd, rank=4)"),
+}
+
+
+class Request(NamedTuple):
+    """The validated options of the command.
+
+    Attributes:
+        script: The script's file.
+        command: The script with its arguments, as a study spells them.
+        fleet: The fleet's text, with its rates and its device.
+        length: The value of ``{length}`` for DDP, if there is one.
+        candidates: The values to try for each other placeholder.
+    """
+
+    script: Path
+    command: str
+    fleet: str
+    length: float | None
+    candidates: Grid
+
+
+def make_request(
+    script: Path,
+    arguments: Sequence[str],
+    fleet: str,
+    device: str | None = None,
+    length: str | None = None,
+    tune: Sequence[str] = (),
+) -> Request:
+    """Return the request of these options, or raise ConfigError."""
+    first_length = None if length is None else parse_length(length)
+    candidates = parse_candidates(tune)
+    names = [*([] if length is None else [race.LENGTH]), *candidates]
+    command = write_command([str(script), *arguments], names)
+    return Request(script, command, complete_fleet_text(fleet, device), first_length, candidates)
+
+
+def complete_fleet_text(text: str, device: str | None) -> str:
+    """Return a fleet's text with free evaluations, rates and a device, unless it has its own."""
+    fleet = parse_fleet(text)
+    if not needs_emulation(fleet):
+        raise ConfigError(
+            f'the fleet "{text}" has no speeds or links to emulate. Describe your cluster, as in '
+            '"16 1s bandwidth=1Gbit/s parameters=350M".'
+        )
+    if device not in (None, *DEVICES):
+        raise ConfigError(f"--device must be one of {', '.join(DEVICES)}, not {device!r}.")
+    if text.startswith(TRACE_PREFIX):  # a form that takes no further keys
+        text = f"{fleet.workers} {fleet.speeds}"
+    given = Fleet.parse_options(text)
+    if device is not None and given.get("device", device) != device:
+        raise ConfigError(
+            f"--device {device} contradicts the fleet's device={given['device']}. Remove one."
+        )
+    words = [text]
+    if "evaluations" not in given:
+        words.append("evaluations=free")
+    if fleet.rates is None:
+        words.append("rates={}")
+    if "device" not in given:
+        words.append(f"device={device or fleet.device or _guess_device(fleet)}")
+    return " ".join(words)
+
+
+def _guess_device(fleet: Fleet) -> str:
+    """Return "cuda" for a count of parameters, as the other form of advise does."""
+    if fleet.parameters:
+        return "cuda"
+    import torch
+
+    return "cuda" if torch.cuda.is_available() else "cpu"
 
 
 def make_study_table(
-    script: Path, arguments: Sequence[str], fleet: str, choices: Mapping[str, Choice]
+    request: Request, choices: Mapping[str, Choice], metric: str | None = None
 ) -> Table:
-    """Return a study of these labelled methods. The arguments may have {out} and {seed}."""
-    if not needs_emulation(parse_fleet(fleet)):
-        raise ConfigError(
-            f'the fleet "{fleet}" has no speeds or links to emulate. Describe your cluster, as in '
-            '"16 1s bandwidth=1Gbit/s parameters=350M".'
-        )
-    command = shlex.join([str(script), *arguments])
-    command = re.sub(r"(\{out\}|\{seed\})|[{}]", lambda found: found[1] or 2 * found[0], command)
+    """Return the study in which these labelled methods race to DDP's last value of ``metric``."""
     columns = {
         "label": {"method": list(choices)},
-        "algorithm": [one.algorithm for one in choices.values()],
-        "balance": [one.is_balanced for one in choices.values()],
+        "algorithm": [choice.algorithm for choice in choices.values()],
+        "balance": [choice.is_balanced for choice in choices.values()],
+        "local_steps": [choice.local_steps or "" for choice in choices.values()],
     }
-    fleet = fleet if "evaluations=" in fleet else f"{fleet} evaluations=free"
-    experiment = {"script": command, "fleet": fleet}
-    return {"name": f"{script.stem}-advice", "seeds": 1, "experiment": experiment, "zip": [columns]}
+    fleet = PLACEHOLDER.sub(
+        lambda found: found[0].replace("{", "{{").replace("}", "}}"), request.fleet
+    )
+    has_seed = any(found[1] == "seed" for found in PLACEHOLDER.finditer(request.command))
+    options = {"metric": metric, race.LENGTH: request.length}
+    table = {
+        "name": f"{request.script.stem}-advice",
+        "seeds": race.RANGE_SEEDS if has_seed else 1,
+        "experiment": {"script": request.command, "fleet": fleet},
+        "zip": [columns],
+        race.SECTION: {key: value for key, value in options.items() if value is not None},
+    }
+    if request.candidates:
+        table["tune"] = {"grid": request.candidates}
+    return table
 
 
-def check_first_run(line: Line) -> None:
-    """Raise ConfigError unless the script has run, and has an evaluation that can rank methods."""
+def choose_metric(line: Line, given: str | None) -> str:
+    """Return the evaluation that compares the methods, from the first run of ``ddp``.
+
+    Raises:
+        ConfigError: The run has failed or diverged, or has no evaluation that can compare them.
+    """
     if "error" in line:
         raise ConfigError(f"--script: its first run, with ddp, has failed: {line['error']}")
     names = script_metrics.list_evaluated_names(line)
-    if len(line["evaluations"].get("step", ())) < 2:
+    if not names:
         raise ConfigError(
-            f"--script: it records {'only one' if names else 'no'} evaluation, so the methods "
-            f"cannot be ranked by their time to a target. {script_metrics.RECORD_EVALUATIONS}"
+            "--script: it records no evaluation, so the methods' results cannot be compared. "
+            f"{script_metrics.RECORD_EVALUATIONS}"
         )
-    if not any(name in line["better"] for name in names):
+    if given is not None and given not in names:
+        hint = suggest_name(given, names)
+        raise ConfigError(f'advice.metric: the script has no evaluation "{given}"{hint}')
+    metric = given or script_metrics.choose_script_metric([line])
+    if metric not in names or metric not in line["better"]:
+        name = given or names[0]
         raise ConfigError(
-            f'--script: it is not known whether a higher or lower "{names[0]}" is better. Pass '
-            f"--set better.{names[0]}=higher or lower."
+            f'--script: it is not known whether a higher or lower "{name}" is better. Pass '
+            f"--set better.{name}=higher or lower."
         )
+    assert metric is not None
+    if line["final"].get(metric) is None:
+        raise ConfigError(
+            f"--script: with ddp, its last {metric} is not finite, so there is no result to match. "
+            "Lower the learning rate, or try several with --tune."
+        )
+    evaluated, steps = get_curve(line, metric)["step"][-1], line["final"]["step"]
+    if evaluated < steps / 2:
+        raise ConfigError(
+            f"--script: it last evaluates {metric} at step {evaluated:,} of {steps:,}, so the "
+            "methods' results cannot be compared. Evaluate after the last step too."
+        )
+    return metric
 
 
 def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
@@ -83,7 +188,7 @@ def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
     workers = summary["workers"]
     communicating_s = sum(worker["communicating_s"] for worker in workers)
     computing_s = sum(worker["computing_s"] for worker in workers)
-    has_slow_links = computing_s + communicating_s > MIN_GAIN * computing_s
+    has_slow_links = computing_s + communicating_s > race.MIN_GAIN * computing_s
     accumulates = sum(worker["batches"] for worker in workers) >= 1.5 * summary["gradients"]
     balances = accumulates and has_unequal_workers(fleet)
 
@@ -92,22 +197,35 @@ def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
         return f"{name}({', '.join(options)})" if options else name
 
     overlap = ["overlap=true"] if has_slow_links else []
+    weights = ["weights=equal"] if summary["has_own_data"] else []
+    diloco = add_options("async-diloco", *weights)
     choices = DDP | {
         "all-reduce": Choice(add_options("allreduce"), balances),
         "async all-reduce": Choice(add_options("async-allreduce", *overlap), balances),
         "AsGrad": Choice(add_options("shuffled-auto"), balances),
         "delayed Nesterov": Choice(add_options("delayed-nesterov-auto")),
         "MoTEF": Choice("motef-pairs", balances),
+        "async DiLoCo": Choice(diloco, local_steps=_choose_local_steps(summary, has_slow_links)),
     }
     if summary["has_own_data"]:  # which may or may not be alike
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
         choices["corrected Nesterov"] = Choice(corrected, balances)
-    return choices
+    return choices | (HOOKS if has_slow_links else {})
 
 
-def describe_memory(choice: Choice, fleet: Fleet) -> list[str]:
+def _choose_local_steps(summary: Table, is_quantised: bool) -> int:
+    """Return the steps of a round that is twice as long as a transfer and as the slowest step."""
+    workers = summary["workers"]
+    computing_s = [worker["computing_s"] for worker in workers]
+    transfers_s = max(worker["communicating_s"] for worker in workers)
+    longest_s = max(*computing_s, transfers_s * (INT4_SHARE if is_quantised else 1))
+    steps = math.ceil(round(2 * longest_s / min(computing_s), 3)) if min(computing_s) else 0
+    return int(max(MIN_LOCAL_STEPS, min(steps, MAX_LOCAL_STEPS, summary["step"] // MIN_ROUNDS)))
+
+
+def describe_memory(algorithm: str, fleet: Fleet) -> list[str]:
     """Return what a method adds on the GPU and on the host, in float32 copies of the model."""
-    method, neighbours = ALGORITHMS.parse(choice.algorithm), 0
+    method, neighbours = ALGORITHMS.parse(algorithm), 0
     if graph := get_own_topology(method):
         neighbours = count_neighbours(make_part(TOPOLOGIES, graph, n=fleet.workers))
     cells = []
@@ -115,16 +233,3 @@ def describe_memory(choice: Choice, fleet: Fleet) -> list[str]:
         size = 4 * models * (fleet.parameters or 0)
         cells.append(f"{models:g} ({format_gigabytes(size)} GB)" if size else f"{models:g}")
     return cells
-
-
-def write_optimizer_line(choice: Choice, run: RecordedRun) -> str:
-    """Return the line of a script that trains as this run did."""
-    words = ["model", "optimizer", json.dumps(choice.algorithm)]
-    settings = run.line["settings"]
-    if settings.get("graph") not in (None, get_own_topology(ALGORITHMS.parse(choice.algorithm))):
-        words.append("topology")  # the script's own
-    if (steps := settings[TRAINING_LOOP]["local_steps"]) > 1:
-        words.append(f"local_steps={steps}")
-    if choice.is_balanced:
-        words.append('balance="micro-batches"')
-    return f"optimizer = offbeat.DistributedOptimizer({', '.join(words)})"

@@ -54,12 +54,28 @@ def advise(
         str | None,
         typer.Option(
             help="What the cluster trains on, such as cuda. By default as this machine, and cuda "
-            "for a count of parameters."
+            "for a count of parameters. With --script, the fleet's device comes first."
         ),
     ] = None,
     script: Annotated[
         Path | None,
         typer.Option(help="A script with DistributedOptimizer, to emulate with each method."),
+    ] = None,
+    length: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NUMBER",
+            help="With --script, the value of {length} in its arguments, such as your epochs. A "
+            "method that ends worse than DDP gets longer runs.",
+        ),
+    ] = None,
+    tune: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=A,B",
+            help="With --script, the candidates for {NAME} in its arguments, which all methods "
+            "try. Repeat it for several names.",
+        ),
     ] = None,
     arguments: Annotated[
         list[str] | None,
@@ -72,9 +88,10 @@ def advise(
     """Find the method and settings that train your model soonest on your cluster."""
     release_torch_threads()
     if script is not None:
+        from offbeat.runtime.advice.script_study import make_request
         from offbeat.runtime.cli.advise_script import advise_script
 
-        unused = {"optimizer": optimizer, "scheduler": scheduler, "steps": steps, "device": device}
+        unused = {"optimizer": optimizer, "scheduler": scheduler, "steps": steps}
         unused["minutes"] = None if minutes == advising.MINUTES else str(minutes)
         if options := [key for key, value in unused.items() if value is not None]:
             raise ConfigError(
@@ -88,8 +105,14 @@ def advise(
         # Without a task, the parser takes the fleet for it, and the first argument for the fleet.
         words = [] if fleet is None else [fleet, *(arguments or ())]
         folder = None if out == Path(advising.FOLDER) else out
-        advise_script(script.expanduser(), words, task, folder, overrides or [])
+        request = make_request(script.expanduser(), words, task, device, length, tune or [])
+        advise_script(request, folder, overrides or [])
         return
+    if length is not None or tune:
+        raise ConfigError(
+            f"{'--tune' if tune else '--length'} is for --script. For a model, pass --steps and "
+            "--optimizer; advise tunes the other methods itself."
+        )
     if arguments:
         raise ConfigError(
             f'"{arguments[0]}" has no use. Put the fleet in quotes, or pass --script for a script.'

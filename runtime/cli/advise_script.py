@@ -5,15 +5,16 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import tomli_w
+import typer
 
 from offbeat.runtime.advice import script_study
-from offbeat.runtime.advice.script_study import Choice
-from offbeat.runtime.api.shown import build_table
-from offbeat.runtime.cli.runs import console, print_plain
+from offbeat.runtime.advice.script_study import Choice, Request
+from offbeat.runtime.cli.runs import print_plain
 from offbeat.runtime.cli.studies import exit_on_interrupt, print_study
 from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.report import studied
 from offbeat.runtime.report.collection import collect_runs
+from offbeat.runtime.report.race_verdict import write_script_lines
 from offbeat.runtime.report.verdict import Verdict
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.runner import run_study
@@ -23,57 +24,51 @@ from offbeat.runtime.studies.study import Study
 STUDY_FILE = "methods.toml"
 
 
-def advise_script(
-    script: Path, arguments: Sequence[str], fleet: str, out: Path | None, overrides: Sequence[str]
-) -> None:
+def advise_script(request: Request, out: Path | None, overrides: Sequence[str]) -> None:
     """Compare the methods on an emulated fleet. The ``overrides`` change the study's keys."""
 
-    def make_study(choices: Mapping[str, Choice]) -> Study:
-        return Study.made(
-            script_study.make_study_table(script, arguments, fleet, choices), overrides
-        )
+    def make_study(choices: Mapping[str, Choice], metric: str | None = None) -> Study:
+        return Study.made(script_study.make_study_table(request, choices, metric), overrides)
 
     first = make_study(script_study.DDP)
+    folder = studied.find_study_folder(first.name, out)
+    first = first.for_folder(folder)
     first.seeds = first.seeds[:1]
-    folder, cluster = studied.find_study_folder(first.name, out), parse_fleet(fleet)
+    new_keys: set[str] = set()
     with exit_on_interrupt(folder):
-        print_plain(f"Running {script} with ddp, to see which settings suit this cluster.")
-        new_runs: list[object] = []
-        cell, line = run_study(first, folder, retry=True, on_run=lambda *run: new_runs.append(run))[
-            0
-        ]
-        script_study.check_first_run(line)
-        choices = script_study.choose_methods(cluster, folder / FOLDERS / cell.key)
-        study = make_study(choices)
+        print_plain(f"Running {request.script} with ddp, to see which settings suit this cluster.")
+        runs = run_study(first, folder, retry=True, on_run=lambda cell, *_: new_keys.add(cell.key))
+        cell, line = runs[0]
+        metric = script_study.choose_metric(line, first.race_options and first.race_options.metric)
+        fleet = parse_fleet(cell.table["fleet"])
+        choices = script_study.choose_methods(fleet, folder / FOLDERS / cell.key)
+        study = make_study(choices, metric)
         write_atomically(folder / STUDY_FILE, tomli_w.dumps(study.source).encode())
         print_plain(f"That took {line['wall_s']:.0f} s. {len(choices) - 1} other methods follow.")
         result = studied.study(study, folder, retry=True)
 
-    rows = [
-        [
-            label,
-            one.algorithm + one.is_balanced * ", balance",
-            *script_study.describe_memory(one, cluster),
-        ]
-        for label, one in choices.items()
-    ]
-    headings = ["method", "settings", "further models\non the GPU", "on the host"]
-    console.print(build_table(headings, rows, text_columns=2))
-    console.print()
-    print_study(result, reused=result.reused - len(new_runs))
+    print_study(result, reused=result.reused - sum(row["cell"] in new_keys for row in result.rows))
+    if (race := result.study.race) is None:
+        _print_line_for_target(folder, choices)
+    elif not race.has_result:
+        raise typer.Exit(1)
+    if study.script is not None and "seed" in study.script.placeholders:
+        words = [str(folder / STUDY_FILE), *(["--out", str(out)] if out else [])]
+        more = len(study.seeds) + 2
+        print_plain(f"For more seeds: offbeat study {shlex.join(words)} --set seeds={more}")
+
+
+def _print_line_for_target(folder: Path, choices: Mapping[str, Choice]) -> None:
+    """Print the script's line for the method that is first at a target."""
     collection = collect_runs([folder])
     collection.set_default_target()
     if collection.judge.target is None:
         print_plain("No evaluation has improved, so there is no verdict. Train for longer.")
     elif ranking := Verdict(collection).ranking:
         run = ranking[0].runs[0]
-        code = script_study.write_optimizer_line(choices[str(run.axes["label.method"])], run)
+        choice = choices[str(run.axes["label.method"])]
+        axes = {"algorithm": choice.algorithm, "balance": choice.is_balanced}
+        code = "\n".join(write_script_lines(axes, run.line["settings"]))
         print_plain(f"\nFor {ranking[0].name}, put this into your script:\n{code}\n")
-    if cluster.rates is None:
-        print_plain(
-            "Compression and encryption took no time, so real gains are smaller. To include them, "
-            "use the fleet file of offbeat calibrate."
-        )
-    words = [str(folder / STUDY_FILE), *(["--out", str(out)] if out else [])]
-    more = len(study.seeds) + 2
-    print_plain(f"For more seeds: offbeat study {shlex.join(words)} --set seeds={more}")
+        if dropped := run.line["settings"].get("dropped"):
+            print_plain(f"It runs without the script's {', '.join(dropped)}.")

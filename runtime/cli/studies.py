@@ -110,13 +110,18 @@ def exit_on_interrupt(folder: Path) -> Iterator[None]:
 def print_study(result: studied.StudyResult, reused: int) -> None:
     """Print a study's summary, a script's verdict, and the paths of the files."""
     folder = result.folder
-    _print_summary(result)
+    collection = None if result.study.script is None else collect_runs([folder])
+    if collection is not None and collection.race is not None:
+        from offbeat.runtime.cli.race_summary import print_race
+
+        print_race(collection.race, collection)
+    else:
+        _print_summary(result)
     for error in result._unwritten.values():  # for a command, the files are the result
         raise error
     if reused:
         print_plain(f"{reused:,} of {len(result.rows):,} runs were reused from {folder}.")
-    if result.study.script is not None:
-        collection = collect_runs([folder])
+    if collection is not None and collection.race is None:
         if len(result.study.settings()) > 1:
             collection.set_default_target()
         for text in filter(None, [describe_verdict(collection), *collection.caveats]):

@@ -11,8 +11,9 @@ from offbeat.runtime.api.seed_groups import Comparison, SeedGroup, name_steps
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.prediction import describe_predictions
+from offbeat.runtime.report.race_verdict import RaceVerdict
 from offbeat.runtime.report.recorded import RecordedRun
-from offbeat.runtime.report.speedups import add_speedups
+from offbeat.runtime.report.speedups import TIME, add_speedups
 from offbeat.runtime.report.targets import choose_target
 from offbeat.runtime.run.loop_evaluations import EVALUATION_SHARE, describe_evaluation_share
 from offbeat.runtime.studies import table as tables
@@ -20,6 +21,7 @@ from offbeat.runtime.studies.judge import Judge
 from offbeat.runtime.studies.labels import is_stored_graph, locate_graph
 from offbeat.runtime.studies.layout import Layout
 from offbeat.runtime.studies.lines import Done, get_curve, list_curve_names
+from offbeat.runtime.studies.race import Race
 from offbeat.runtime.studies.script_checks import list_caveats
 from offbeat.runtime.studies.script_metrics import choose_script_metric, fail_without_metric
 from offbeat.runtime.studies.stored import FILE, FOLDERS, describe_corrected_cells
@@ -44,6 +46,7 @@ class RunCollection:
         target: The target that replaces those of the studies, if any.
         has_default_target: Whether nobody has given that target.
         caveats: Why the runs of a script may be less comparable than they seem.
+        race: The verdict of a race to DDP's result, if that is the only study and has no target.
     """
 
     runs: list[RecordedRun] = field(default_factory=list)
@@ -55,6 +58,7 @@ class RunCollection:
     target: tables.Target | None = None
     has_default_target: bool = False
     caveats: list[str] = field(default_factory=list)
+    race: RaceVerdict | None = None
 
     def add_study(self, study: Study, done: Done, folder: Path, named: bool = False) -> None:
         """Add the finished cells of a study's table. With ``named``, its name becomes an axis."""
@@ -95,6 +99,10 @@ class RunCollection:
         if study.script is not None:
             self.graph_keys += _find_graph_axes(runs)
             self.caveats += list_caveats([run.line for run in runs], study.script.stop_s)
+        if study.race is not None and not named:
+            self.race = RaceVerdict(study, study.race)
+            if self.race.is_decided:
+                _add_race_times(study.race, runs)
         self.runs += runs
         self.failed += failed
         self.studies.append(study)
@@ -105,7 +113,7 @@ class RunCollection:
         if missing:
             self.warnings.append(f"{len(missing):,} runs of {study.name} have not finished yet.")
         self.warnings += describe_corrected_cells(done)
-        if failed:
+        if failed and self.race is None:  # which names each method's failure
             first = f"{tables.label_setting(failed[0].axes)}, seed {failed[0].seed}"
             error = failed[0].row["error"]
             self.warnings.append(f"{len(failed)} cells failed. The first is {first}: {error}")
@@ -115,7 +123,7 @@ class RunCollection:
 
         The run of a script that has ended before it could record the metric counts as failed.
         """
-        self.target = target
+        self.target, self.race = target, None
         is_recorded = any(target.metric in list_curve_names(run.line) for run in self.runs)
         for run in self.runs:
             if is_recorded:
@@ -130,6 +138,8 @@ class RunCollection:
 
     def set_default_target(self) -> None:
         """If there is no target, use the best value that all runs which learn have reached."""
+        if self.race is not None:  # it compares whole runs
+            return
         metric, lines = self.main_metric, [run.line for run in self.runs]
         if self.judge.target is None and (target := choose_target(lines, metric)) is not None:
             self.set_target(target)
@@ -152,6 +162,8 @@ class RunCollection:
         targets = [target for target in given if target is not None]
         criteria = [study.judge.by for study in self.studies if study.judge.by is not None]
         metric = next((study.tuned_metric for study in self.studies if study.tuned_metric), "loss")
+        if self.race is not None:
+            metric = self.race.race.metric or metric
         return Judge(targets[0] if targets else None, criteria[0] if criteria else None, metric)
 
     @property
@@ -161,6 +173,8 @@ class RunCollection:
         is_curve = self.runs and all(judge.by in list_curve_names(run.line) for run in self.runs)
         if judge.by and is_curve and judge.by not in tables.REACHED.values():
             return judge.by
+        if self.race is not None and self.race.race.metric:
+            return judge.metric
         if judge.target is None and self.runs and all(run.is_training_loop for run in self.runs):
             return choose_script_metric([run.line for run in self.runs]) or judge.metric
         return judge.metric
@@ -226,6 +240,14 @@ class RunCollection:
             smoothed=self.smoothed_names,
             target=None if self.target is None else (self.target.metric, self.target.level),
         )
+
+
+def _add_race_times(race: Race, runs: Sequence[RecordedRun]) -> None:
+    """Count a whole run as the time to the target, if its method ends as well as DDP."""
+    good = [entrant for entrant in race.entrants if race.ends_well(entrant)]
+    cells = {line["cell"] for entrant in good for line in entrant.lines.values()}
+    for run in runs:
+        run.row[TIME] = run.row["time_s"] if run.row["cell"] in cells else None
 
 
 def _find_graph_axes(runs: Sequence[RecordedRun]) -> list[str]:
@@ -295,7 +317,7 @@ def collect_runs(folders: Sequence[Path], target: tables.Target | None = None) -
     if target is not None:
         collection.set_target(target)
     collection.notes += describe_predictions(single_runs)
-    collection.notes += _describe_stand_ins(collection.runs)
+    collection.notes += describe_stand_ins(collection.runs)
     collection.notes += _describe_evaluation_shares(collection.runs)
     diverging = [run for run in collection.runs if run.row[DIVERGING]]
     if diverging:
@@ -344,7 +366,7 @@ def _describe_evaluation_shares(runs: Sequence[RecordedRun]) -> list[str]:
     return notes
 
 
-def _describe_stand_ins(runs: Sequence[RecordedRun]) -> list[str]:
+def describe_stand_ins(runs: Sequence[RecordedRun]) -> list[str]:
     """Return a note for each size of a model for which a smaller one has stood in."""
     sizes = {_read_stand_in_size(run.line["settings"].get("fleet")) for run in runs}
     return [

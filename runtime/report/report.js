@@ -136,7 +136,8 @@ function makeTable(columns, rows) {
 
 function compareCells(a, b) {
   if (a === null || b === null) return (a === null) - (b === null);
-  return typeof a === "number" ? a - b : String(a).localeCompare(String(b), "en", { numeric: true });
+  if (Number.isFinite(a - b)) return a - b; // also numbers that are formatted already
+  return String(a).localeCompare(String(b), "en", { numeric: true });
 }
 
 // -- Plotly --------------------------------------------------------------------------------------
@@ -816,8 +817,9 @@ function buildPage() {
   document.getElementById("made").textContent = DATA.made;
   main.replaceChildren(
     ...(DATA.answer ? [element("p", { id: "answer" }, DATA.answer)] : []),
-    ...DATA.notes.map((note) => element("p", { class: "note" }, note)),
+    ...(DATA.methods ? [element("div", { id: "methods", class: "scroll" }, makeTable(DATA.methods.columns, DATA.methods.rows))] : []),
     ...DATA.warnings.map((warning) => element("p", { class: "warning" }, warning)),
+    ...DATA.notes.map((note) => element("p", { class: "note" }, note)),
   );
   addMeasures();
   addProgress();

@@ -20,6 +20,7 @@ from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
 from offbeat.runtime.report.machines import describe_distinct_graphs, list_marks, tabulate_machines
+from offbeat.runtime.report.race_caveats import list_race_caveats
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.sections import Column, ReportData
 from offbeat.runtime.report.speedups import add_speedups
@@ -125,7 +126,10 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         y_choices.sort(key=lambda key: [key == name for name in last])
     measures = sections.list_measures(collection, columns, recorded)
     bounds = [study.bound for study in collection.studies if study.bound is not None]
-    target = judge.target
+    target, race = judge.target, collection.race
+    if race is not None and race.is_decided:
+        target = Target(metric=race.race.metric, level=race.race.limit)
+    caveats = [] if race is None else list_race_caveats(race)
     names = sections.name_runs(runs, layout)
     # The first seed of every setting comes before any second one.
     order = [index for turn in zip_longest(*layout.members) for index in turn if index is not None]
@@ -137,11 +141,12 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
     return ReportData(
         title=title,
         answer=describe_verdict(collection),
+        methods=sections.build_race_table(race),
         about=" ".join(study.about for study in collection.studies if study.about),
         made=f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC, offbeat {VERSION}, runs: {len(runs):,}",
         live_s=live_s,
         notes=collection.notes,
-        warnings=collection.warnings + collection.caveats,
+        warnings=caveats + collection.warnings + collection.caveats,
         configuration=describe_configuration(runs + collection.failed),
         axes=layout.axes,
         settings=layout.settings,

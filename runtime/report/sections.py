@@ -22,6 +22,7 @@ from offbeat.runtime.experiment import metrics
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.collection import RunCollection
 from offbeat.runtime.report.machines import MachineMark, MachineTable
+from offbeat.runtime.report.race_verdict import RaceVerdict, describe_settings
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.script_timeline import summarize_script_timeline
 from offbeat.runtime.report.speedups import TIME
@@ -112,7 +113,8 @@ class ReportData(TypedDict):
     """Everything that a report shows."""
 
     title: str
-    answer: str  # which setting reaches the target first
+    answer: str  # which setting reaches the target first, or ends as well as DDP soonest
+    methods: SummaryTable | None  # the results and settings of a race to DDP's result
     about: str
     made: str
     live_s: float
@@ -184,12 +186,17 @@ def list_measures(
         label = f"{columns[cost]['label']} to the target"
         unit = columns[cost]["unit"]
         measures.append(Measure(key=key, label=label, unit=unit, better=metrics.LOWER))
+    if collection.race is not None:
+        label = "seconds of a whole run that ends as well as ddp"
+        measures.append(Measure(key=TIME, label=label, unit=1, better=metrics.LOWER))
     judged = columns[judge.metric]
     label = f"{judged['label']}, mean of the last fifth"
     measures.append(Measure(key="floor", label=label, unit=1, better=judged["better"]))
     # A study that has no target shows first what it was made for.
     has_own_first = collection.has_default_target and bool(collection.studies)
     first = [judge.by, None if has_own_first and has_final_only else TIME]
+    if collection.race is not None:
+        first.reverse()
     return sorted(measures, key=lambda measure: [measure["key"] != key for key in first])
 
 
@@ -419,6 +426,20 @@ def _drop_defaults(spec: Spec) -> str:
         if key not in parameters or value != parameters[key].default
     }
     return str(Spec(spec.name, options))
+
+
+def build_race_table(verdict: RaceVerdict | None) -> SummaryTable | None:
+    """Return the table of a race with each method's settings; None unless it is decided."""
+    if verdict is None or not verdict.is_decided:
+        return None
+    headings, rows, text_columns = verdict.tabulate()
+    columns = [(heading, int(index >= text_columns)) for index, heading in enumerate(headings)]
+    settings = map(describe_settings, verdict.sort_entrants())
+    return SummaryTable(
+        columns=[*columns, ("settings", 0)],
+        rows=[[*row, text] for row, text in zip(rows, settings, strict=True)],
+        note="",
+    )
 
 
 def build_summary_table(

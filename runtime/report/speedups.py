@@ -9,8 +9,9 @@ TIME = "seconds_to_target"
 
 
 def is_ddp(run: RecordedRun) -> bool:
-    """Return whether a script's run was timed as PyTorch's DistributedDataParallel."""
-    return run.is_training_loop and run.line["settings"]["algorithm"]["name"] == "ddp"
+    """Return whether a run was timed as PyTorch's DistributedDataParallel, without a hook."""
+    method = run.line["settings"]["algorithm"] if run.is_training_loop else {}
+    return method.get("name") == "ddp" and "hook" not in method
 
 
 def has_same_fleet(first: RecordedRun, second: RecordedRun) -> bool:

@@ -12,6 +12,7 @@ import numpy as np
 
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.report.collection import RunCollection
+from offbeat.runtime.report.race_verdict import format_time, join_names
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.speedups import has_same_fleet, is_ddp
 from offbeat.runtime.report.targets import round_up
@@ -69,22 +70,18 @@ class Contender:
         if (value := self.find_last_value()) == math.inf:
             return "without a finite value"
         end_s = median(run.row["time_s"] for run in self.runs if not _has_failed(run))
-        return f"at {self.sign * value:.3g} after {_format_time(end_s)}"
+        return f"at {self.sign * value:.3g} after {format_time(end_s)}"
 
 
 def _has_failed(run: RecordedRun) -> bool:
     return bool(run.row["error"]) or run.row["reason"] == "failed"
 
 
-def _format_time(seconds: float) -> str:
-    return f"{seconds:,.0f} s" if seconds >= 1000 else f"{seconds:.4g} s"
-
-
 def _list_names(contenders: Sequence[Contender]) -> str:
     names = [one.name for one in contenders[:MAX_NAMED]]
     if len(contenders) > MAX_NAMED:
         names.append(f"{len(contenders) - MAX_NAMED} more")
-    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
+    return join_names(names)
 
 
 def _rank_at(contenders: Sequence[Contender], level: float) -> list[Contender]:
@@ -155,14 +152,14 @@ class Verdict:
         tied = [one for one in self.ranking if one.find_time_s(self._level) <= TIE * best_s]
         if len(tied) > 1:
             text = (
-                f"It is a tie: {leader.name} reaches {goal} after {_format_time(best_s)}, and "
+                f"It is a tie: {leader.name} reaches {goal} after {format_time(best_s)}, and "
                 f"{_list_names(tied[1:])} within {TIE - 1:.0%} of that."
             )
         else:
             first = " first," if count > 1 else ""
-            text = f"{leader.name} reaches {goal}{first} after {_format_time(best_s)}."
+            text = f"{leader.name} reaches {goal}{first} after {format_time(best_s)}."
         for one in self.ranking[len(tied) :][:1]:
-            text += f" Next is {one.name}, after {_format_time(one.find_time_s(self._level))}."
+            text += f" Next is {one.name}, after {format_time(one.find_time_s(self._level))}."
         if missed := count - len(self.ranking):
             text += (
                 f" Of {count} settings, {missed} {'does' if missed == 1 else 'do'} not reach it."
@@ -179,7 +176,7 @@ class Verdict:
             return f"{name} does not reach the target, so the gain over it is unknown. {ends}"
         if not own_s:
             return ends
-        gain = f"{ddp_s / own_s:.2f} times as fast as {name}, which takes {_format_time(ddp_s)}"
+        gain = f"{ddp_s / own_s:.2f} times as fast as {name}, which takes {format_time(ddp_s)}"
         return f"The leader is {gain}. {ends.replace('The leader', 'It')}"
 
     def _describe_seeds(self, leader: Contender) -> str:
@@ -207,17 +204,17 @@ class Verdict:
             ranking = _rank_at(self._contenders, level) if level < self._level else []
             own_s = leader.find_time_s(level)
             if ranking and own_s > TIE * (first_s := ranking[0].find_time_s(level)):
-                own = "never gets there" if own_s == math.inf else f"takes {_format_time(own_s)}"
+                own = "never gets there" if own_s == math.inf else f"takes {format_time(own_s)}"
                 sentences.append(
                     f"At the stricter target {self._sign * level:g}, {ranking[0].name} leads, "
-                    f"after {_format_time(first_s)}, and {leader.name} {own}."
+                    f"after {format_time(first_s)}, and {leader.name} {own}."
                 )
                 break
         if ddp is not None and (level := ddp.find_last_value()) < self._level:
             peers = [one for one in self._contenders if has_same_fleet(one.runs[0], ddp.runs[0])]
             ranking = _rank_at(peers, level)
             if ranking and ranking[0] is not ddp:
-                after = _format_time(ranking[0].find_time_s(level))
+                after = format_time(ranking[0].find_time_s(level))
                 sentences.append(f"First to ddp's last value is {ranking[0].name}, after {after}.")
             elif len(peers) > 1:
                 sentences.append("No other setting gets to ddp's last value sooner than ddp.")
@@ -232,5 +229,7 @@ class Verdict:
 
 def describe_verdict(collection: RunCollection) -> str:
     """Return the text of the verdict; "" without a target or without a result."""
+    if collection.race is not None:
+        return collection.race.describe()
     has_verdict = collection.judge.target is not None and collection.runs
     return Verdict(collection).describe() if has_verdict else ""

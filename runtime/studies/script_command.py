@@ -5,6 +5,7 @@ one of ``METHOD_OPTIONS``, which become options of ``offbeat launch``.
 The command is split into words before any value is inserted, so a value stays one argument.
 """
 
+import json
 import math
 import re
 import shlex
@@ -20,7 +21,7 @@ from offbeat.runtime.experiment import files
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS, check_method_options
 from offbeat.runtime.studies.lines import Table
 from offbeat.topologies.saved import SAVED
-from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
+from offbeat.workers.fleet.fleet import INLINE_EXAMPLES, TRACE_PREFIX, Fleet
 from offbeat.workers.fleet.fleet_file import FILE_KEY
 
 SCRIPT, FLEET, SEED = "script", "fleet", "seed"
@@ -92,6 +93,12 @@ class ScriptCommand:
         option = key.removeprefix(f"{FLEET}.")
         is_placeholder = key == option and key in self.placeholders  # such as a loader's workers
         return option if option in FLEET_KEYS and not is_placeholder else None
+
+    def format_command(self, values: Mapping[str, Any]) -> str:
+        """Return the command line with these values, and with its other placeholders unfilled."""
+        unfilled = {name: f"{{{name}}}" for name in self.placeholders}
+        words = [_fill(word, unfilled | dict(values)) for word in self._words]
+        return " ".join(word if word in unfilled.values() else shlex.quote(word) for word in words)
 
     def make_table(self, axes: Mapping[str, Any], seed: int) -> Table:
         """Return the cell with these values: its script, arguments, fleet and seed."""
@@ -202,12 +209,29 @@ def _format_fleet(given: object, changes: Mapping[str, Any]) -> str:
         )
     options = {key: value for key, value in {**given, **changes}.items() if value != ""}
     first = options.pop(FILE_KEY if FILE_KEY in options else "workers")
+    for key in INLINE_EXAMPLES.keys() & options.keys():
+        if isinstance(options[key], Mapping | list):
+            options[key] = _format_inline(options[key])
     if nested := [key for key, one in options.items() if not isinstance(one, str | int | float)]:
         raise ConfigError(
             f"fleet: {nested[0]} is a list or a table. Put the fleet into a file, and write "
             'fleet = "fleet.toml".'
         )
     return " ".join([str(first), *(f"{key}={value}" for key, value in options.items())])
+
+
+def _format_inline(value: object) -> str:
+    """Return a value as TOML on one line.
+
+    >>> _format_inline([{"worker": 1, "to_s": math.inf}, {"name": "direct"}])
+    '[{"worker"=1, "to_s"=inf}, {"name"="direct"}]'
+    """
+    if isinstance(value, Mapping):
+        pairs = (f"{json.dumps(key)}={_format_inline(one)}" for key, one in value.items())
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_format_inline, value))}]"
+    return repr(value) if isinstance(value, float) else json.dumps(value)
 
 
 def replace_script_paths(table: Table, digest: Digester, known: Collection[str] | None) -> Table:

@@ -30,7 +30,7 @@ from offbeat.runtime.experiment.loading import KEYS, read_toml
 from offbeat.runtime.experiment.overrides import check_unique_keys, set_key
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import FORMAT_KEY
-from offbeat.runtime.studies import cell, script_metrics
+from offbeat.runtime.studies import cell, race, script_metrics
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY, infer_code_parts, make_part_key
 from offbeat.runtime.studies.fits import Bound
 from offbeat.runtime.studies.judge import Judge, parse_target
@@ -71,6 +71,7 @@ SECTIONS = (
     "seeds",
     "tune",
     "target",
+    race.SECTION,
     "better",
     "bound",
     "between",
@@ -172,7 +173,12 @@ class Study:
         self.bound = make_settings(Bound, table["bound"]) if "bound" in table else None
         if "between" in table:
             self.base["between"] = dict(get_section(table, "between"))
+        self.race_options: race.RaceOptions | None = None
+        if race.SECTION in table:
+            self.race_options = make_settings(race.RaceOptions, get_section(table, race.SECTION))
+        self.race: race.Race | None = None  # that of the last plan
         groups = self._check()
+        self.has_race = self._check_race()
         if build:
             self._build(groups)
             for note in sorted(self.notes):
@@ -181,7 +187,35 @@ class Study:
     @property
     def judge(self) -> Judge:
         """The criteria that rank the runs."""
-        return Judge(self.target, self.tune.by if self.tune else None, self.tuned_metric or "loss")
+        by = self.tune.by if self.tune else None
+        if self.has_race and self.race_options and (metric := self.race_options.metric):
+            return Judge(None, by or metric if self.tune else None, metric)  # its last value
+        return Judge(self.target, by, self.tuned_metric or "loss")
+
+    @property
+    def _first_length(self) -> Setting:
+        """The value of ``{length}`` at which all methods of a race begin, if it has one."""
+        length = self.race_options and self.race_options.length
+        return {race.LENGTH: length} if length else {}
+
+    def _check_race(self) -> bool:
+        """Return whether the methods race to DDP's result, and not to a target."""
+        if self.race_options is None:
+            return False
+        settings = self.settings()
+        baselines = sum(map(race.is_baseline, settings))
+        if self.script is None or not baselines:
+            raise ConfigError(
+                f'[{race.SECTION}] compares the methods of a script with algorithm = "ddp", which '
+                "this study does not run. Add that method, or remove the section."
+            )
+        if self.target is None and self.script.stop_s is None and baselines == 1:
+            return True
+        self.notes.add(
+            "With a target, a time limit or several settings of ddp, the methods are ranked by "
+            "their time to a target, and not by whether they end as well as ddp."
+        )
+        return False
 
     def _read_directions(self) -> dict[str, str]:
         directions = dict(get_section(self.source, "better"))
@@ -304,7 +338,7 @@ class Study:
         # Not ``_make_cell``: building may download data, which have no digest until then.
         grid = self.tune.select_grid(self._name_method(axes)) if self.tune else {}
         first_candidate = {key: values[0] for key, values in grid.items()}
-        table = self._make_table({**axes, **first_candidate}, self.seeds[0])
+        table = self._make_table({**axes, **first_candidate, **self._first_length}, self.seeds[0])
         if self.script is not None:
             check_cell(table)
             return
@@ -517,16 +551,36 @@ class Study:
         self.planned = {}
         if self._builds:
             self.tuned_metric = None
-        for axes in self.settings():
+        methods: list[Setting] = []
+        arbitrary: list[bool] = []
+        for setting in self.settings():
+            axes = setting | self._first_length
             try:
                 tuned, is_arbitrary = self._tune_setting(axes, done)
             except _MissingTrialsError as needed:
                 missing |= {trial.key: trial for trial in needed.cells}
                 continue
-            cells = [self._make_cell(axes | tuned, seed) for seed in self.seeds]
+            methods.append(axes | tuned)
+            arbitrary.append(is_arbitrary)
+        runs = self._choose_runs(methods, done, is_tuned=not missing)
+        for (axes, seeds), is_arbitrary in zip(runs, arbitrary, strict=True):
+            cells = [self._make_cell(axes, seed) for seed in seeds]
             wanted += [replace(one, is_untuned=True) for one in cells] if is_arbitrary else cells
             missing |= {run.key: run for run in cells if run.key not in done}
         return list(missing.values()), wanted
+
+    def _choose_runs(
+        self, methods: Sequence[Setting], done: Done, is_tuned: bool
+    ) -> list[tuple[Setting, list[int]]]:
+        """Return each setting with its seeds. A race may use fewer seeds, and greater lengths."""
+        if self.race_options is None or not self.has_race:
+            return [(axes, self.seeds) for axes in methods]
+
+        def read_line(axes: Setting, seed: int) -> Line | None:
+            return done.get(self._make_cell(axes, seed).key)
+
+        self.race = race.Race(self.race_options, methods, self.seeds, read_line, is_tuned)
+        return [(entrant.axes, entrant.seeds) for entrant in self.race.entrants]
 
     def _tune_setting(self, axes: Setting, done: Done) -> tuple[Setting, bool]:
         """Return a setting's best tuned values, and whether no candidate had a score.
@@ -578,8 +632,8 @@ class Study:
 
     @property
     def tuned_keys(self) -> list[str]:
-        """The keys that are tuned for some method."""
-        return self.tune.list_keys() if self.tune else []
+        """The keys whose values are chosen for some method, by tuning or by a race."""
+        return [*self._first_length, *(self.tune.list_keys() if self.tune else [])]
 
     @property
     def tuning_seeds(self) -> list[int]:

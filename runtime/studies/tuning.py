@@ -28,7 +28,8 @@ def describe_tuning(
         label = labels.get(column) or f"final {metrics.describe(column, splits).column}"
         is_lower = study.judge.better(column, directions) == metrics.LOWER
         criteria.append(f'the {"lowest" if is_lower else "highest"} "{label}"')
-    text = f"Tuned {', '.join(study.tuned_keys)} for each setting by {', then '.join(criteria)}, "
+    keys = ", ".join(study.tune.list_keys())
+    text = f"Tuned {keys} for each setting by {', then '.join(criteria)}, "
     text += f"on {_name_seeds(study.tuning_seeds)}"
     if study.tune.halving not in (None, 1):
         text += f", with successive halving by {study.tune.halving:g}"

@@ -1,0 +1,265 @@
+"""The verdict, the table and the caveats of a race to DDP's result.
+
+The terminal and the report both show these texts.
+"""
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.gossip.ddp_hooks import find_hook
+from offbeat.runtime.experiment.fitting import get_own_topology
+from offbeat.runtime.run.loop_folder import TRAINING_LOOP
+from offbeat.runtime.studies.lines import Table
+from offbeat.runtime.studies.race import MARGIN, RANGE_SEEDS, Entrant, Race
+from offbeat.runtime.studies.search import Setting
+from offbeat.runtime.studies.study import Study
+
+DIGITS = 4  # of a result, unless more are needed to tell it from DDP's
+MAX_DIGITS = 10
+
+
+class ResultTable(NamedTuple):
+    """A table of texts, whose first ``text_columns`` are not numbers."""
+
+    headings: list[str]
+    rows: list[list[str]]
+    text_columns: int
+
+
+def format_time(seconds: float) -> str:
+    """Return a duration with its unit."""
+    return f"{seconds:,.0f} s" if seconds >= 1000 else f"{seconds:.4g} s"
+
+
+def join_names(names: Sequence[str]) -> str:
+    """Return names as in "a, b and c"."""
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
+
+
+def name_entrant(entrant: Entrant) -> str:
+    """Return a method's label."""
+    return str(entrant.axes.get("label.method", entrant.axes["algorithm"]))
+
+
+def get_recorded(entrant: Entrant) -> Table:
+    """Return the settings that a method's first successful run has recorded, if there is one."""
+    return next((line["recorded"] for line in entrant.lines.values() if "recorded" in line), {})
+
+
+def describe_settings(entrant: Entrant) -> str:
+    """Return a method's spec string, with its further arguments."""
+    words = [str(entrant.axes["algorithm"])]
+    steps = get_recorded(entrant).get(TRAINING_LOOP, {}).get("local_steps", 1)
+    if steps > 1:
+        words.append(f"{steps} local steps")
+    if entrant.axes.get("balance"):
+        words.append("balance")
+    return ", ".join(words)
+
+
+def write_script_lines(axes: Setting, recorded: Mapping[str, object]) -> list[str]:
+    """Return the lines of a script that trains as the run with these ``recorded`` settings did."""
+    method = ALGORITHMS.parse(axes["algorithm"])
+    max_norm = recorded.get("max_grad_norm")
+    if (hook := find_hook(method)) is not None:
+        lines = list(hook.write_torch_lines())
+        if max_norm is not None:
+            lines.append(
+                f"torch.nn.utils.clip_grad_norm_(model.parameters(), {max_norm})  # before step()"
+            )
+        return lines
+    words = ["model", "optimizer", json.dumps(axes["algorithm"])]
+    if recorded.get("graph") not in (None, get_own_topology(method)):
+        words.append("topology")  # the script's own
+    loop = recorded.get(TRAINING_LOOP)
+    if isinstance(loop, Mapping) and loop.get("local_steps", 1) > 1:
+        words.append(f"local_steps={loop['local_steps']}")
+    if axes.get("balance"):
+        words.append('balance="micro-batches"')
+    if max_norm is not None:
+        words.append(f"max_grad_norm={max_norm}")
+    return [f"optimizer = offbeat.DistributedOptimizer({', '.join(words)})"]
+
+
+def is_hook(entrant: Entrant) -> bool:
+    """Return whether a method is DDP with one of PyTorch's communication hooks."""
+    return "hook" in get_recorded(entrant).get("algorithm", {})
+
+
+class RaceVerdict:
+    """Describes the race that a study has last planned."""
+
+    def __init__(self, study: Study, race: Race) -> None:
+        self.study, self.race = study, race
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether it advises a method or DDP."""
+        return self.race.is_finished and self.race.has_result and bool(self.race.rivals)
+
+    def describe(self) -> str:
+        """Return the verdict, with one line for each subject."""
+        race = self.race
+        if not race.is_finished or (race.has_result and not race.rivals):
+            return "There is no verdict yet, since runs are missing. Repeat the command to go on."
+        if not race.has_result:
+            return self._describe_missing_result()
+        lines = [
+            self._describe_ddp() if race.winner is None else self._describe_winner(race.winner),
+            self._describe_margin(),
+            *self._describe_use(race.winner or race.ddp),
+        ]
+        return "\n".join(lines)
+
+    def _describe_missing_result(self) -> str:
+        for seed, error in self.race.ddp.errors.items():
+            return f"There is no verdict, since ddp has failed on seed {seed}: {error}"
+        return (
+            f"There is no verdict, since the {self.race.metric} of ddp diverges. Lower the "
+            "learning rate, or try several with --tune."
+        )
+
+    def _format_value(self, value: float) -> str:
+        """Return a result with enough digits to show on which side of the limit it is."""
+        limit, digits = self.race.limit, DIGITS
+        while (
+            digits < MAX_DIGITS
+            and value != limit
+            and f"{value:.{digits}g}" == f"{limit:.{digits}g}"
+        ):
+            digits += 1
+        return f"{value:.{digits}g}"
+
+    def _describe_end(self, entrant: Entrant) -> str:
+        value = self._format_value(entrant.average(self.race.metric))
+        return f"{value} after {format_time(entrant.average('time_s'))}"
+
+    def _describe_winner(self, winner: Entrant) -> str:
+        race, name = self.race, name_entrant(winner)
+        if values := [f"{key}={winner.axes[key]}" for key in self.study.tuned_keys]:
+            name += f" with {join_names(values)}"
+        return (
+            f"Use {name}: it ends as well as ddp, {race.find_gain(winner):.2f} times sooner. Its "
+            f"{race.metric} is {self._describe_end(winner)}, and ddp's "
+            f"{self._describe_end(race.ddp)}."
+        )
+
+    def _describe_ddp(self) -> str:
+        race = self.race
+        text = (
+            "Keep DDP: no method that ends as well is a tenth sooner. "
+            f"Its {race.metric} is {self._describe_end(race.ddp)}."
+        )
+        finite = [one for one in race.rivals if math.isfinite(one.average(race.metric))]
+        if not finite:
+            return f"{text} All other methods have failed or diverged."
+        rival = max(finite, key=lambda one: (race.ends_well(one), race.find_gain(one)))
+        return (
+            f"{text} The closest, {name_entrant(rival)}, is {race.find_gain(rival):.2f} times as "
+            f"fast, with {self._describe_end(rival)}."
+        )
+
+    def _describe_margin(self) -> str:
+        race = self.race
+        if race.has_range:
+            best, *_, worst = race.list_ddp_results()
+            return (
+                f"These are means of {len(race.seeds)} seeds. A method ends as well if its mean is "
+                f"within the range of ddp, {best:.{DIGITS}g} to {worst:.{DIGITS}g}, or better."
+            )
+        text = f"A method ends as well if it is within {MARGIN:.0%} of ddp, or better."
+        if self.study.script is None or "seed" not in self.study.script.placeholders:
+            return (
+                f"{text} Another seed may change that: to try {RANGE_SEEDS}, give the script an "
+                "argument such as --seed {seed}."
+            )
+        if len(race.seeds) < RANGE_SEEDS:
+            return f"{text} With {RANGE_SEEDS} seeds, the range of ddp would decide."
+        return f"{text} All seeds gave ddp the same run, so the script seems to ignore {{seed}}."
+
+    def _describe_use(self, advised: Entrant) -> list[str]:
+        """Return how to follow the advice, and which settings of the script it lacks."""
+        race, recorded = self.race, get_recorded(advised)
+        if advised is race.ddp:
+            lines = ["Stay with DistributedDataParallel. In the ported script, that is:"]
+        elif is_hook(advised):
+            lines = ["That is PyTorch's own hook. Add it to your DistributedDataParallel script:"]
+        else:
+            lines = ["Put this into your script, and keep further arguments such as seed:"]
+        lines += [f"  {line}" for line in write_script_lines(advised.axes, recorded)]
+        if self.study.script is not None and self.study.tuned_keys:
+            values = {key: advised.axes[key] for key in self.study.tuned_keys}
+            lines += ["Run it as:", f"  {self.study.script.format_command(values)}"]
+        dropped = recorded.get("dropped", [])
+        if dropped:
+            lines.append(
+                f"{name_entrant(advised)} runs without the script's {join_names(dropped)}."
+            )
+        if more := [one for one in get_recorded(race.ddp).get("dropped", []) if one not in dropped]:
+            lines.append(f"ddp ran without the script's {join_names(more)}.")
+        return lines
+
+    def tabulate(self) -> ResultTable:
+        """Return each method's time and result: the advised one first, and then the soonest."""
+        race, tuned = self.race, self.study.tuned_keys
+        has_seeds = len(race.seeds) > 1
+        headings = ["method", "outcome", *tuned, *(["seeds"] if has_seeds else [])]
+        headings += ["seconds", "times sooner", race.metric, "from ddp"]
+        rows = []
+        for entrant in self.sort_entrants():
+            row = [name_entrant(entrant), self._describe_outcome(entrant)]
+            row += [str(entrant.axes.get(key, "")) for key in tuned]
+            row += [str(len(entrant.seeds))] if has_seeds else []
+            rows.append(row + self._format_numbers(entrant))
+        return ResultTable(headings, rows, text_columns=2)
+
+    def sort_entrants(self) -> list[Entrant]:
+        """Return the methods in the order of the table."""
+        race = self.race
+
+        def rank(entrant: Entrant) -> tuple[bool, float]:
+            has_value = math.isfinite(entrant.average(race.metric))
+            gain = race.find_gain(entrant) if has_value else 0.0
+            return entrant is not (race.winner or race.ddp), -gain
+
+        return sorted(race.entrants, key=rank)
+
+    def _describe_outcome(self, entrant: Entrant) -> str:
+        race = self.race
+        if entrant is (race.winner or race.ddp):
+            return "advised"
+        if entrant is race.ddp:
+            return "baseline"
+        if entrant.errors:
+            return "failed"
+        if math.isnan(entrant.average(race.metric)):
+            return "diverged"
+        if entrant.seeds != race.seeds:
+            return "too slow"
+        return "as good" if race.ends_well(entrant) else "ends worse"
+
+    def _format_numbers(self, entrant: Entrant) -> list[str]:
+        race = self.race
+        if entrant.errors:
+            return ["", "", "", ""]
+        seconds = format_time(entrant.average("time_s")).removesuffix(" s")
+        times = [seconds, f"{race.find_gain(entrant):.2f}"]
+        if math.isnan(value := entrant.average(race.metric)):
+            return [*times, "", ""]
+        if entrant is race.ddp:
+            return [*times, self._format_value(value), ""]
+        reference = race.ddp.average(race.metric, entrant.seeds)
+        return [*times, self._format_value(value), self._describe_distance(value, reference)]
+
+    def _describe_distance(self, value: float, reference: float) -> str:
+        """Return the difference as a share of DDP's result, or as it is if it exceeds that."""
+        if value == reference:
+            return "equal"
+        side = "worse" if self.race.sign * (value - reference) > 0 else "better"
+        distance = abs(value - reference)
+        if distance < abs(reference):
+            return f"{distance / abs(reference):.1%} {side}"
+        return f"{distance:.3g} {side}"
