@@ -59,7 +59,7 @@ RIVALS = [
     ),
     _vary("dsgd", "dsgd(order='combine-then-adapt')", "dsgd"),
     _vary("choco", "choco(gamma=0.5, order='overlapped')", "choco(gamma=0.2, order='overlapped')"),
-    [Setting("shuffled", "shuffled-auto", balance=one) for one in (DIVIDED, None)],
+    [Setting("shuffled", "asgrad", balance=one) for one in (DIVIDED, None)],
     _vary(
         "delayed-nesterov",
         "delayed-nesterov-auto",

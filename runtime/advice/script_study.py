@@ -202,7 +202,7 @@ def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
     choices = DDP | {
         "all-reduce": Choice(add_options("allreduce"), balances),
         "async all-reduce": Choice(add_options("async-allreduce", *overlap), balances),
-        "AsGrad": Choice(add_options("shuffled-auto"), balances),
+        "AsGrad": Choice(add_options("asgrad"), balances),
         "delayed Nesterov": Choice(add_options("delayed-nesterov-auto")),
         "MoTEF": Choice("motef-pairs", balances),
         "async DiLoCo": Choice(diloco, local_steps=_choose_local_steps(summary, has_slow_links)),
