@@ -181,9 +181,14 @@ def test_advise_ranks_the_methods_and_leaves_its_study():
     code, output = run_command("advise", "--script", "train.py", fleet, "--", '{"a": 1}', "{out}/x")
     assert code == 0, output
     assert "failed" not in output
-    for text in "times as fast as ddp", "shuffled-auto(compressor=int4)", "DistributedOptimizer(":
+    for text in (
+        "times sooner",
+        "asgrad(compressor=int4)",
+        "ddp(hook=bf16)",
+        "default rates for cuda",
+    ):
         assert text in output
-    assert "7 of 7 runs were reused" in run_command("study", "runs/train-advice/methods.toml")[1]
+    assert "10 of 10 runs were reused" in run_command("study", "runs/train-advice/methods.toml")[1]
 
 
 @pytest.mark.wide

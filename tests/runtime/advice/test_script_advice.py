@@ -1,0 +1,362 @@
+"""``advise --script`` for runs whose times and results are known."""
+
+import csv
+import json
+import math
+import shlex
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from browser import browse, needs_chromium
+from typer.testing import CliRunner
+
+from offbeat.runtime.advice.script_study import complete_fleet_text, make_request
+from offbeat.runtime.cli.commands import app
+from offbeat.runtime.emulation.fleets import parse_fleet
+from offbeat.runtime.report.report import collect_data
+from offbeat.runtime.studies import script_cell
+from offbeat.runtime.studies.lines import encode_line, start_line
+from offbeat.runtime.studies.script_metrics import find_directions
+from offbeat.runtime.studies.table import Target
+
+FLEET = "2 1s bandwidth=1Mbit/s"
+FOLDER = Path("runs/train-advice")
+SLOW = 200, 1.0  # the seconds and the result of a method that a test does not describe
+SEEDED = "--", "--seed", "{seed}"
+
+
+class Cluster:
+    """Stands in for the launches of a script, and runs the command.
+
+    Attributes:
+        methods: For a method's name or hook, its seconds and its last value; or a function of the
+            script's options that returns them. A text in their place is an error.
+        runs: The method and the script's options of each launch.
+    """
+
+    def __init__(self):
+        self.methods, self.runs, self.recorded = {}, [], {}
+        self.metric, self.first_value, self.communicating_s = "val_loss", 9.0, 50
+        self.evaluated_share, self.interrupt_at = 1, math.inf
+
+    def run_cells(self, work, jobs, limit_s):
+        for job in work:
+            if len(self.runs) >= self.interrupt_at:
+                raise KeyboardInterrupt
+            yield encode_line(self.make_line(job))
+
+    def make_line(self, job):
+        words, launch = job.table["arguments"], job.table["launch"]
+        options = {key[2:]: one for key, one in zip(words[::2], words[1::2], strict=True)}
+        name = launch["algorithm"].partition("(")[0]
+        hook = launch["algorithm"].partition("hook=")[2].strip(")").partition(",")[0]
+        self.runs.append((hook or name, options))
+        result = self.methods.get(hook or name, SLOW)
+        result = result(**options) if callable(result) else result
+        line = start_line(job.cell, job.table) | {"wall_s": 1, "inputs": {}}
+        if isinstance(result, str):
+            return line | {"error": result}
+        seconds, value = result
+        steps = round(120 * float(options.get("epochs", 1)))
+        worker = {"batches": steps, "computing_s": 50, "communicating_s": self.communicating_s}
+        summary = {"workers": [worker] * 2, "gradients": 2 * steps, "step": steps}
+        Path(job.folder).mkdir(parents=True, exist_ok=True)
+        Path(job.folder, "summary.json").write_text(json.dumps(summary | {"has_own_data": False}))
+        recorded = {
+            "algorithm": {"name": name, **({"hook": hook} if hook else {})},
+            "fleet": {"workers": 2, "spec": job.table["fleet"]},
+            "training_loop": {"local_steps": int(launch.get("local_steps", 1))},
+        }
+        costs = {"step": [0, steps], "time_s": [0, seconds]}
+        evaluations = costs | {self.metric: [self.first_value, value]}
+        return line | {
+            "recorded": recorded | self.recorded,
+            "final": {"step": steps, "time_s": seconds, self.metric: value},
+            "curve": costs,
+            "evaluations": evaluations | {"step": [0, round(steps * self.evaluated_share)]},
+            "better": find_directions([self.metric]),
+            **{"reason": "finished", "histogram": [1], "topology": None, "splits": {}},
+        }
+
+    def invoke(self, *words, code=0):
+        result = CliRunner().invoke(app, list(words))
+        output = result.output + str(result.exception or "")
+        assert bool(result.exit_code) == bool(code), output
+        return output
+
+    def advise(self, *words, code=0, fleet=FLEET):
+        return self.invoke("advise", "--script", "train.py", fleet, *words, code=code)
+
+    def read_verdict(self):
+        return collect_data([FOLDER])["answer"].splitlines()
+
+    def read_table(self):
+        table = collect_data([FOLDER])["methods"]
+        headings = [heading for heading, _ in table["columns"]]
+        return {row[0]: dict(zip(headings, row, strict=True)) for row in table["rows"]}
+
+    def list_values(self, method, option):
+        return [options[option] for name, options in self.runs if name == method]
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    made = Cluster()
+    monkeypatch.setattr(script_cell, "run_script_cells", made.run_cells)
+    return made
+
+
+def by_seed(seconds, *values):
+    return lambda seed, **_: (seconds, values[int(seed)])
+
+
+def test_the_soonest_method_that_ends_as_well_is_advised_in_the_terminal_and_the_report(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "asgrad": (10, 1.03), "async-diloco": (25, 1.01)}
+    cluster.methods["allreduce"] = 50, 0.9
+    cluster.recorded = {"max_grad_norm": 0.5, "dropped": ["fragments=2"]}
+    output = cluster.advise()
+    verdict = cluster.read_verdict()
+    assert verdict[0] == (
+        "Use async DiLoCo: it ends as well as ddp, 4.00 times sooner. Its val_loss is 1.01 after "
+        "25 s, and ddp's 1 after 100 s."
+    )
+    assert verdict[3].endswith('"async-diloco(compressor=int4)", local_steps=4, max_grad_norm=0.5)')
+    assert verdict[4] == "async DiLoCo runs without the script's fragments=2."
+    assert list(cluster.read_table()["AsGrad"].values()) == [
+        *("AsGrad", "ends worse", "10", "10.00", "1.03", "3.0% worse", "asgrad(compressor=int4)")
+    ]
+    assert cluster.read_table()["all-reduce"]["from ddp"] == "10.0% better"
+    caveats = collect_data([FOLDER])["warnings"]
+    assert "With longer runs, AsGrad might" in caveats[0]
+    assert "At another learning rate, AsGrad might" in caveats[1]
+    for text in verdict + caveats:
+        assert text in output
+    rows = csv.DictReader((FOLDER / "results.csv").read_text().splitlines())
+    gains = {row["label.method"]: row["speedup"] for row in rows}
+    assert (gains["async DiLoCo"], gains["AsGrad"], gains["bf16 hook"]) == ("4", "", "0.5")
+
+    assert verdict[0] in cluster.invoke("study", str(FOLDER / "methods.toml"))
+    assert len(cluster.runs) == 9
+    at_target = collect_data([FOLDER], target=Target(metric="val_loss", level=5))
+    assert at_target["answer"].startswith("AsGrad reaches val_loss 5 first")
+    assert at_target["methods"] is None
+
+
+@pytest.mark.parametrize(("seconds", "first_word"), [(90, "Use"), (91, "Keep")])
+def test_ddp_is_kept_unless_a_method_is_a_tenth_sooner(seconds, first_word, cluster):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (seconds, 1.0)}
+    cluster.communicating_s = 1
+    output = cluster.advise()
+    assert cluster.read_verdict()[0].split()[0] == first_word
+    assert ('optimizer, "ddp")' in output) == (first_word == "Keep")
+    assert "--length" not in output
+    assert "hook" not in output  # the links are fast
+    assert "async-diloco" in output
+
+
+@pytest.mark.parametrize(
+    ("metric", "first", "ddp", "good", "bad"),
+    [
+        ("accuracy", 0.1, 0.9, 0.883, 0.881),
+        ("val_loss", 0.0, -2.0, -1.97, -1.95),
+        ("reward", -90.0, -10.0, -10.1, -10.3),
+        ("val_loss", 1.0, 0.0, 0.0, 1e-9),
+        ("val_loss", 1.0, 1e-8, 1.01e-8, 1.03e-8),
+    ],
+)
+def test_the_margin_is_two_percent_on_the_worse_side(metric, first, ddp, good, bad, cluster):
+    cluster.metric, cluster.first_value = metric, first
+    cluster.methods = {"ddp": (100, ddp), "allreduce": (50, good), "asgrad": (10, bad)}
+    output = cluster.advise()
+    assert cluster.read_verdict()[0].startswith("Use all-reduce: ")
+    assert cluster.read_table()["AsGrad"]["from ddp"].endswith(" worse")
+    assert ("ends so near 0" in output) == (abs(ddp) < 1e-6)
+
+
+def test_with_seeds_the_mean_must_be_in_ddps_range_and_only_contenders_get_all(cluster):
+    cluster.methods = {
+        "ddp": by_seed(100, 1.0, 1.2, 0.8),
+        "asgrad": by_seed(10, 0.9, 1.4, 1.4),  # lucky on the first seed
+        "motef-pairs": by_seed(15, 0.5, math.nan, 0.5),
+        "async-diloco": lambda seed: "MemoryError" if seed == "2" else (20, 0.5),
+        "allreduce": by_seed(25, 1.3, 1.1, 1.1),  # unlucky on it
+    }
+    output = cluster.advise(*SEEDED)
+    assert cluster.read_verdict()[0].startswith("Use all-reduce: it ends as well as ddp, 4.00")
+    assert "range of ddp, 0.8 to 1.2," in output
+    outcomes = [row["outcome"] for row in cluster.read_table().values()]
+    assert outcomes[:3] == ["advised", "ends worse", "baseline"]
+    assert Counter(outcomes[3:]) == {"too slow": 4, "diverged": 1, "failed": 1}
+    assert "async DiLoCo has failed on seed 2: MemoryError" in output
+    assert len(cluster.runs) == 5 * 3 + 4
+
+
+def test_a_script_that_ignores_its_seed_has_no_range(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.000001)}
+    assert "seems to ignore {seed}" in cluster.advise(*SEEDED)
+    assert cluster.read_verdict()[0].startswith("Use all-reduce")
+
+
+def test_a_method_gets_longer_runs_while_it_can_be_first(cluster):
+    def train(epoch_s, needed):
+        return lambda epochs: (epoch_s * int(epochs), 1.0 if int(epochs) >= needed else 2.0)
+
+    cluster.methods = {"ddp": train(25, 4), "allreduce": train(10, 4)}
+    cluster.methods |= {"asgrad": train(2, 99), "motef-pairs": train(5, 6)}
+    output = cluster.advise("--length", "4", "--", "--epochs", "{length}")
+    assert cluster.read_verdict()[0].startswith(
+        "Use MoTEF with length=6: it ends as well as ddp, 3.33"
+    )
+    assert "train.py --epochs 6" in output
+    assert cluster.list_values("motef-pairs", "epochs") == ["4", "5", "6"]
+    assert cluster.list_values("asgrad", "epochs") == ["4", "5", "6", "8", "12"]  # 16 take 32 s
+    assert cluster.list_values("ddp", "epochs") == ["4"]
+    assert "--length 4" not in output
+
+
+def test_longer_runs_end_at_a_limit_or_if_the_length_has_no_effect(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "asgrad": (1, 2.0)}
+    output = cluster.advise("--length", "0.5", "--", "--epochs", "{length}")
+    assert cluster.list_values("asgrad", "epochs")[1::6] == ["0.625", "4.0"]
+    assert "AsGrad end worse even at 8 times the length" in output
+    output = cluster.advise("--length", "4", "--", "--other", "{length}")
+    assert "A greater length gave AsGrad no more steps" in output
+    assert cluster.runs[-1] == ("asgrad", {"other": "5"})
+
+
+def test_all_methods_are_tuned_by_their_last_value_and_ddp_too(cluster):
+    cluster.methods = {
+        "ddp": lambda lr: {"1": "FloatingPointError", "0.1": (100, 1.0)}.get(lr, (100, 3.0)),
+        "asgrad": lambda lr: (10, 2.0),
+        "motef-pairs": lambda lr: (20, {"1": math.nan, "0.1": 4.0, "0.01": 1.0}[lr]),
+        "allreduce": (5, math.nan),
+    }
+    output = cluster.advise("--tune", "lr=1,0.1,1e-2", "--", "--lr", "{lr}")
+    assert cluster.read_verdict()[0].startswith("Use MoTEF with lr=0.01: ")
+    assert cluster.read_table()["ddp"]["lr"] == "0.1"
+    assert cluster.read_table()["all-reduce"]["outcome"] == "diverged"
+    assert "train.py --lr 0.01" in output
+    for name, _ in cluster.runs:
+        assert set(cluster.list_values(name, "lr")) == {"1", "0.1", "0.01"}
+
+
+def test_a_hook_that_wins_is_advised_with_torchs_own_line(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "bf16": (60, 1.0), "powersgd": "ConfigError: sparse"}
+    cluster.recorded = {"max_grad_norm": 2.0}
+    output = cluster.advise()
+    assert "PyTorch's own hook" in output
+    assert "model.register_comm_hook(None, bf16_compress_hook)" in output
+    assert "clip_grad_norm_(model.parameters(), 2.0)" in output
+    assert "DistributedOptimizer(" not in output
+
+
+@pytest.mark.parametrize("finished", [2, 9, 23])
+def test_an_interrupted_command_has_no_verdict_and_repeats_no_run(finished, cluster):
+    cluster.methods = {
+        "ddp": lambda seed, **_: (100, 1 + int(seed) / 10),
+        "asgrad": lambda epochs, **_: (10 * int(epochs), 3 / int(epochs)),
+    }
+    words = "--length", "2", "--tune", "lr=1,2", *SEEDED, "--lr", "{lr}", "--epochs", "{length}"
+    cluster.interrupt_at = finished
+    assert "Run the same command to continue" in cluster.advise(*words, code=130)
+    assert cluster.read_verdict()[0].startswith("There is no verdict yet")
+    cluster.interrupt_at = math.inf
+    assert "train.py --seed {seed} --lr 1 --epochs 3" in cluster.advise(*words)
+    assert len(set(map(str, cluster.runs))) == len(cluster.runs) == 9 * 2 + 2 + 2 + 3
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ((1.0, 1.0, math.nan), "diverges"),
+        ((1.0, 1e6, 1.0), "diverges"),
+        ((math.nan,), "not finite"),
+    ],
+)
+def test_there_is_no_advice_if_ddp_diverges(values, reason, cluster):
+    cluster.methods = {"ddp": by_seed(100, *values), "asgrad": (10, 5.0)}
+    output = cluster.advise(*SEEDED, code=1)
+    assert reason in output
+    assert "Use " not in output
+
+
+def test_an_evaluation_that_says_little_is_questioned(cluster):
+    cluster.methods, cluster.first_value, cluster.evaluated_share = {"ddp": (100, 1.0)}, 1.01, 0.8
+    output = cluster.advise()
+    assert "is already as good as its result" in output
+    assert "is at step 96 of 120" in output
+    cluster.evaluated_share = 0.4
+    assert "Evaluate after the last step" in cluster.advise("--out", "other", code=2)
+
+
+def test_a_metric_needs_a_direction(cluster):
+    cluster.metric, cluster.methods = "wins", {"ddp": (100, 20), "asgrad": (10, 30)}
+    assert "--set better.wins=higher" in cluster.advise(code=2)
+    assert "Use AsGrad" in cluster.advise("--set", "better.wins=higher")
+    assert 'did you mean "wins"' in cluster.advise("--set", "advice.metric=win", code=2)
+
+
+@pytest.mark.parametrize(
+    "override", ["target.val_loss=5", "experiment.stop.seconds=600", "grid.latency_s=[0.1, 0.2]"]
+)
+def test_a_target_a_time_limit_or_another_axis_ranks_by_the_time_to_a_target(override, cluster):
+    cluster.methods = {"ddp": (100, 1.0), "asgrad": (10, 2.0)}
+    output = cluster.advise("--set", override)
+    assert " reaches val_loss " in cluster.read_verdict()[0]
+    assert 'optimizer, "asgrad(compressor=int4)")' in output
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--length 4 -- --epochs 4", "have no {length}"),
+        ("-- --epochs {length}", "as in --length 4"),
+        ("--length 0 -- {length}", "positive number"),
+        ("--length nan -- {length}", "positive number"),
+        ("--tune lr=1,2 -- --lr {rate}", "have no {lr}"),
+        ("--tune lr -- {lr}", "a name and its candidates"),
+        ("--tune lr=1,,2 -- {lr}", "a name and its candidates"),
+        ("--tune lr=1 --tune lr=2 -- {lr}", "given twice"),
+        ("--tune seed=1,2 -- {seed}", "another name"),
+        ("--device tpu", "must be one of"),
+    ],
+)
+def test_a_mistake_is_refused_before_any_run(words, message, cluster):
+    assert message in cluster.advise(*shlex.split(words), code=2)
+    assert not cluster.runs
+
+
+def test_other_braces_reach_the_script_as_they_are(cluster, caplog):
+    cluster.advise("--", "--json", '{"a": {"b": 1}}', "--lr", "{lr}")
+    assert cluster.runs[0][1] == {"json": '{"a": {"b": 1}}', "lr": "{lr}"}
+    assert "pass --tune lr=A,B" in caplog.text
+    assert make_request(Path("t.py"), ["{length}"], FLEET, length="1e3").length == 1000
+
+
+def test_rates_are_charged_for_the_device_unless_the_fleet_has_its_own(cluster):
+    stand_in = parse_fleet(complete_fleet_text("2 1s parameters=1B", None))
+    assert (stand_in.rates.gloo, stand_in.device, stand_in.evaluations) == (1e9, "cuda", "free")
+    text = "[fleet]\nworkers = 2\nspeeds = 1\nparameters = 99\ndevice = 'cpu'\nrates.gloo = 5e6\n"
+    Path("fleet.toml").write_text(text)
+    for given, device in (None, "cpu"), ("cuda", "cuda"):
+        measured = parse_fleet(complete_fleet_text("fleet.toml", given))
+        assert (measured.rates.gloo, measured.device) == (5e6, device)
+    assert "the fleet's rates for cpu" in cluster.advise(fleet="fleet.toml")
+    Path("fleet.toml").unlink()
+    assert cluster.read_verdict()[0].startswith("Keep DDP")
+    assert "contradicts" in cluster.advise("--device", "cpu", fleet="2 1s device=cuda", code=2)
+
+
+@needs_chromium
+@pytest.mark.wide
+def test_the_page_opens_with_the_verdict_and_the_table(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0)}
+    cluster.advise()
+    page, messages = browse((FOLDER / "report.html").absolute().as_uri())
+    assert messages == []
+    body = page.partition("<main>")[2].partition("</main>")[0]
+    texts = "Use all-reduce", "ddp(hook=bf16)", "the default rates", "Ranking"
+    assert sorted(texts, key=body.index) == list(texts)
