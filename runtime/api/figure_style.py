@@ -18,8 +18,12 @@ if TYPE_CHECKING:
 
 Dash = str | tuple[int, tuple[float, ...]]  # a matplotlib line style
 
-# A palette that readers with any colour vision can distinguish (Okabe and Ito).
-COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#F0E442")
+# A palette that readers with any colour vision can distinguish (Okabe and Ito), and then a wine red
+# and a violet, since advice compares up to ten methods.
+COLOURS = (
+    *("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#F0E442"),
+    *("#882255", "#7B52CC"),
+)
 DASHES: tuple[Dash, ...] = (
     "-",
     (0, (4, 1.6)),

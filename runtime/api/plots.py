@@ -57,6 +57,7 @@ TIMELINE_BARS = (
     ("job queued", QUEUE, 3, 0.15, 0.25),
     ("away", AWAY, 1, -0.1, 0.2),
 )
+NEUTRAL_BARS = {COMMUNICATE: "0.68", QUEUE: "0.4", AWAY: "0.1"}  # if the run has its own colour
 
 
 class PlottedRun(Protocol):
@@ -181,12 +182,15 @@ def draw_timeline(axes: "Axes", timeline: Timeline, until_s: float) -> None:
         is_unusual = drawn_kind == (QUEUE if timeline.get("is_script") else AWAY)
         if is_unusual and not any(kind == drawn_kind for kind, _, _ in bars):
             continue
-        axes.plot([], [], color=COLOURS[colour], lw=5, label=label)
+        shade = COLOURS[colour]
+        if "colour" in timeline:
+            shade = NEUTRAL_BARS.get(drawn_kind, COLOURS[timeline["colour"] % len(COLOURS)])
+        axes.plot([], [], color=shade, lw=5, label=label)
         for (kind, worker, is_odd), spans in bars.items():
             if kind == drawn_kind:
                 alpha = 0.55 if kind == COMPUTE and is_odd else 1.0
                 lane = (worker + offset, height)
-                axes.broken_barh(spans, lane, facecolors=COLOURS[colour], lw=0, alpha=alpha)
+                axes.broken_barh(spans, lane, facecolors=shade, lw=0, alpha=alpha)
     axes.set(xlim=(0, until_s), ylim=(timeline["workers"] - 0.4, -0.6), ylabel="worker")
     axes.set_facecolor("#f0f0f0")
     axes.locator_params(axis="y", integer=True)

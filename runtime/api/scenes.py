@@ -42,6 +42,7 @@ class GraphScene(TypedDict):
     frames: list[Frame]
     caption: str
     gap: NotRequired[float]
+    colour: NotRequired[int]  # the index of its setting's colour, if it is drawn beside others
 
 
 def find_assignment_times(trace: NDArray) -> NDArray:

@@ -32,6 +32,7 @@ class Timeline(TypedDict):
     # Shares of all workers' time: compute, communicate and wait; and the mean length of the queue.
     shares: dict[str, float]
     name: NotRequired[str]
+    colour: NotRequired[int]  # the index of its setting's colour, if it is drawn beside others
     is_script: NotRequired[bool]  # then it has no jobs, and the share "away" in place of a queue
 
 

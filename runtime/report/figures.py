@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from offbeat.runtime.api.figure_style import (
+    COLOURS,
     LOG_AXIS_RATIO,
     MARKS,
     add_legend,
@@ -225,6 +226,8 @@ def _draw_staleness(data: ReportData) -> "Figure | None":
 
 def _draw_timelines(data: ReportData) -> "Figure | None":
     """Draw each run's jobs. If only the first fit, draw the load of the whole run beside them."""
+    from matplotlib.colors import LinearSegmentedColormap
+
     timelines = data["timelines"][:MAX_TIMELINES]
     if not timelines:
         return None
@@ -236,8 +239,10 @@ def _draw_timelines(data: ReportData) -> "Figure | None":
         draw_timeline(row[-1], timeline, timeline["until_s"])
         if is_cut:
             extent = (0, timeline["end_s"], timeline["workers"] - 0.5, -0.5)
+            own = COLOURS[timeline.get("colour", 0) % len(COLOURS)]
+            shades = LinearSegmentedColormap.from_list("load", ["white", own])
             image = row[0].imshow(
-                timeline["load"], "Blues", vmin=0, vmax=1, extent=extent, aspect="auto"
+                timeline["load"], shades, vmin=0, vmax=1, extent=extent, aspect="auto"
             )
             image.set_interpolation("nearest")
             row[0].set_ylabel("worker")
@@ -267,6 +272,8 @@ def _draw_graphs(data: ReportData) -> "Figure | None":
         losses = scene["frames"][-1].get("loss")
         values = None if losses is None else np.log10(losses)
         nodes = draw_network(axes, positions, edges, node_values=values)
+        if losses is None and "colour" in scene:
+            nodes.set_color(COLOURS[scene["colour"] % len(COLOURS)])
         if losses is not None:
             label = f"log10 of the {data['columns']['loss']['label']}"
             figure.colorbar(nodes, ax=axes, shrink=0.5, label=label)

@@ -154,8 +154,13 @@ def describe_healing(folder: Path, run: str = "") -> GraphScene | None:
     )
 
 
-def describe_distinct_graphs(runs: Iterable[tuple[RecordedRun, str]]) -> list[GraphScene]:
-    """Return the graphs of these named runs of scripts. Runs with the same graph share a scene."""
+def describe_distinct_graphs(
+    runs: Iterable[tuple[RecordedRun, str]], colours: Mapping[str, int]
+) -> list[GraphScene]:
+    """Return the graphs of these named runs of scripts. Runs with the same graph share a scene.
+
+    A scene has the colour of its runs' names, if they all have the same one.
+    """
     groups: dict[str, list[GraphScene]] = {}
     for run, name in runs:
         if run.folder and (scene := describe_healing(run.folder, name)):
@@ -163,6 +168,10 @@ def describe_distinct_graphs(runs: Iterable[tuple[RecordedRun, str]]) -> list[Gr
             key = json.dumps([{**scene, "name": ""}, run.line.get("topology")])
             groups.setdefault(key, []).append(scene)
     for first, *others in groups.values():
+        if first["name"] in colours and all(
+            colours[other["name"]] == colours[first["name"]] for other in others
+        ):
+            first["colour"] = colours[first["name"]]
         if others:
             first["name"] += f", and of {len(others):,} more"
     return [group[0] for group in groups.values()]

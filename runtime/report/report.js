@@ -4,17 +4,18 @@
 let DATA = JSON.parse(document.getElementById("data").textContent);
 
 const MARKERS = ["circle", "square", "triangle-up", "diamond", "triangle-down", "x", "cross", "star"];
-const PALETTE_SIZE = 8;
+const PALETTE_SIZE = 10;
 const TOUCH_BUTTONS = [["zoomIn2d", "zoomOut2d", "resetScale2d"]];
 const MAX_LABEL_LINE = 45; // characters
 const FRAME_MS = 350;
 const MAX_UNFILTERED_SETTINGS = 12;
-// The bars of a timeline, in the order of their kinds in trace_summary.py.
+// The bars of a timeline, in the order of their kinds in trace_summary.py. If its run has a colour,
+// computing takes that, and the others a `neutral` one.
 const SPAN_STYLES = [
   { name: "computing", colour: 0, offset: 0, width: 0.8 },
-  { name: "communicating", colour: 4, offset: 0, width: 0.4 },
-  { name: "job queued", colour: 3, offset: 0.27, width: 0.25 },
-  { name: "away", colour: 1, offset: 0, width: 0.2 },
+  { name: "communicating", colour: 4, neutral: "--neutral", offset: 0, width: 0.4 },
+  { name: "job queued", colour: 3, neutral: "--soft", offset: 0.27, width: 0.25 },
+  { name: "away", colour: 1, neutral: "--ink", offset: 0, width: 0.2 },
 ];
 
 const main = document.querySelector("main");
@@ -644,7 +645,8 @@ function addShares(section, timelines, waitHeading, lastHeading, describeLast) {
 
 function makeSpanTraces(timeline) {
   const spans = timeline.spans.map(([kind, worker, start, end, isOdd]) => ({ kind, worker, start, end, isOdd }));
-  return SPAN_STYLES.map(({ name, colour, offset, width }, kind) => {
+  return SPAN_STYLES.map(({ name, colour, neutral, offset, width }, kind) => {
+    const own = timeline.colour;
     const bars = spans.filter((span) => span.kind === kind);
     return {
       type: "bar",
@@ -655,7 +657,7 @@ function makeSpanTraces(timeline) {
       x: bars.map(({ start, end }) => end - start),
       y: bars.map(({ worker }) => worker + offset),
       marker: {
-        color: paletteColour(colour),
+        color: own !== undefined && neutral ? cssValue(neutral) : paletteColour(own ?? colour),
         line: { width: 0 },
         opacity: bars.map(({ isOdd }) => (kind === 0 && isOdd ? 0.55 : 1)),
       },
@@ -665,7 +667,7 @@ function makeSpanTraces(timeline) {
 }
 
 // Returns one bar per worker and interval. Neighbouring intervals with equal load are merged.
-function makeLoadTrace({ load, end_s: end }) {
+function makeLoadTrace({ load, end_s: end, colour = 0 }) {
   const bars = [];
   load.forEach((shares, worker) => {
     const duration = end / shares.length;
@@ -683,7 +685,7 @@ function makeLoadTrace({ load, end_s: end }) {
     x: bars.map(({ duration }) => duration),
     y: bars.map(({ worker }) => worker),
     customdata: bars.map(({ share }) => share),
-    marker: { color: paletteColour(0), line: { width: 0 }, opacity: bars.map(({ share }) => share) },
+    marker: { color: paletteColour(colour), line: { width: 0 }, opacity: bars.map(({ share }) => share) },
     hovertemplate: "from %{base:.4~g} s: %{customdata:.0%}",
   };
 }
@@ -739,7 +741,7 @@ function addGraph(parent, scene) {
       yaxis: { ...hiddenAxis, range: [1.08, -0.08], scaleanchor: "x" },
       traces: [
         makeEdgeTrace(scene, scene.rounds.flat(), cssValue("--line"), 0.7, nodeSize),
-        makeEdgeTrace(scene, edges, paletteColour(1), scene.n > 40 ? 0.9 : 1.6, nodeSize),
+        makeEdgeTrace(scene, edges, paletteColour(scene.colour ?? 1), scene.n > 40 ? 0.9 : 1.6, nodeSize),
         makeNodeTrace(scene, frame.loss, lossRange, active, nodeSize),
       ],
     };
@@ -768,12 +770,12 @@ function makeEdgeTrace({ positions, directed }, edges, color, width, nodeSize) {
   };
 }
 
-function makeNodeTrace({ positions, names }, losses, lossRange, active, size) {
+function makeNodeTrace({ positions, names, colour }, losses, lossRange, active, size) {
   const outline = {
-    color: positions.map((_, node) => (active.has(node) ? paletteColour(1) : cssValue("--card"))),
+    color: positions.map((_, node) => (active.has(node) ? paletteColour(colour ?? 1) : cssValue("--card"))),
     width: active.size ? 3 : 1,
   };
-  const marker = { size, opacity: 1, color: paletteColour(0), line: outline };
+  const marker = { size, opacity: 1, color: paletteColour(colour ?? 0), line: outline };
   if (losses) {
     const logRange = lossRange.map(Math.log10);
     marker.color = losses.map(Math.log10);

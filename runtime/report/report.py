@@ -131,10 +131,11 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
         target = Target(metric=race.race.metric, level=race.race.limit)
     caveats = [] if race is None else list_race_caveats(race)
     names = sections.name_runs(runs, layout)
+    colours = sections.list_run_colours(names, layout)
     # The first seed of every setting comes before any second one.
     order = [index for turn in zip_longest(*layout.members) for index in turn if index is not None]
     scripts = [index for index in order if runs[index].is_training_loop]
-    script_graphs = describe_distinct_graphs((runs[index], names[index]) for index in scripts)
+    script_graphs = describe_distinct_graphs([(runs[at], names[at]) for at in scripts], colours)
     shown = scripts[: sections.MAX_TIMELINES]
     folders = [(folder, names[index]) for index in shown if (folder := runs[index].folder)]
     order = order if scripts else list(range(len(runs)))
@@ -165,7 +166,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
             rows, layout, _label_if_falling(columns[judge.metric]), bounds, collection.graph_keys
         ),
         timelines=sections.summarize_timelines(
-            [runs[at] for at in order], [names[at] for at in order]
+            [runs[at] for at in order], [names[at] for at in order], colours
         ),
         timelines_of=sum(bool(run.trace_path or run.timeline_path) for run in runs),
         graphs=[*sections.describe_graphs(runs), *script_graphs[: sections.MAX_GRAPHS]],

@@ -324,12 +324,23 @@ def name_runs(runs: Sequence[RecordedRun], layout: Layout) -> list[str]:
     return names
 
 
-def summarize_timelines(runs: Sequence[RecordedRun], names: Sequence[str]) -> list[Timeline]:
+def list_run_colours(names: Sequence[str], layout: Layout) -> dict[str, int]:
+    """Return the colour of each run's setting by the run's name; none if all have one setting."""
+    pairs = zip(layout.settings, layout.members, strict=True)
+    colours = {names[index]: setting["colour"] for setting, members in pairs for index in members}
+    return colours if len(layout.settings) > 1 else {}
+
+
+def summarize_timelines(
+    runs: Sequence[RecordedRun], names: Sequence[str], colours: Mapping[str, int]
+) -> list[Timeline]:
     """Return the timelines of the first runs that have a trace."""
     timelines: list[Timeline] = []
     for run, name in zip(runs, names, strict=True):
         if len(timelines) < MAX_TIMELINES and (timeline := _read_timeline(run)) is not None:
             timeline["name"] = name
+            if name in colours:
+                timeline["colour"] = colours[name]
             timelines.append(timeline)
     return timelines
 
