@@ -148,6 +148,8 @@ def asgrad_preset(*, lr: Positive = 0.1, compressor: str | None = None) -> Metho
     the model is heading, as DANA (Hakimi et al., 2019) does for SGD. The constants are our own,
     and have no proof. Without momentum, nothing is extrapolated. A job that replaces a lost one
     starts from x. With ``balance`` and shuffled data, a gradient counts as its samples do.
+    Lion keeps b2 if that exceeds b^(1/n), NAdam has no schedule for b, and with bfloat16 weights no
+    beta is raised above 63/64.
 
     Args:
         lr: Learning rate of the mean of n gradients, in a run without an optimiser.

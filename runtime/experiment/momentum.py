@@ -181,14 +181,20 @@ def _describe_spread_step(
             note += " A measured factor keeps its steps as long as DDP's."
     else:
         note = _describe_divided_step(method, optimizer, workers)
-    if all(map(has_momentum_option, groups)):
-        return [note]
-    missing = (
-        f'{name}: it finds no "momentum", "betas" or "beta1" in a parameter group of {kind}, so it '
-        'steps that group as "shuffled-auto" does. If the group has a momentum under another name, '
-        "set that to 0, since it oscillates with delays."
-    )
-    return [note, missing]
+    if not all(map(has_momentum_option, groups)):
+        missing = (
+            f'{name}: it finds no "momentum", "betas" or "beta1" in a parameter group of {kind}, '
+            'so it steps that group as "shuffled-auto" does. If the group has a momentum under '
+            "another name, set that to 0, since it oscillates with delays."
+        )
+        return [note, missing]
+    if not all(can_spread_momentum(optimizer, group) for group in groups):
+        unsuitable = (
+            f"{name}: trial steps of {kind} do not show a momentum that can be extrapolated, so it "
+            'steps without momentum, as "shuffled-auto" does.'
+        )
+        return [note, unsuitable]
+    return [note]
 
 
 def _describe_divided_step(method: Algorithm | Gossip, optimizer: "Optimizer", workers: int) -> str:

@@ -106,6 +106,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         # By job number. A job that starts from the current model has no entry.
         self._starts: dict[int, JobStart] = {}
         self._batch_start: int | None = None  # the server's step of the current batch's weights
+        self._met_sample: Tensor | None = None  # of the weights at a meeting that has kept starts
 
     def _list_waiting_jobs(self) -> list[int]:
         return [job.number for job in self._server.own_jobs if job.number not in self._sent]
@@ -119,12 +120,13 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
 
     def _list_jobs_without_start(self) -> list[int]:
         """Return the waiting jobs that would start from the current model, and can have another."""
-        if self._is_meeting or self._loop_thread is None:
+        if self._loop_thread is None or (self._is_meeting and not self._looks_ahead):
             return []
         return [number for number in self._list_waiting_jobs() if number not in self._starts]
 
     def _copy_start(self) -> None:
         """Before the model changes, copy it for the waiting jobs that start from it."""
+        self._drop_outdated_starts()
         if not (jobs := self._list_jobs_without_start()):
             return
         parameters = self._parameters
@@ -135,6 +137,16 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         start = JobStart(self._server.step, parameters.read_parameters(model))
         self._starts |= dict.fromkeys(jobs, start)
 
+    def _drop_outdated_starts(self) -> None:
+        """Let the jobs start from the current model if the script has edited it since a meeting."""
+        sample, self._met_sample = self._met_sample, None
+        if sample is not None and not torch.equal(sample, self._sample_all_weights()):
+            self._starts.clear()
+
+    def _sample_all_weights(self) -> Tensor:
+        self._parameters.reshard()
+        return sample_entries(self._trainable, SAMPLED_ENTRIES).nan_to_num()
+
     def follow_clock(self, follows: bool) -> None:
         super().follow_clock(follows)
         if follows:  # rounds may arrive before the loop's first batch
@@ -142,6 +154,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
 
     def _prepare_batch(self) -> None:
         parameters = self._parameters
+        self._drop_outdated_starts()
         start = self._starts.pop(self._find_next_job(), None)
         if start is None:
             self._batch_start = self._server.step
@@ -151,19 +164,18 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         exact = torch.empty(parameters.dim, dtype=parameters.dtype, device=self._device)
         self._exact = parameters.read_parameters(exact)
         parameters.write(start.model)
-        self._batch_sample = sample_entries(self._trainable, SAMPLED_ENTRIES).nan_to_num()
+        self._batch_sample = self._sample_all_weights()
 
     def _restore_exact(self) -> None:
         if self._exact is None:
             return
-        self._parameters.reshard()
         exact, self._exact = self._exact, None
-        sample = sample_entries(self._trainable, SAMPLED_ENTRIES).nan_to_num()
+        sample = self._sample_all_weights()
         self._parameters.write(exact)
         if not torch.equal(sample, self._batch_sample):
             self._connection.board.fail_on_all_ranks(
-                f"{self._setup.name}: the weights were changed during a batch, when they are those "
-                "of an earlier step. Change them in register_step_post_hook of the wrapped "
+                f"{self._setup.name}: the weights were changed during a batch, when they are not "
+                "the server's. Change them in register_step_post_hook of the wrapped "
                 "optimiser, or on all ranks after optimizer.synchronize()."
             )
 
@@ -218,6 +230,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         start = self._server.step if self._batch_start is None else self._batch_start
         self._batch_start = None
         self._sent.add(job)
+        self._warn_of_plain_loop()
         self._starts.pop(job, None)
         speed = UNKNOWN_SPEED if divider is None else divider.own_speed
         empty = JobPayload(values=None, report=JobReport(job, start, info.run_step), speed=speed)
@@ -231,6 +244,17 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             rounds.wait_for_rounds(needed)
         else:
             self.hurry()
+
+    def _warn_of_plain_loop(self) -> None:
+        """Only a loop that announces its batches can be given weights that it must not evaluate."""
+        steps = self.changed_steps
+        if self._loop_thread is None and steps is not None and any(steps.look_ahead.values()):
+            self._connection.warn_on_first_rank(
+                "asgrad: outside optimizer.batches(), a gradient cannot be taken where the model "
+                "is heading, so the momentum oscillates and the loss ends higher. Iterate over "
+                'optimizer.batches(loader), or use "shuffled-auto". In a trainer, leave out '
+                "lock_step=True."
+            )
 
     def _encode(self, values: Array) -> NDArray | None:
         """Return a gradient's bytes, or None in a process that does not send.
@@ -301,8 +325,13 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     # -- Meetings and states -----------------------------------------------------------------------
 
     def finish_meeting(self) -> None:
+        """Keep only the starts of "asgrad", whose momentum would oscillate without them."""
         super().finish_meeting()
-        self._starts.clear()
+        self._drop_outdated_starts()
+        if not self._looks_ahead or self._is_edited():
+            self._starts.clear()
+        if self._starts:
+            self._met_sample = self._sample_all_weights()
 
     def _clear_errors(self) -> None:
         if self._early is not None:
@@ -310,6 +339,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._encoder.clear_errors()
 
     def state(self) -> Entry:
+        self._starts.clear()  # as in a run that resumes from this state
         errors = {name: torch.from_numpy(error) for name, error in self._encoder.state().items()}
         return {"server": {"jobs": self._server.state()}, "errors": errors, **self._read_meters()}
 

@@ -9,7 +9,8 @@ simulator's server in three ways:
 - A script may have to take a batch without a job, as in a loop in which all ranks take every step.
   That update is applied like any other, and no job is assigned for it.
 - After a call that all ranks make, such as ``averaged``, queued jobs start from the current model.
-  So a checkpoint needs no old models, and a script may load weights there.
+  So a checkpoint needs no old models, and a script may load weights there. With "asgrad", that
+  happens only if the script has saved its state or changed the weights.
 """
 
 import json

@@ -1,8 +1,9 @@
 """The preset "asgrad", against a plain PyTorch loop on the recorded order of arrivals."""
 
-import json
+import logging
 import time
 from copy import deepcopy
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import offbeat
 from offbeat.runtime.cli.new import new
 from offbeat.runtime.report.recorded import read_rows
+from offbeat.workers.work.optimizers.momentum import StepChanges
 
 STEPS = 12
 
@@ -63,6 +65,18 @@ class Opaque(HeavyBall):
         super().__init__(parameters)
 
 
+class QuasiHyperbolic(torch.optim.Optimizer):
+    def __init__(self, parameters, lr=0.02, momentum=0.9):
+        super().__init__(parameters, {"lr": lr, "momentum": momentum})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for p in group["params"]:
+                average = self.state[p].setdefault("exp_avg", torch.zeros_like(p))
+                p -= group["lr"] * average.lerp_(p.grad, 1 - group["momentum"]).lerp(p.grad, 0.3)
+
+
 def make_two_groups(parameters):
     first, *others = parameters
     groups = [{"params": [first], "betas": (0.5, 0.99)}, {"params": others, "lr": 0.02}]
@@ -85,7 +99,9 @@ OPTIMIZERS = {
 def divide_step(optimizer, group, factor):
     """Change a group's options to those of one arrival, and return its momentum."""
     b = group["betas"][0] if "betas" in group else group["momentum"]
-    if "betas" in group:
+    if isinstance(optimizer, Lion):
+        group["betas"] = b ** (1 / N), group["betas"][1]
+    elif "betas" in group:
         group["betas"] = tuple(beta ** (1 / N) for beta in group["betas"])
     else:
         group["momentum"] = b ** (1 / N)
@@ -180,6 +196,27 @@ def test_a_script_equals_a_plain_loop_and_keeps_its_groups(kind, pool):
     np.testing.assert_allclose(first[0], replay(kind, first[1]), atol=1e-10)
 
 
+def list_warnings(rank, is_plain):
+    model, inputs, targets = make_problem()
+    inner = OPTIMIZERS["AdamW"](model.parameters())
+    with (
+        offbeat.DistributedOptimizer(model, inner, "asgrad") as optimizer,
+        patch.object(logging.getLogger("offbeat"), "warning") as warn,
+    ):
+        for _ in range(4):
+            for _ in [0] if is_plain else optimizer.batches(lambda: 0):
+                model.zero_grad()
+                mse_loss(model(inputs[rank]), targets[rank]).backward()
+                optimizer.step()
+    return [str(call.args) for call in warn.call_args_list]
+
+
+@pytest.mark.parametrize("is_plain", [True, False])
+def test_a_loop_that_cannot_look_ahead_is_told_which_call_it_needs(is_plain, pool):
+    warnings = pool.run(list_warnings, is_plain)[0]
+    assert sum("asgrad: outside optimizer.batches()" in text for text in warnings) == is_plain
+
+
 def test_without_an_optimiser_or_another_worker_there_is_nothing_to_extrapolate():
     def run(method, workers, **settings):
         return offbeat.run("mlp:digits", method, workers, stop={"steps": 20}, **settings).x
@@ -193,6 +230,7 @@ def test_without_an_optimiser_or_another_worker_there_is_nothing_to_extrapolate(
     ("factory", "text"),
     [
         (UnusualName, 'finds no "momentum"'),
+        (QuasiHyperbolic, "do not show a momentum that can be extrapolated"),
         (torch.optim.Adagrad, 'finds no "momentum"'),
         (lambda parameters: Opaque(parameters, 1), "turns off the momentum of Opaque"),
     ],
@@ -202,6 +240,14 @@ def test_a_momentum_that_is_not_understood_gets_the_earlier_rule_and_a_note(fact
     np.testing.assert_array_equal(found.x, earlier.x)
     assert sum(text in note for note in found.notes) == 1
     assert '"asgrad" keeps the momentum' in earlier.notes[0]
+
+
+def test_nadam_trains_as_adam_does_although_half_of_its_usual_step_is_one_gradient():
+    def find_loss(optimizer):
+        settings = {"optimizer": optimizer, "scheduler": "cosine", "stop": {"steps": 400}}
+        return offbeat.run("mlp(digits, partition=sorted)", "asgrad", 8, **settings).final["loss"]
+
+    assert find_loss("NAdam(lr=0.02)") == pytest.approx(find_loss("Adam(lr=0.02)"), rel=0.1)
 
 
 # -- Rounded weights -----------------------------------------------------------------------------
@@ -238,8 +284,6 @@ def test_bfloat16_weights_move_and_look_ahead_as_far_as_exact_ones(name, options
 
 
 def test_a_bfloat16_average_still_forgets_on_many_workers():
-    from offbeat.workers.work.optimizers.momentum import StepChanges
-
     weight = nn.Parameter(torch.zeros(64, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([weight], 0.1, momentum=0.9)
     for gradient in [1.0] * 64 + [0.0] * 64 * 20:  # one step's gradients, and then twenty steps
@@ -299,6 +343,31 @@ def test_the_simulator_weights_a_divided_step_as_a_script_does(is_shuffled):
     assert {round(value, 4) for value in applied[-20:]} == ({0.25, 1.25} if is_shuffled else {1})
 
 
+def read_weights_after_a_meeting(rank, action):
+    """Return how far the weights of the first batch after a meeting are from those at it."""
+    model = nn.Linear(1, 1, bias=False)
+    inner, seen = torch.optim.SGD(model.parameters(), 0.1, 0.9), []
+    with offbeat.DistributedOptimizer(model, inner, "asgrad") as optimizer:
+        for step in range(16):
+            if step == 8:
+                optimizer.state_dict() if action == "saves" else optimizer.synchronize()
+                if action == "loads":
+                    nn.init.constant_(model.weight, 50)
+                seen = [model.weight.item()]
+            for _ in optimizer.batches(lambda: 0):
+                seen.append(model.weight.item())
+                model.weight.grad = torch.ones_like(model.weight)
+                optimizer.step()
+    return seen[1] - seen[0]
+
+
+@pytest.mark.parametrize("action", ["evaluates", "saves", "loads"])
+def test_a_queued_job_keeps_its_start_unless_the_script_saves_or_loads(action, pool):
+    leads = pool.run(read_weights_after_a_meeting, action)
+    assert (0 in leads) == (action != "evaluates")
+    assert all(-5 < lead <= 0 for lead in leads)
+
+
 def measure_steps_after_ddp(rank, method, first_steps):
     """Return the mean length of a step on noisy gradients, after some steps of an all-reduce."""
     torch.manual_seed(rank)
@@ -338,9 +407,8 @@ def find_spike(folder, method, seed):
     with launch_fleet(folder, "--fleet", "3 20ms", **script) as run:
         run.check_end(0)
     rows = read_rows(run.out / "evaluations.jsonl")
-    losses = np.array([row["values"]["val_loss"] for row in rows])
-    assert len(losses) == 100, json.dumps(rows[-1])
-    print(method, seed, losses.round(2).tolist())
+    losses = np.array([*{row["step"]: row["values"]["val_loss"] for row in rows}.values()])
+    assert len(losses) == 100
     return (losses - np.minimum.accumulate(losses)).max()
 
 

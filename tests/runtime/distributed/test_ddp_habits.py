@@ -58,7 +58,12 @@ def test_under_launch_all_gather_reaches_all_machines_and_all_reduce_warns(
 
 
 @pytest.mark.parametrize(
-    ("method", "kind"), [("shuffled-auto", "Embedding"), ("delayed-nesterov-auto", "EmbeddingBag")]
+    ("method", "kind"),
+    [
+        ("asgrad", "Embedding"),
+        ("shuffled-auto", "Embedding"),
+        ("delayed-nesterov-auto", "EmbeddingBag"),
+    ],
 )
 def test_an_embedding_with_max_norm_trains_one_model(method, kind, pool):
     results = pool.run(call, "train_embedding", method, kind)

@@ -19,7 +19,7 @@ WIDE = pytest.mark.wide
 PLAIN = partial(torch.optim.AdamW, weight_decay=0.0)
 MOTEF = "motef-auto(compressor=identity)"
 DILOCO = "diloco(allreduce=ring)"
-WITHOUT_GRAPH = ("shuffled", "delayed", "allreduce", "diloco", "local-sgd", "async")
+WITHOUT_GRAPH = ("asgrad", "shuffled", "delayed", "allreduce", "diloco", "local-sgd", "async")
 
 
 def wrap(model, inner, method, **options):
@@ -75,6 +75,7 @@ def push_constantly(rank, kind, dtype, method, local_steps):
 @pytest.mark.parametrize(
     ("method", "local_steps"),
     [
+        ("asgrad", 1),
         ("shuffled-auto", 1),
         (MOTEF, 1),
         ("delayed-nesterov-auto", 8),
@@ -174,7 +175,9 @@ def simulate(kind, method):
     return offbeat.run(task, method, N, optimizer=optimizer, stop={"steps": 8}, **options).x
 
 
-@pytest.mark.parametrize("method", ["dsgd", MOTEF, "shuffled-auto", "delayed-nesterov-auto"])
+@pytest.mark.parametrize(
+    "method", ["dsgd", MOTEF, "asgrad", "shuffled-auto", "delayed-nesterov-auto"]
+)
 def test_the_simulator_gives_the_weights_of_torchs_adamw(method, caplog):
     found = simulate(kinds.MasterAdamW, method)
     np.testing.assert_allclose(found, simulate(PLAIN, method), atol=1e-9)

@@ -21,6 +21,7 @@ from offbeat.runtime.report.machines import tabulate_machines
 
 WIDE = pytest.mark.wide
 BOTH = ["shuffled-auto", "delayed-nesterov-auto"]
+PRESETS = ["asgrad", *BOTH]
 SHARED_MOMENTUM = "delayed-nesterov(lr=0.5, momentum=0.6, buffer=3, c=0.2, grace_s=0.01)"
 CORRECTED = "delayed-nesterov-auto(correct_drift=true)"
 CORRECTED_INT4, CORRECTED_INT8 = (f"{CORRECTED[:-1]}, compressor=int{bits})" for bits in (4, 8))
@@ -39,7 +40,7 @@ STAGES = [
         {"method": "shuffled", "meets_every": 5},
         {"method": "shuffled-auto", "balance": "micro-batches"},
         {"method": "shuffled-auto(compressor=int8)"},
-        {"method": "asgrad"},
+        {"method": "asgrad", "meets_every": 5},
         {"method": "asgrad(compressor=int8)", "balance": "micro-batches"},
         {"method": "delayed-nesterov", "local_steps": 3},
         {"method": SHARED_MOMENTUM, "local_steps": 3, "meets_every": 5},
@@ -60,7 +61,7 @@ def check_recursion(ends, stage, **rule):
     if method.startswith("d"):
         expected = replay_nesterov(ends, **RULES.get(method, {}) | rule, has_meetings=has_meetings)
     else:
-        expected = replay_asgrad(ends, method, has_meetings)
+        expected = replay_asgrad(ends, method, has_meetings and method != "asgrad")
     error = np.linalg.norm(ends[0]["final"] - expected.numpy()) / expected.norm().item()
     assert 1e-8 < error < 0.02 if "int8" in method else error < 1e-10, stage
     if "seconds" in method:
@@ -216,7 +217,7 @@ def wait_elsewhere(rank, method, place):
 
 
 @pytest.mark.each(3)
-@pytest.mark.parametrize("method", BOTH)
+@pytest.mark.parametrize("method", PRESETS)
 @pytest.mark.parametrize(
     "place",
     ["barrier", "meeting", "lone save", "stop", "epoch", "epoch, evaluation", "epoch, break"],
@@ -246,7 +247,7 @@ def resume_plain_loop(rank, method):
 
 
 @pytest.mark.parametrize(
-    "method", [*BOTH, *(f"{name}(compressor=int4)" for name in BOTH), CORRECTED_INT4]
+    "method", [*PRESETS, *(f"{name}(compressor=int4)" for name in PRESETS), CORRECTED_INT4]
 )
 def test_a_resumed_plain_loop_equals_one_without_a_break(method, pool):
     for whole, resumed in pool.run(resume_plain_loop, method):
@@ -288,7 +289,7 @@ def resume_batches(rank, method):
     return script.finish()
 
 
-@pytest.mark.parametrize("method", BOTH)
+@pytest.mark.parametrize("method", PRESETS)
 def test_a_checkpoint_has_the_server(method, pool):
     first, *others = pool.run(resume_batches, method)
     assert others == [first] * (N - 1)
@@ -307,7 +308,9 @@ def resume_on_two_ranks(rank, method):
     return script.finish()
 
 
-@pytest.mark.parametrize("method", [*(f"{name}(compressor=int8)" for name in BOTH), CORRECTED_INT8])
+@pytest.mark.parametrize(
+    "method", [*(f"{name}(compressor=int8)" for name in PRESETS), CORRECTED_INT8]
+)
 def test_a_checkpoint_loads_on_fewer_ranks(method, pool):
     ends = pool.run(resume_on_two_ranks, method)
     assert ends[0] == ends[1] != ends[2] == ends[3]
@@ -326,7 +329,7 @@ def load_weights(rank, method, synchronizes):
     return script.finish()[2]
 
 
-@pytest.mark.parametrize("method", BOTH)
+@pytest.mark.parametrize("method", PRESETS)
 def test_weights_that_all_ranks_load_become_the_model(method, pool):
     np.testing.assert_array_equal(pool.run(load_weights, method, True), 5)
 
@@ -343,7 +346,7 @@ def swap_and_freeze(rank, method):
     optimizer.synchronize()
     frozen = model[0].requires_grad_(False).weight.clone()
     script.train(12)
-    if method.startswith("shuffled"):  # its ranks are at different steps of one model
+    if method.startswith(("asgrad", "shuffled")):  # its ranks are at different steps of one model
         optimizer.synchronize()
     own = {key: one.clone() for key, one in model.state_dict().items()}
     model.load_state_dict({key: torch.full_like(one, 99) for key, one in own.items()})
@@ -356,7 +359,7 @@ def swap_and_freeze(rank, method):
     return result
 
 
-@pytest.mark.parametrize("method", BOTH)
+@pytest.mark.parametrize("method", PRESETS)
 def test_frozen_weights_stay_and_swapped_ones_leave_no_trace(method, pool):
     first, *others = pool.run(swap_and_freeze, method)
     assert others == [first] * (N - 1)
@@ -379,7 +382,7 @@ def train_with_scaler(rank, method, is_scaled):
     return np.asarray(flatten(model))
 
 
-@pytest.mark.parametrize("method", BOTH)
+@pytest.mark.parametrize("method", PRESETS)
 def test_a_gradient_that_the_scaler_rejects_is_left_out(method, pool):
     scaled, plain = (pool.run(train_with_scaler, method, on) for on in (True, False))
     np.testing.assert_array_equal(scaled, plain)

@@ -28,7 +28,7 @@ from offbeat.workers.work.optimizers.step_length import READINGS, Readings
 
 ADAM = {"lr": 0.01, "betas": [0.8, 0.99], "weight_decay": 0.1}
 MOTEF = "motef-auto(compressor=identity)"
-PRESETS = [MOTEF, "shuffled-auto"]
+PRESETS = [MOTEF, "asgrad", "shuffled-auto"]
 STEPS = 12
 GPU = "cuda:1"
 

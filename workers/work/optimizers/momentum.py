@@ -128,8 +128,6 @@ def _list_spread_changes(
     changes["lr"] = gain / parts * group["lr"]
     if kind is MomentumKind.SUM_WITHOUT_DECAY:
         changes["weight_decay"] = group["weight_decay"] / gain
-    if "momentum_decay" in group:  # NAdam's schedule counts the optimiser's steps
-        changes["momentum_decay"] = group["momentum_decay"] / parts
     return changes
 
 

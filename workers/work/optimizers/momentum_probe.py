@@ -3,7 +3,8 @@
 A sum with a momentum of b makes the steps 1 / (1 - b) times as long, so a method that turns it off
 has to raise the rate. For a class that we do not know, such as a script's own LARS, a second
 instance steps a small tensor on a constant gradient, once with momentum and once without.
-Such steps also show whether it scales each step to the size of the weights, as LAMB does.
+Such steps also show whether it scales each step to the size of the weights, as LAMB does, and
+whether a high momentum makes its steps smooth.
 """
 
 import inspect
@@ -24,6 +25,8 @@ AVERAGING_FAMILIES = ("Adam", "Adafactor", "Lion", "Muon")  # some of which run 
 PROBE_MOMENTUM = 0.5
 PROBE_STEPS = 12  # after which that momentum has reached its limit
 TOLERANCE = 0.05
+HIGH_MOMENTUM, SMOOTH_STEPS = 0.99, 40  # one gradient is then about 3% of the momentum
+MAX_LAST_SHARE = 0.1  # of the last gradient in a smooth step
 
 
 class MomentumKind(Enum):
@@ -37,6 +40,7 @@ class MomentumKind(Enum):
 
 _probed: dict[tuple[object, ...], MomentumKind] = {}
 _trust_ratios: dict[tuple[object, ...], bool] = {}
+_smoothness: dict[tuple[object, ...], bool] = {}
 
 
 def _is_known(cls: type) -> bool:
@@ -74,6 +78,32 @@ def has_trust_ratio(optimizer: "Optimizer", group: Mapping[str, Any]) -> bool:
             log.debug("trial steps of %s have failed", cls.__name__, exc_info=True)
             _trust_ratios[key] = is_named_lamb
     return _trust_ratios[key]
+
+
+def has_smooth_steps(optimizer: "Optimizer", group: Mapping[str, Any]) -> bool:
+    """Return whether a step with a high momentum hardly depends on its own gradient.
+
+    That of quasi-hyperbolic momentum does, because it mixes in a fixed share of that gradient.
+    """
+    cls = type(optimizer)
+    if _is_known(cls):
+        return "nus" not in group  # QHAdam's shares
+    if (key := _make_key(cls, group)) not in _smoothness:
+        options = _set_momentum(_read_options(optimizer, group), HIGH_MOMENTUM)
+        if "betas" in options:
+            options["betas"] = (HIGH_MOMENTUM,) * len(options["betas"])
+        if "weight_decay" in options:
+            options["weight_decay"] = 0.0
+        try:
+            steady, paused = (
+                _measure_step(cls, options, 1.0, steps=SMOOTH_STEPS, last_share=share)
+                for share in (1.0, 0.01)
+            )
+            _smoothness[key] = abs(steady - paused) <= MAX_LAST_SHARE * steady
+        except Exception:  # in the class's own code; the run's notes report it
+            log.debug("trial steps of %s have failed", cls.__name__, exc_info=True)
+            _smoothness[key] = False
+    return _smoothness[key]
 
 
 def find_momentum_kind(
@@ -132,9 +162,17 @@ def _set_momentum(options: Mapping[str, Any], momentum: float) -> dict[str, Any]
 
 
 def _measure_step(
-    cls: type["Optimizer"], options: Mapping[str, Any], gradient: float, size: float = 1.0
+    cls: type["Optimizer"],
+    options: Mapping[str, Any],
+    gradient: float,
+    size: float = 1.0,
+    steps: int = PROBE_STEPS,
+    last_share: float = 1.0,
 ) -> float:
-    """Return the length of a late step of a new optimiser, whose steps all start at one point."""
+    """Return the length of a late step of a new optimiser, whose steps all start at one point.
+
+    The gradient is constant, except that the last one is multiplied by ``last_share``.
+    """
     import torch
 
     start = torch.linspace(0.5, 1.5, 16, dtype=torch.float64, device="cpu").view(4, 4)
@@ -143,8 +181,8 @@ def _measure_step(
     arguments = {name: value for name, value in options.items() if name in accepted}
     with torch.random.fork_rng(devices=[]):
         optimizer = cls([{**options, "params": [weight]}], **arguments)
-        for _ in range(PROBE_STEPS):
+        for share in [1.0] * (steps - 1) + [last_share]:
             weight.data.copy_(size * start)
-            weight.grad = gradient * start.cos()
+            weight.grad = share * gradient * start.cos()
             optimizer.step()
     return float((weight.detach() - size * start).norm())

@@ -1,7 +1,12 @@
 """Spreads an optimiser's moving averages over the short steps that "asgrad" takes in place of one.
 
 With n steps in place of one, a beta b becomes b^(1/n), so that the average forgets as fast as
-before. ``algorithms/server/asgrad.py`` has the whole rule.
+before. ``algorithms/server/asgrad.py`` has the whole rule. Two optimisers depart from it:
+
+- Lion's memory is its second beta, and its first one mixes in the new gradient, which damps that
+  long memory. A short step has no such share, so Lion remembers only as long as its first beta.
+- NAdam begins with half its momentum, so half of a step would be one noisy gradient, which must not
+  be extrapolated. It gets its whole momentum at once.
 """
 
 from collections.abc import Mapping
@@ -9,7 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import is_tensor
-from offbeat.workers.work.optimizers.momentum_probe import MomentumKind, find_momentum_kind
+from offbeat.workers.work.optimizers.momentum_probe import (
+    MomentumKind,
+    find_momentum_kind,
+    has_smooth_steps,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -22,6 +31,8 @@ BETA_KEYS = (*MOMENTUM_KEYS, "beta2", "beta3", "adamw_betas")
 DIGITS = 14  # of a root, whose last bit could otherwise differ between two replicas' C libraries
 # An average must decay by two units in its last place in each step. Otherwise rounding stops it.
 MAX_BFLOAT16_BETA = 1 - 2**-6
+NADAM_KEYS = ("momentum_decay", "schedule_decay")  # in torch, and in timm
+INSTANT_DECAY = 1000.0  # with which NAdam's schedule has ended in the first step
 
 
 def has_momentum_option(group: Mapping[str, Any]) -> bool:
@@ -30,10 +41,11 @@ def has_momentum_option(group: Mapping[str, Any]) -> bool:
 
 
 def can_spread_momentum(optimizer: "Optimizer", group: Mapping[str, Any]) -> bool:
-    """Return whether a group has a momentum whose effect on the length of a step is known."""
+    """Return whether a group's momentum is known to give smooth steps of the right length."""
     if not has_momentum_option(group):
         return False
-    return find_momentum_kind(optimizer, group) is not MomentumKind.UNKNOWN
+    is_understood = find_momentum_kind(optimizer, group) is not MomentumKind.UNKNOWN
+    return is_understood and has_smooth_steps(optimizer, group)
 
 
 def list_spread_betas(
@@ -45,7 +57,16 @@ def list_spread_betas(
     is_rmsprop = "eps" in group and "betas" not in group  # elsewhere, alpha is no beta
     keys = [*BETA_KEYS, "alpha"] if is_rmsprop else BETA_KEYS
     max_beta = MAX_BFLOAT16_BETA if has_coarse_state(optimizer, group) else 1.0
-    return {key: _take_root(group[key], parts, max_beta) for key in keys if key in group}
+    betas = {key: _take_root(group[key], parts, max_beta) for key in keys if key in group}
+    if _is_lion(optimizer, group):
+        first = betas["betas"][0]
+        betas["betas"] = (first, max(first, group["betas"][1]))
+    return betas | {key: INSTANT_DECAY for key in NADAM_KEYS if key in group}
+
+
+def _is_lion(optimizer: "Optimizer", group: Mapping[str, Any]) -> bool:
+    is_named = any("lion" in base.__name__.lower() for base in type(optimizer).__mro__)
+    return is_named and len(group.get("betas", ())) == 2
 
 
 def _take_root(beta: Any, parts: int, max_beta: float) -> Any:
