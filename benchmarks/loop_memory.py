@@ -75,6 +75,7 @@ ROWS = [
     ("choco", {"topology": "one-peer-exponential"}),
     ("dsgd", {"topology": "one-peer-exponential"}),
     ("motef-pairs", {"topology": "one-peer-hypercube"}),
+    ("asgrad(compressor=int4)", {}),
     ("shuffled-auto(compressor=int4)", {}),
     ("delayed-nesterov-auto(compressor=int4)", {}),
     ("delayed-nesterov-auto(compressor=int4, correct_drift=true)", {}),

@@ -78,6 +78,8 @@ CONTENDERS = {
     ),
 }
 LAUNCHED = (
+    "asgrad, int4",
+    "asgrad, int4, balance",
     "allreduce, int4",
     "allreduce, int4, balance",
     "shuffled-auto, int4",

@@ -76,8 +76,8 @@ def list_settings(cluster: str) -> list[Setting]:
         ("delayed Nesterov", f"delayed-nesterov-auto(compressor=int4{correction})", False),
         ("MoTEF", "motef-pairs", has_straggler),
     ]
-    if has_own_data:  # these two need twice DDP's steps, with messages between all pairs in each
-        methods = [one for one in methods if one[0] not in ("overlapped all-reduce", "AsGrad")]
+    if has_own_data:  # it needs twice DDP's steps, with messages between all pairs in each
+        methods = [method for method in methods if method[0] != "overlapped all-reduce"]
     return [Setting(cluster, *method) for method in methods]
 
 
@@ -160,12 +160,15 @@ def select_columns(row: Row, lr: float, target: float) -> Row:
     }
 
 
-def save_results(rows: list[Row], clusters: list[str]) -> None:
-    """Replace the rows of these clusters in the docs' results, and keep those of the others."""
+def save_results(rows: list[Row]) -> None:
+    """Replace the results of these clusters and methods in the docs, and keep the others."""
     path = RESULTS / "time_to_loss.csv"
     stored = csv.DictReader(path.read_text().splitlines()) if path.exists() else ()
-    rows = rows + [row for row in stored if row["cluster"] not in clusters]
-    save_rows(path.name, sorted(rows, key=lambda row: list(CLUSTERS).index(row["cluster"])))
+    replaced = {(row["cluster"], row["method"]) for row in rows}
+    rows = rows + [row for row in stored if (row["cluster"], row["method"]) not in replaced]
+    order = [setting[:2] for cluster in CLUSTERS for setting in list_settings(cluster)]
+    rows.sort(key=lambda row: order.index((row["cluster"], row["method"])))
+    save_rows(path.name, rows)
 
 
 def main() -> None:
@@ -174,8 +177,9 @@ def main() -> None:
         quick_help="one seed",
         seeds={"type": int, "default": 3},
         clusters={"nargs": "+", "choices": CLUSTERS, "default": list(CLUSTERS)},
+        methods={"nargs": "+", "help": "only these, by their names in the tables"},
         jobs={"type": int, "default": 2, "help": "runs at a time"},
-        save={"action": "store_true", "help": "replace these clusters in the docs' results"},
+        save={"action": "store_true", "help": "replace these runs in the docs' results"},
         out={"type": Path, "default": Path("runs/time-to-loss"), "help": "the study's folder"},
     )
     torch.set_num_threads(1)
@@ -184,13 +188,15 @@ def main() -> None:
     stored = (args.out.with_name(f"{args.out.name}-inputs") / "data.pt").resolve()
     store_data(stored, args.seeds, target)  # also with --quick, so that its runs can be reused
     settings = [setting for cluster in args.clusters for setting in list_settings(cluster)]
+    if args.methods:
+        settings = [setting for setting in settings if setting.method in args.methods]
     study = describe_study(stored, settings, lr) | {"seeds": seeds, "target": {"val_loss": target}}
     result = offbeat.study(study, args.out, jobs=args.jobs, retry=True)
     if failed := [row for row in result.rows if row["error"]]:
         raise SystemExit(f"{len(failed)} runs have failed. The first: {failed[0]['error']}")
     print(result.table())
     if args.save:
-        save_results([select_columns(row, lr, target) for row in result.rows], args.clusters)
+        save_results([select_columns(row, lr, target) for row in result.rows])
 
 
 if __name__ == "__main__":
