@@ -201,7 +201,7 @@ def draw_script_timelines(runs: Path) -> Panels:
     """Draw the same two seconds of four runs of the tutorial on stragglers."""
     titles = {
         "ddp": "ddp",
-        "shuffled-auto": "shuffled-auto --balance",
+        "asgrad": "asgrad --balance",
         "delayed-nesterov-auto": "delayed-nesterov-auto",
         "motef-auto": "motef-auto --balance",
     }
