@@ -54,9 +54,11 @@ class DDPHook(NamedTuple):
         """Return the lines that give this hook to a ``model`` in DistributedDataParallel."""
         package = "torch.distributed.algorithms.ddp_comm_hooks"
         if self.name == "bf16":
+            # Without NCCL, DDP refuses a hook of that name, although gloo can add bfloat16.
+            on_gloo = "on CPUs, pass lambda state, bucket: bf16_compress_hook(state, bucket)"
             return [
                 f"from {package}.default_hooks import bf16_compress_hook",
-                "model.register_comm_hook(None, bf16_compress_hook)",
+                f"model.register_comm_hook(None, bf16_compress_hook)  # {on_gloo}",
             ]
         options = f"matrix_approximation_rank={self.rank}, start_powerSGD_iter={self.start_step}"
         return [
