@@ -34,9 +34,12 @@ Exchange = Callable[[Settings], Settings | None]
 
 
 class EmulatedDDP:
-    """Applies the hook of a ``setup``, and tells the ``pacer`` what each averaging costs."""
+    """Applies the hook of a ``setup``, and tells the ``pacer`` what each averaging costs.
 
-    def __init__(self, setup: Setup, pacer: BatchPacer, workers: int) -> None:
+    Only a machine's first process has a pacer, but all apply the hook.
+    """
+
+    def __init__(self, setup: Setup, pacer: BatchPacer | None, workers: int) -> None:
         self._trainable = setup.parameters.parameters()
         self._device = setup.parameters.device
         self._pacer = pacer
@@ -65,12 +68,12 @@ class EmulatedDDP:
         if hook is not None:
             hook.prepare_gradients()
             kind = Averaging.COMPRESSED if hook.is_compressing(self._state) else kind
-        self._pacer.averaging = Averaging.REPEATED if self._is_repeated else kind
+        self._announce_averaging(Averaging.REPEATED if self._is_repeated else kind)
         needs_order = hook is not None and not self._state.steps
         try:
             settings = exchange({ORDER: list(self._order)} if needs_order else {})
         finally:
-            self._pacer.averaging = Averaging.PLAIN
+            self._announce_averaging(Averaging.PLAIN)
         self._is_repeated, self._is_of_earlier_batch = self._is_sharded, False
         if settings is None or self._is_sharded:
             return
@@ -79,6 +82,10 @@ class EmulatedDDP:
             self._next_state = hook.change_means(self._state, order)
             self._own_gradients = own_gradients
         self._watch_means()
+
+    def _announce_averaging(self, kind: Averaging) -> None:
+        if self._pacer is not None:
+            self._pacer.averaging = kind
 
     def _watch_means(self) -> None:
         gradients = [p.grad for p in self._trainable]

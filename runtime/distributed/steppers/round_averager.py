@@ -83,8 +83,10 @@ class RoundAverager(RoundMethod[GradientDetail]):
     def connect(self, rounds: Rounds, setup: Setup) -> LockStepUpdates:
         """Send through ``rounds`` from now on, and return the part that runs on their thread."""
         self.rounds = rounds
-        if setup.is_ddp and isinstance(self._connection.pacer, BatchPacer):
-            self.ddp = EmulatedDDP(setup, self._connection.pacer, rounds.replicas)
+        given = self._connection.pacer
+        pacer = given if isinstance(given, BatchPacer) else None  # calibration has a real timer
+        if setup.hook or (setup.is_ddp and pacer):
+            self.ddp = EmulatedDDP(setup, pacer, rounds.replicas)
         self._early = EarlySender(
             self._copy, rounds, self._connection, self._divider, _expect_payload
         )

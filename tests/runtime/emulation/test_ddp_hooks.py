@@ -74,6 +74,8 @@ def train_with_torch(method, sgd, model, steps):
     return {}
 
 def train_emulated(method, sgd, model, steps, no_sync=False, save="", load="", pause=None):
+    if torch.distributed.get_world_size() > 1:
+        model = nn.parallel.DistributedDataParallel(model)
     optimizer = offbeat.DistributedOptimizer(model, sgd, method)
     if load:
         optimizer.load_state_dict(torch.load(load))
@@ -114,13 +116,13 @@ NARROW = {"width": 100}
 WIDE = pytest.mark.wide
 
 
-def emulate(folder, fleet, *stages, rank=0):
+def emulate(folder, fleet, *stages, options=()):
     folder.mkdir(exist_ok=True)
     (folder / "train.py").write_text(SCRIPT)
     script = {"script": "train.py", "arguments": list(map(json.dumps, stages))}
-    with launch_fleet(folder, "--fleet", fleet, **script) as run:
+    with launch_fleet(folder, "--fleet", fleet, *options, **script) as run:
         run.check_end(0)
-    return torch.load(folder / f"results-{rank}.pt")
+    return torch.load(folder / "results-0.pt")
 
 
 def train_under_torchrun(folder, ranks, *stages):
@@ -167,6 +169,16 @@ def test_no_sync_and_a_checkpoint_leave_the_steps_as_they_are(method, tmp_path):
     (resumed,) = emulate(tmp_path / "resumed", "2 1s", stage)
     assert len(resumed["marks"]) == 3
     assert find_distance(synced, whole) == find_distance(resumed, whole) == 0
+
+
+@WIDE
+def test_all_processes_of_a_machine_apply_the_hook(tmp_path):
+    stages = (POWER_SGD, NARROW), (BF16, NARROW)
+    first = emulate(tmp_path, "2 1s", *stages, options=["--nproc-per-node", 2])
+    last = torch.load(tmp_path / "results-3.pt")
+    assert list(map(find_distance, first, last)) == [0, 0]
+    (flat,) = emulate(tmp_path / "flat", "4 1s", stages[0])
+    assert find_distance(first[0], flat) < 1e-4
 
 
 @WIDE
