@@ -314,7 +314,7 @@ def is_named_ddp(algorithm: object) -> bool:
     return isinstance(algorithm, str) and bool(re.match(r"(?i)\s*ddp\s*($|[(:])", algorithm))
 
 
-def find_max_grad_norm(method: Method | Gossip, options: Options) -> float | None:
+def find_max_grad_norm(method: object, options: Options) -> float | None:
     """Return the norm to which the arguments or the method's options clip, if they do."""
     given = options.max_grad_norm
     own = method.max_grad_norm if has_gradient_rounds(method) else None

@@ -64,6 +64,8 @@ def apply_launch_options(
         options = options._replace(balance=None if launch.balance == NO_BALANCE else launch.balance)
     if launch.local_steps:
         notes.append(f"--local-steps {launch.local_steps} replaces the script's local_steps.")
+        if options.local_steps not in (DEFAULT_LOCAL_STEPS, launch.local_steps):
+            dropped.append(f"local_steps={options.local_steps}")
         options = options._replace(local_steps=launch.local_steps)
     if not launch.algorithm:
         return ChosenMethod(MethodArguments(algorithm, topology, options), notes, dropped)
@@ -94,7 +96,7 @@ def apply_launch_options(
     is_ddp = is_named_ddp(launch.algorithm) or find_hook(method) is not None
     for key in _list_unusable_options(method, previous, options, is_ddp):
         notes.append(f"{name} cannot use {key}={getattr(options, key)!r}, and runs without it.")
-        if getattr(options, key) == getattr(script.options, key):  # else it came from --balance
+        if getattr(options, key) == getattr(script.options, key):  # else it came from a flag
             dropped.append(f"{key}={getattr(options, key)!r}")
         options = options._replace(**{key: Options._field_defaults[key]})
 

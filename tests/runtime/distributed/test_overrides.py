@@ -82,6 +82,7 @@ def test_a_new_method_keeps_the_clipping(given, options, algorithm, launch):
         (GOSSIP, {"algorithm": "ddp"}, ["balance='micro-batches'", "topology='ring'"]),
         (GOSSIP, {"algorithm": "motef-auto", "balance": "none"}, ["balance='micro-batches'"]),
         ("allreduce", {"algorithm": "ddp", "balance": "micro-batches"}, []),
+        (DILOCO, {"local_steps": 8}, ["local_steps=4"]),
         ("motef-tuned", {"algorithm": "ddp"}, []),
         ("async-allreduce(overlap=false)", {"algorithm": "ddp"}, []),
         (
