@@ -6,7 +6,12 @@ from offbeat.runtime.cli.runs import console, print_plain
 from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.report.collection import RunCollection, describe_stand_ins
 from offbeat.runtime.report.race_caveats import list_race_caveats
-from offbeat.runtime.report.race_verdict import RaceVerdict, describe_settings, name_entrant
+from offbeat.runtime.report.race_verdict import (
+    RaceVerdict,
+    describe_settings,
+    format_algorithm,
+    name_entrant,
+)
 
 MIN_WIDTH = 110  # characters of a table, if the output is not a terminal
 
@@ -23,7 +28,7 @@ def print_race(verdict: RaceVerdict, collection: RunCollection) -> None:
             [
                 name_entrant(entrant),
                 describe_settings(entrant),
-                *describe_memory(entrant.axes["algorithm"], fleet),
+                *describe_memory(format_algorithm(entrant.axes), fleet),
             ]
             for entrant in verdict.sort_entrants()
         ]

@@ -166,12 +166,12 @@ def describe_distinct_graphs(
         if run.folder and (scene := describe_healing(run.folder, name)):
             # A time-varying graph may have the edges of a fixed one, but has another spectral gap.
             key = json.dumps([{**scene, "name": ""}, run.line.get("topology")])
+            if name in colours:
+                scene["colour"] = colours[name]
             groups.setdefault(key, []).append(scene)
     for first, *others in groups.values():
-        if first["name"] in colours and all(
-            colours[other["name"]] == colours[first["name"]] for other in others
-        ):
-            first["colour"] = colours[first["name"]]
+        if any(other.get("colour") != first.get("colour") for other in others):
+            del first["colour"]
         if others:
             first["name"] += f", and of {len(others):,} more"
     return [group[0] for group in groups.values()]

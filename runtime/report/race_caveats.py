@@ -135,8 +135,12 @@ def _describe_costs(race: Race) -> list[str]:
         if "rates={}" in text:
             caveat += " offbeat calibrate --script measures your cluster."
         caveats.append(caveat)
+    timing = (
+        "ddp and its hooks are timed as under torchrun, and the others as under offbeat launch."
+    )
     if "evaluations=free" in text:
-        caveats.append("The transfers of evaluations take no time.")
+        timing += " The transfers of evaluations take no time."
+    caveats.append(timing)
     hooks = [get_recorded(entrant).get("algorithm", {}).get("hook") for entrant in race.rivals]
     if "powersgd" in hooks and fleet.get("parameters"):
         caveats.append(

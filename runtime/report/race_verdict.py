@@ -16,6 +16,7 @@ from offbeat.runtime.studies.lines import Table
 from offbeat.runtime.studies.race import MARGIN, RANGE_SEEDS, Entrant, Race
 from offbeat.runtime.studies.search import Setting
 from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.table import format_axis_value
 
 DIGITS = 4  # of a result, unless more are needed to tell it from DDP's
 MAX_DIGITS = 10
@@ -41,7 +42,16 @@ def join_names(names: Sequence[str]) -> str:
 
 def name_entrant(entrant: Entrant) -> str:
     """Return a method's label."""
-    return str(entrant.axes.get("label.method", entrant.axes["algorithm"]))
+    return str(entrant.axes.get("label.method") or format_algorithm(entrant.axes))
+
+
+def format_algorithm(axes: Setting) -> str:
+    """Return the spec string of a setting's method."""
+    return str(format_axis_value("algorithm", axes["algorithm"]))
+
+
+def _is_balanced(axes: Setting) -> bool:
+    return axes.get("balance") in (True, "micro-batches")
 
 
 def get_recorded(entrant: Entrant) -> Table:
@@ -51,18 +61,19 @@ def get_recorded(entrant: Entrant) -> Table:
 
 def describe_settings(entrant: Entrant) -> str:
     """Return a method's spec string, with its further arguments."""
-    words = [str(entrant.axes["algorithm"])]
+    words = [format_algorithm(entrant.axes)]
     steps = get_recorded(entrant).get(TRAINING_LOOP, {}).get("local_steps", 1)
     if steps > 1:
         words.append(f"{steps} local steps")
-    if entrant.axes.get("balance"):
+    if _is_balanced(entrant.axes):
         words.append("balance")
     return ", ".join(words)
 
 
 def write_script_lines(axes: Setting, recorded: Mapping[str, object]) -> list[str]:
     """Return the lines of a script that trains as the run with these ``recorded`` settings did."""
-    method = ALGORITHMS.parse(axes["algorithm"])
+    algorithm = format_algorithm(axes)
+    method = None if ".py:" in algorithm else ALGORITHMS.parse(algorithm)  # it runs no user code
     max_norm = recorded.get("max_grad_norm")
     if (hook := find_hook(method)) is not None:
         lines = list(hook.write_torch_lines())
@@ -71,13 +82,13 @@ def write_script_lines(axes: Setting, recorded: Mapping[str, object]) -> list[st
                 f"torch.nn.utils.clip_grad_norm_(model.parameters(), {max_norm})  # before step()"
             )
         return lines
-    words = ["model", "optimizer", json.dumps(axes["algorithm"])]
-    if recorded.get("graph") not in (None, get_own_topology(method)):
+    words = ["model", "optimizer", json.dumps(algorithm)]
+    if recorded.get("graph") not in (None, method and get_own_topology(method)):
         words.append("topology")  # the script's own
     loop = recorded.get(TRAINING_LOOP)
     if isinstance(loop, Mapping) and loop.get("local_steps", 1) > 1:
         words.append(f"local_steps={loop['local_steps']}")
-    if axes.get("balance"):
+    if _is_balanced(axes):
         words.append('balance="micro-batches"')
     if max_norm is not None:
         words.append(f"max_grad_norm={max_norm}")

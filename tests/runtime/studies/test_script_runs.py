@@ -188,6 +188,11 @@ def test_advise_ranks_the_methods_and_leaves_its_study():
         "default rates for cuda",
     ):
         assert text in output
+    data = collect_data([Path("runs/train-advice")])
+    colours = {setting["short"]: setting["colour"] for setting in data["settings"]}
+    assert {timeline["name"]: timeline["colour"] for timeline in data["timelines"]} == colours
+    assert len({setting["line"]["color"] for setting in data["settings"]}) == 10
+    assert [graph["colour"] for graph in data["graphs"]] == [colours["MoTEF"]]
     assert "10 of 10 runs were reused" in run_command("study", "runs/train-advice/methods.toml")[1]
 
 
