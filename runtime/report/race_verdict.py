@@ -249,7 +249,7 @@ class RaceVerdict:
         if math.isnan(entrant.average(race.metric)):
             return "diverged"
         if entrant.seeds != race.seeds:
-            return "too slow"
+            return "not first"
         return "as good" if race.ends_well(entrant) else "ends worse"
 
     def _format_numbers(self, entrant: Entrant) -> list[str]:

@@ -189,7 +189,7 @@ def test_with_seeds_the_mean_must_be_in_ddps_range_and_only_contenders_get_all(c
     assert "range of ddp, 0.8 to 1.2," in output
     outcomes = [row["outcome"] for row in cluster.read_table().values()]
     assert outcomes[:3] == ["advised", "ends worse", "baseline"]
-    assert Counter(outcomes[3:]) == {"too slow": 4, "diverged": 1, "failed": 1}
+    assert Counter(outcomes[3:]) == {"not first": 4, "diverged": 1, "failed": 1}
     assert "async DiLoCo has failed on seed 2: MemoryError" in output
     assert len(cluster.runs) == 5 * 3 + 4
 
