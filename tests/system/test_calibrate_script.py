@@ -60,6 +60,9 @@ for step in range(2 if case == "short" else 10**6):
             now_s += 7.0
         now_s += 2.0
         torch.save(model.state_dict(), "model.pt")
+        if case == "safetensors":
+            from safetensors.torch import save_file
+            save_file(model.state_dict(), f"{notes}/model.pt")
         torch.save(model.state_dict(), f"{notes if case == 'saves' else out}/model.pt")
 """
 TWO_SLOTS = "localhost slots=2"
@@ -169,9 +172,12 @@ def test_it_times_micro_batches_without_warm_up_and_evaluations(calibrate):
         ("short", 2, "has ended after 2 of the 4 steps"),
         ("unported", 2, "steps without offbeat.DistributedOptimizer"),
         ("saves", 2, "was about to change"),
+        ("safetensors", 2, "was about to change"),
     ],
 )
 def test_a_script_that_cannot_be_timed_leaves_nothing(calibrate, case, code, text):
+    if case == "safetensors":
+        pytest.importorskip("safetensors")
     run = calibrate(TWO_SLOTS, case)
     run.check_end(code)
     assert text in run.output
@@ -215,6 +221,17 @@ def test_it_finds_the_slow_link_among_hosts_with_slots(hosts, calibrate):
         assert links.route(*pair).bandwidth < 1.1e6
     assert links.route(0, 2).bandwidth < links.route(0, 3).bandwidth < 1.1e7
     assert not links.route(0, 1).shared
+
+
+@pytest.mark.wide
+def test_a_lost_host_ends_the_others_and_is_named(hosts, calibrate):
+    run = calibrate("gpu1,gpu2", "hangs")
+    wait_for(lambda: (run.project / "notes" / "started-1-of-2").exists())
+    hosts.pop("gpu2").kill()
+    assert run.process.wait(600) == 1, run.output
+    check_hosts_are_clean(hosts)
+    assert "gpu2 no longer replies" in run.output
+    assert "on gpu2 yourself" in run.output
 
 
 @pytest.mark.wide
