@@ -8,9 +8,9 @@ from typer.testing import CliRunner
 
 import offbeat
 from offbeat.core.errors import ConfigError, Diverged
-from offbeat.runtime.calibration.calibrate import HEADER
 from offbeat.runtime.calibration.experiments import build_experiments, read_experiment
 from offbeat.runtime.calibration.measure import measure_mean_step
+from offbeat.runtime.calibration.output import HEADER
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.engines.torch.launcher import VARIABLES
 
