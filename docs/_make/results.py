@@ -159,11 +159,13 @@ def tabulate_preset_losses() -> str:
     results = read_csv("preset_loss.csv")
     methods = list(dict.fromkeys(row["method"] for row in results))
     cells: dict[tuple[str, str, str], dict[str, str]] = defaultdict(dict)
+    ddp_losses: dict[tuple[str, str], str] = {}  # processors differ in the last digit
     for row in results:
+        ddp_loss = ddp_losses.setdefault((row["problem"], row["lr"]), row["ddp_loss"])
         text = f"{row['excess_loss']}; {row['steps']}"
         if row["problem"] == "distilgpt2":  # its loss hardly changes in so few steps
             text = f"{row['progress']} of DDP's progress"
-        cells[row["problem"], row["lr"], row["ddp_loss"]][row["method"]] = text
+        cells[row["problem"], row["lr"], ddp_loss][row["method"]] = text
     rows = [[*key, *(texts[method] for method in methods)] for key, texts in cells.items()]
     return format_table(["Problem", "Rate", "DDP's loss", *(f"`{one}`" for one in methods)], rows)
 
