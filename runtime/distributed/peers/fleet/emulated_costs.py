@@ -25,6 +25,10 @@ def _count_parameters(setup: Setup) -> int:
     return sum(p.numel() for p in setup.parameters.trainable.values())
 
 
+def _has_gpu(fleet: Fleet, setup: Setup) -> bool:
+    return (fleet.device or setup.parameters.device.type) != "cpu"
+
+
 def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
     """Return the seconds that the method's own work takes on the fleet's kind of device."""
     if (rates := fleet.rates) is None:
@@ -32,7 +36,7 @@ def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
     compressor, parameters = setup.method.compressor, setup.parameters
     nbytes = (fleet.parameters or _count_parameters(setup)) * parameters.dtype.itemsize
     vectors = count_vectors(setup.server_method or setup.method)
-    has_gpu = (fleet.device or parameters.device.type) != "cpu"
+    has_gpu = _has_gpu(fleet, setup)
 
     def time_steps(steps: Steps) -> float:
         return nbytes * count_seconds(steps, rates, compressor, has_gpu)
@@ -68,7 +72,7 @@ def _estimate_hook_costs(fleet: Fleet, setup: Setup, hook: DDPHook, nbytes: floa
     ]
     if fleet.rates is None or fleet.law().measured:  # measured times need no estimate
         return HookCosts(sent_bytes, work_s=0.0)
-    steps, has_gpu = {"own_pass": HOOK_PASSES[hook.name]}, parameters.device.type != "cpu"
+    steps, has_gpu = {"own_pass": HOOK_PASSES[hook.name]}, _has_gpu(fleet, setup)
     byte_s = count_seconds(steps, fleet.rates, setup.method.compressor, has_gpu)
     return HookCosts(sent_bytes, nbytes * byte_s)
 
