@@ -139,7 +139,7 @@ def asgrad_preset(*, lr: Positive = 0.1, compressor: str | None = None) -> Metho
     With n workers, and an optimiser with the momentum b (its first beta) and the second beta b2:
 
         on each arrival   the optimiser steps with b^(1/n), b2^(1/n) and lr / n
-                          Adam and its relatives: times the measured factor of ``shuffled-auto``
+                          Adam and its relatives: times the measured factor of shuffled-auto
                           SGD: times (1 - b^(1/n)) / (1 - b)
         a new job         starts from x + 2 b n (x - x_before)
 

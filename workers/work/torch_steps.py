@@ -598,11 +598,11 @@ class TorchSteps(LocalSteps):
         """Return where the model is heading, if the last step has led from ``before`` to ``x``."""
         if not any(self._look_ahead):
             return x
-        ahead, offset = x - before, 0
+        ahead, offset = as_declared(x - before), 0
         for size, distance in zip(self._model.sizes, self._look_ahead, strict=True):
             ahead[offset : offset + size] *= distance
             offset += size
-        ahead += x
+        ahead += as_declared(x)
         return ahead
 
     def _add_sample(self, meter: StepMeter, sample: PendingSample) -> None:
