@@ -39,7 +39,8 @@ def advise_script(request: Request, out: Path | None, overrides: Sequence[str]) 
         print_plain(f"Running {request.script} with ddp, to see which settings suit this cluster.")
         runs = run_study(first, folder, retry=True, on_run=lambda cell, *_: new_keys.add(cell.key))
         cell, line = runs[0]
-        metric = script_study.choose_metric(line, first.race_options and first.race_options.metric)
+        assert first.race_options is not None
+        metric = script_study.choose_metric(line, first.race_options.metric)
         fleet = parse_fleet(cell.table["fleet"])
         choices = script_study.choose_methods(fleet, folder / FOLDERS / cell.key)
         study = make_study(choices, metric)

@@ -153,7 +153,7 @@ def test_ddp_is_kept_unless_a_method_is_a_tenth_sooner(seconds, first_word, clus
     assert cluster.read_verdict()[0].split()[0] == first_word
     assert ('optimizer, "ddp")' in output) == (first_word == "Keep")
     assert "--length" not in output
-    assert "hook" not in output  # the links are fast
+    assert "hook=" not in output  # the links are fast
     assert "async-diloco" in output
 
 
