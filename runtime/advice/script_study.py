@@ -8,6 +8,7 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS
@@ -27,6 +28,7 @@ from offbeat.runtime.studies.script_command import PLACEHOLDER
 from offbeat.runtime.studies.study_table import Grid
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
+from offbeat.workers.fleet.rates import Rates
 
 INT4_SHARE = 1 / 8  # of the bytes of float32
 
@@ -186,17 +188,16 @@ def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
     """Return the methods by their labels, each with the settings that suit the run of ``ddp``."""
     summary = json.loads((ddp_folder / "summary.json").read_bytes())
     workers = summary["workers"]
-    communicating_s = sum(worker["communicating_s"] for worker in workers)
-    computing_s = sum(worker["computing_s"] for worker in workers)
-    has_slow_links = computing_s + communicating_s > race.MIN_GAIN * computing_s
+    has_slow_links = _gains_by_int4(fleet, summary, is_encrypted=False)
+    is_quantised = _gains_by_int4(fleet, summary, is_encrypted=True)  # as launch sends
     accumulates = sum(worker["batches"] for worker in workers) >= 1.5 * summary["gradients"]
     balances = accumulates and has_unequal_workers(fleet)
 
     def add_options(name: str, *further: str) -> str:
-        options = [*(["compressor=int4"] if has_slow_links else []), *further]
+        options = [*(["compressor=int4"] if is_quantised else []), *further]
         return f"{name}({', '.join(options)})" if options else name
 
-    overlap = ["overlap=true"] if has_slow_links else []
+    overlap = ["overlap=true"] if is_quantised else []
     weights = ["weights=equal"] if summary["has_own_data"] else []
     diloco = add_options("async-diloco", *weights)
     choices = DDP | {
@@ -205,12 +206,30 @@ def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
         "AsGrad": Choice(add_options("asgrad"), balances),
         "delayed Nesterov": Choice(add_options("delayed-nesterov-auto")),
         "MoTEF": Choice("motef-pairs", balances),
-        "async DiLoCo": Choice(diloco, local_steps=_choose_local_steps(summary, has_slow_links)),
+        "async DiLoCo": Choice(diloco, local_steps=_choose_local_steps(summary, is_quantised)),
     }
     if summary["has_own_data"]:  # which may or may not be alike
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
         choices["corrected Nesterov"] = Choice(corrected, balances)
     return choices | (HOOKS if has_slow_links else {})
+
+
+def _gains_by_int4(fleet: Fleet, summary: Table, is_encrypted: bool) -> bool:
+    """Return whether int4 would make the run of DDP a tenth faster, despite its own cost."""
+    workers = summary["workers"]
+    communicating_s = fmean(worker["communicating_s"] for worker in workers)
+    computing_s = fmean(worker["computing_s"] for worker in workers)
+    if fleet.parameters:
+        gradient_bytes = 4 * fleet.parameters * summary["step"]
+    else:  # a ring of n workers sends each gradient 2 (n - 1) times
+        gradient_bytes = summary["bytes"] / max(1, 2 * (len(workers) - 1))
+    rates = fleet.rates or Rates()
+    rate = rates.host_quantise if fleet.device in (None, "cpu") else rates.gpu_quantise
+    if is_encrypted:
+        sent_bytes = 2 * gradient_bytes * (1 - 1 / len(workers))
+        communicating_s = max(communicating_s, sent_bytes / rates.zeromq)
+    quantised_s = computing_s + gradient_bytes / rate + INT4_SHARE * communicating_s
+    return bool(computing_s + communicating_s > race.MIN_GAIN * quantised_s)
 
 
 def _choose_local_steps(summary: Table, is_quantised: bool) -> int:

@@ -60,7 +60,7 @@ class Cluster:
         seconds, value = result
         steps = round(120 * float(options.get("epochs", 1)))
         worker = {"batches": steps, "computing_s": 50, "communicating_s": self.communicating_s}
-        summary = {"workers": [worker] * 2, "gradients": 2 * steps, "step": steps}
+        summary = {"workers": [worker] * 2, "gradients": 2 * steps, "step": steps, "bytes": 1e6}
         Path(job.folder).mkdir(parents=True, exist_ok=True)
         Path(job.folder, "summary.json").write_text(json.dumps(summary | {"has_own_data": False}))
         recorded = {
@@ -241,6 +241,14 @@ def test_all_methods_are_tuned_by_their_last_value_and_ddp_too(cluster):
     assert "train.py --lr 0.01" in output
     for name, _ in cluster.runs:
         assert set(cluster.list_values(name, "lr")) == {"1", "0.1", "0.01"}
+
+
+@pytest.mark.parametrize(("device", "is_slow"), [("cuda", True), ("cpu", False)])
+def test_links_are_slow_only_if_quantising_saves_more_than_it_costs(device, is_slow, cluster):
+    # Of 100 s, int4 saves 44. For 120 gradients of 400 MB it takes 6 s on a GPU, and 60 on a CPU.
+    output = cluster.advise("--device", device, fleet=f"{FLEET} parameters=100M")
+    assert ("hook=" in output) == is_slow
+    assert "compressor=int4" in output  # encrypting the exact gradients would take 160 s
 
 
 def test_a_hook_that_wins_is_advised_with_torchs_own_line(cluster):
