@@ -11,11 +11,13 @@ import namespaces
 import psutil
 import pytest
 from cluster import wait_for
+from fleets import launch_fleet
 from forks import ForkedPopen
 from processes import command
 from ssh_hosts import SSHD, start_ssh_hosts
 
 from offbeat.runtime.emulation.fleets import parse_fleet
+from offbeat.runtime.report.collection import collect_runs, describe_stand_ins
 
 # Its clock is virtual, so the times that calibrate must find are exact. A micro-batch takes 0.1 s
 # on rank 0 and 0.3 s on the others, and a step of two micro-batches 0.02 s more.
@@ -248,3 +250,11 @@ def test_an_interrupt_leaves_nothing_on_the_hosts(hosts, calibrate, number, stag
     run.check_end(130)
     check_hosts_are_clean(hosts)
     assert not (run.project / "notes" / "exited").exists()
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(("parameters", "has_stand_in"), [(9, False), (900, True)])
+def test_a_fleet_with_the_size_of_the_script_has_no_stand_in(tmp_path, parameters, has_stand_in):
+    with launch_fleet(tmp_path, "--fleet", f"2 10ms parameters={parameters}", steps=3) as run:
+        run.check_end(0)
+    assert bool(describe_stand_ins(collect_runs([run.out]).runs)) == has_stand_in

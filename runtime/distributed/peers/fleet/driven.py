@@ -41,8 +41,9 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
         return
     table = describe_loop(setup.settings, len(launch.names))
     table["balance"] = "micro-batches" if setup.is_balanced else "none"
-    if (machine := find_emulation(launch)) is not None and machine.settings.fleet.parameters:
-        table["fleet"]["parameters"] = machine.settings.fleet.parameters
+    machine = find_emulation(launch)
+    if machine is not None and find_value_scale(machine.settings.fleet, setup) != 1:
+        table["fleet"]["parameters"] = machine.settings.fleet.parameters  # it has a stand-in
     if machine is not None and setup.is_ddp:
         table["algorithm"]["name"] = "ddp"
     journal.open(Path(launch.scratch), int(os.environ["LOCAL_RANK"]))
