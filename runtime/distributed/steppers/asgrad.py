@@ -247,8 +247,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
 
     def _warn_of_plain_loop(self) -> None:
         """Only a loop that announces its batches can be given weights that it must not evaluate."""
-        steps = self.changed_steps
-        if self._loop_thread is None and steps is not None and any(steps.look_ahead.values()):
+        if self._loop_thread is None and self._server.step and self._has_momentum:
             self._connection.warn_on_first_rank(
                 "asgrad: outside optimizer.batches(), a gradient cannot be taken where the model "
                 "is heading, so the momentum oscillates and the loss ends higher. Iterate over "
@@ -291,7 +290,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             whole = self._decode(next(frames, torch.empty(0, dtype=torch.uint8)))
             gradient = self._processes.scatter_vector(whole, size, to_device=True)
             server.add_result(result)  # first, to know whether the next job is this replica's
-            if self._looks_ahead and (jobs := self._list_jobs_without_start()):
+            if self._has_momentum and (jobs := self._list_jobs_without_start()):
                 self._step_and_look_ahead(gradient, result.info, jobs)
             else:
                 self._step_on(gradient, result.info)
@@ -300,6 +299,14 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         queued = {job.number for job in server.own_jobs}
         self._sent &= queued
         self._starts = {job: start for job, start in self._starts.items() if job in queued}
+
+    @property
+    def _has_momentum(self) -> bool:
+        """Whether the next step may be extrapolated. Before the first one, that is not known."""
+        if not self._looks_ahead or self.changed_steps is None:
+            return False
+        distances = self.changed_steps.look_ahead.values()
+        return not distances or any(distances)
 
     def _step_and_look_ahead(self, gradient: Tensor, info: BatchInfo, jobs: list[int]) -> None:
         """Step on ``gradient``, and let these jobs start where that step is heading."""
