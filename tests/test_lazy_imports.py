@@ -21,7 +21,7 @@ ROOT = Path(__file__).parent.parent
 SHARED = {
     "algorithms": "base",
     "algorithms.compression": "arrays coding compiled contract halves identity kernels sparse",
-    "algorithms.gossip": "contract",
+    "algorithms.gossip": "contract ddp_hooks",
     "algorithms.server": "arithmetic cohorts contract forecast method outer",
     "workers.feedback": "contract",
     "workers.probes": "contract",
@@ -30,7 +30,7 @@ SHARED = {
     "workers.work": "balanced batching compressed configured contract costless device_state epochs "
     "mean_optimizer steps torch_steps wrapper",
     "workers.work.optimizers": "builtin contract custom factories momentum momentum_probe "
-    "master_weights pending_sample step_length torch_optim torch_state",
+    "master_weights pending_sample spread_momentum step_length torch_optim torch_state",
 }
 PAPERS = {
     f"offbeat.{package}.{path.stem}"
