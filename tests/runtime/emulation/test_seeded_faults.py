@@ -147,6 +147,16 @@ def test_a_run_ends_with_one_trained_model(seed, tmp_path):
     check_run(*draw_run(seed), seed, tmp_path)
 
 
+@pytest.mark.wide
+def test_a_machine_that_returns_after_a_stop_takes_no_further_step(tmp_path):
+    job = draw_job(random.Random(0), "delayed-nesterov-auto") | {"fault": "outages", "stop_at": 36}
+    job |= {"accumulate": 1, "shares_data": True, "evaluate_every": 0}
+    spans = (1, 22.97, 28.97), (2, 23.17, 29.17), (0, 30.17, 36.17)
+    outages = [dict(zip(("worker", "from_s", "to_s"), span, strict=True)) for span in spans]
+    fleet = {"workers": 4, "speeds": 0.5, "latency_s": 0.02, "stragglers": "1x3"}
+    check_run(job, fleet | {"outages": outages}, 710003, tmp_path)
+
+
 SKIP_A_BATCH = """
 from offbeat.runtime.distributed.peers.thread import ledger
 iterate_gaps = ledger._iterate_gaps

@@ -39,6 +39,7 @@ class ServePeers(NamedTuple):
 
     known: dict[str, bytes] | None
     requests: Unshared[list[OpenRequest]]
+    are_earlier: bool  # whether all these peers' scripts are at an earlier step
 
 
 class LoadSnapshot(NamedTuple):

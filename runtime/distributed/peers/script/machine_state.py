@@ -94,6 +94,7 @@ class MachineState:
         self.batches = 0
         self.is_in_batch = self.has_loaded = self.has_checkpoint = self.has_ended = False
         self.has_stopped = self._was_stopped = self._is_reopened = False
+        self._sends_last_step = False
         self._is_changing = False  # stays True if a change fails halfway
         self._saved_mark = 0.0, 0, False  # ``_mark_progress`` of the saved state
 
@@ -320,6 +321,7 @@ class MachineState:
             return False
         is_unfinished = self.unfinished_step == self._position.step - 1
         is_at_stop = self.has_stopped or (self._was_stopped and self.has_ended)
+        is_at_stop |= self._sends_last_step
         return is_unfinished or is_at_stop or self.script.is_pass_incomplete(self.has_ended)
 
     def _mark_progress(self) -> tuple[float, int, bool]:
@@ -348,9 +350,17 @@ class MachineState:
             "loop": self.script.history.read(),
         }
 
-    def pack(self, known: Mapping[str, bytes]) -> NDArray[np.uint8] | None:
-        """Serialise the state for a peer that already has the ``known`` frozen parameters."""
-        return pack_state(lambda: self._read(known), self._island)
+    def pack(self, known: Mapping[str, bytes], is_earlier: bool) -> NDArray[np.uint8] | None:
+        """Serialise the state for a peer that already has the ``known`` frozen parameters.
+
+        After a stop, a peer whose script ``is_earlier`` repeats the last step. If it began at the
+        next one, it would run one more pass of its loop before it could see the stop.
+        """
+        self._sends_last_step = is_earlier and self._position.should_stop
+        try:
+            return pack_state(lambda: self._read(known), self._island)
+        finally:
+            self._sends_last_step = False
 
     def load_copy(self, state: dict[str, Any]) -> None:
         """Load a peer's state, and name the settings of this script that it replaces."""

@@ -231,7 +231,7 @@ class PeerSession:
                 case EndWait():
                     return duty.value
                 case ServePeers():
-                    self._serve(duty.known, duty.requests.take() or [])
+                    self._serve(duty.known, duty.requests.take() or [], duty.are_earlier)
                 case LoadSnapshot():
                     self._load(duty, is_turn)
                 case SkipStage():
@@ -272,7 +272,8 @@ class PeerSession:
                     member.healer.snapshots.accept(request.node)
                 self.exchange.wake()
                 known = served[0].request.frozen if served[0].results is None else None
-                return ServePeers(known, Unshared(served))
+                are_earlier = all(peer.request.step < self._position.step for peer in served)
+                return ServePeers(known, Unshared(served), are_earlier)
             elif self._is_save_due(now_s, is_turn):
                 return Action.SAVE
             elif (value := decide()) is not None or member.ledger.has_ended:
@@ -355,7 +356,9 @@ class PeerSession:
         due = [wanted for wanted in requests if wanted.request.step <= step]
         return [wanted for wanted in due if wanted.request.frozen == due[0].request.frozen]
 
-    def _serve(self, known: dict[str, bytes] | None, served: list[OpenRequest]) -> None:
+    def _serve(
+        self, known: dict[str, bytes] | None, served: list[OpenRequest], are_earlier: bool
+    ) -> None:
         if known is None and self.island.rank:
             return
         data, why = None, ""
@@ -364,7 +367,7 @@ class PeerSession:
                 backlog = list(map(dump_round, served[0].results or ()))
                 data = pack_state(lambda: backlog, self.island, is_alone=True)
             else:
-                data = self.state.pack(known)
+                data = self.state.pack(known, are_earlier)
         except CopyFailed as error:
             why = str(error)
         for request in served:
