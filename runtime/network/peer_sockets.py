@@ -97,7 +97,7 @@ class PeerSockets(Listener):
             self._plan_streams(protocol, j)
             if (name := find_host_name(endpoint)) is not None:
                 sockets.check_port(endpoint)
-                self.lookups[j] = HostLookup(name)
+                self.lookups[j] = HostLookup(name, int(endpoint.rpartition(":")[2]))
                 self.lookups[j].refresh(time.monotonic())
             for for_heartbeats in (False, True):
                 dealer = sockets.make_socket(self.context, zmq.DEALER, self._liveness)
@@ -240,7 +240,7 @@ class PeerSockets(Listener):
         It calls ``on_closed`` with each neighbour whose connection for heartbeats has ended.
         """
         for j, lookup in self.lookups.items():
-            if not lookup.address or not self.protocol.has_heard(
+            if not lookup.is_settled or not self.protocol.has_heard(
                 self.protocol.neighbours[j], now_s
             ):
                 lookup.refresh(now_s)  # a machine that returns may have another address

@@ -9,8 +9,9 @@ import re
 import socket
 import threading
 
-FIRST_RETRY_S = 0.5  # while the name has no address
+FIRST_RETRY_S = 0.5  # while no address is known to work
 RETRY_S = 5.0
+CONNECT_S = 2.0  # for each of several addresses
 _NAMED_ENDPOINT = re.compile(r"tcp://(\w[\w.-]*):\d+")
 
 
@@ -32,13 +33,18 @@ def find_host_name(endpoint: str) -> str | None:
 class HostLookup:
     """The address of the host with this ``name``. No method blocks.
 
+    Of several addresses, it takes one that accepts a connection at ``port``.
+
     Attributes:
         address: The latest, as an endpoint has it; None until a lookup has succeeded.
         has_failed: Whether the latest lookup has found none.
+        is_settled: Whether the name has only that address, or it has accepted a connection.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, port: int) -> None:
         self.name = name
+        self._port = port
+        self.is_settled = False
         self.address: str | None = None
         self.has_failed = False
         self._next_s = -math.inf
@@ -47,7 +53,7 @@ class HostLookup:
     def refresh(self, now_s: float) -> None:
         """Begin another lookup, unless one is under way or has just been made."""
         if now_s >= self._next_s and not (self._thread and self._thread.is_alive()):
-            self._next_s = now_s + (RETRY_S if self.address else FIRST_RETRY_S)
+            self._next_s = now_s + (RETRY_S if self.is_settled else FIRST_RETRY_S)
             self._thread = threading.Thread(target=self._look_up, name="lookup", daemon=True)
             self._thread.start()
 
@@ -57,9 +63,21 @@ class HostLookup:
         except (OSError, UnicodeError):
             self.has_failed = True
             return
-        # As libzmq does, prefer IPv6. Among equals, keep the address that is in use.
-        of_ipv6 = [f"[{one[4][0]}]" for one in found if one[0] == socket.AF_INET6]
-        addresses = of_ipv6 or [str(one[4][0]) for one in found]
+        # As libzmq does, prefer IPv6. But first try the address that is in use.
+        of_ipv6 = [f"[{entry[4][0]}]" for entry in found if entry[0] == socket.AF_INET6]
+        others = [str(entry[4][0]) for entry in found if entry[0] != socket.AF_INET6]
+        addresses = sorted(dict.fromkeys(of_ipv6 + others), key=lambda one: one != self.address)
+        self.has_failed = False
         if self.address not in addresses:
             self.address = addresses[0]
-        self.has_failed = False
+        working = (
+            addresses[0] if len(addresses) == 1 else next(filter(self._accepts, addresses), "")
+        )
+        self.address, self.is_settled = working or self.address, bool(working)
+
+    def _accepts(self, address: str) -> bool:
+        try:
+            socket.create_connection((address.strip("[]"), self._port), CONNECT_S).close()
+        except OSError:
+            return False
+        return True

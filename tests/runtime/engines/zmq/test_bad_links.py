@@ -232,6 +232,20 @@ def test_a_name_lookup_that_hangs_holds_up_no_other_link(monkeypatch):
         check_exchange(first, second)
 
 
+def test_a_name_with_several_addresses_is_reached_at_the_one_that_works(monkeypatch):
+    resolve = socket.getaddrinfo
+
+    def look_up(name, *arguments, **options):
+        if not name.endswith(".invalid"):
+            return resolve(name, *arguments, **options)
+        closed = socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("::1", 0)
+        return [closed, (socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", 0))]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    with ExitStack() as stack:
+        check_exchange(*open_links(stack, ["one.invalid", "two.invalid"], 2))
+
+
 @pytest.fixture
 def many_open_files():
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
