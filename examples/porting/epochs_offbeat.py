@@ -18,7 +18,7 @@ EPOCHS = 6
 BATCH = 128  # of all ranks
 
 dist.init_process_group("gloo")
-rank, world_size = offbeat.get_rank(), offbeat.get_world_size()
+world_size = offbeat.get_world_size()
 out = Path(sys.argv[1])
 out.mkdir(parents=True, exist_ok=True)
 torch.manual_seed(0)
@@ -42,7 +42,7 @@ if len(sys.argv) > 2:
     done = saved["epoch"] * len(loader)
     optimizer.resume_at(done, loader, batches=done)
 
-for epoch in range(optimizer.run_step // len(loader), EPOCHS):
+for epoch in range(optimizer.count_epochs(loader), EPOCHS):
     model.train()
     for inputs, targets in optimizer.epoch(loader):
         optimizer.zero_grad()
@@ -55,7 +55,7 @@ for epoch in range(optimizer.run_step // len(loader), EPOCHS):
     with torch.no_grad(), optimizer.averaged():
         loss = nn.functional.cross_entropy(model(images[1500:]), digits[1500:])
         saved |= {"model": model.state_dict(), "optimizer": optimizer.gather_state_dict()}
-        if rank == 0:
+        if optimizer.is_main:
             torch.save(saved, out / f"epoch-{epoch + 1}.pt")
             step, rate = (epoch + 1) * len(loader), scheduler.get_last_lr()[0]
             print(f"step {step}, lr {rate:.6g}, loss {loss:.3f}")

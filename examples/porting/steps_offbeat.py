@@ -6,6 +6,7 @@ torchrun --nproc-per-node 2 SCRIPT OUT [CHECKPOINT]
 import inspect
 import math
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import torch
@@ -45,18 +46,19 @@ if len(sys.argv) > 2:
 for step in range(optimizer.run_step, STEPS):
     optimizer.param_groups[0]["lr"] = 0.01 * (1.1 + math.cos(math.pi * step / STEPS))
     for micro_batches in optimizer.batches(get_batch, accumulate=accumulate):
-        for inputs, targets in micro_batches:
-            (nn.functional.cross_entropy(model(inputs), targets) / accumulate).backward()
+        for index, (inputs, targets) in enumerate(micro_batches):
+            with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
+                (nn.functional.cross_entropy(model(inputs), targets) / accumulate).backward()
         optimizer.step()
         optimizer.zero_grad()
     if (step + 1) % SAVE_EVERY == 0:
         state = optimizer.gather_state_dict()
         saved = {"model": model.state_dict(), "optimizer": state, "step": step + 1}
-        if rank == 0:
+        if optimizer.is_main:
             torch.save(saved, out / f"step-{step + 1}.pt")
 
 optimizer.close()
 loss = nn.functional.cross_entropy(model(windows[::50, :-1]), windows[::50, -1])
-if rank == 0:
+if optimizer.is_main:
     print(f"step {step + 1}, lr {optimizer.param_groups[0]['lr']:.6g}, loss {loss:.3f}")
 dist.destroy_process_group()

@@ -32,6 +32,7 @@ def main():
     parser.add_argument("--lr", type=float, default=0.01)
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--save", default="model.pt")
     args = parser.parse_args()
 
     gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
@@ -76,6 +77,8 @@ def main():
         if optimizer.should_stop:
             break
     optimizer.close()
+    if optimizer.is_main:  # rank 0, unless its machine has failed
+        torch.save(model.state_dict(), args.save)
     print(f"final loss {compute_loss(~held_out):.3g}, held-out {compute_loss(held_out):.3g}")
     torch.distributed.destroy_process_group()
 

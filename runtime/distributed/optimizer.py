@@ -17,6 +17,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.system import is_in_signal_handler, retain_freed_memory
 from offbeat.runtime.distributed import checkpoints
+from offbeat.runtime.distributed.data.feeds import find_length
 from offbeat.runtime.distributed.data.sampler import check_count
 from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.loop.schedule import Schedule, Scheduler
@@ -337,6 +338,35 @@ class DistributedOptimizer(Optimizer):
     def world_size(self) -> int:
         """The processes of all machines, whether or not they are alive."""
         return self._replica.loop.team.get_place()[1]
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the one live rank that should save and log. It is usually rank 0.
+
+        Under ``offbeat launch``, another takes over if that one's machine is lost. So read it
+        each time, and do not keep it in a variable.
+        """
+        return self._replica.loop.team.is_main
+
+    def count_epochs(self, loader: Iterable[Any], *, steps: int | None = None) -> int:
+        """Return how many epochs of ``epoch`` the run has finished. It is part of the state.
+
+        Unlike ``run_step // len(loader)``, it stays right if a run continues on more or fewer
+        ranks. Under ``offbeat launch``, the first call joins the other machines.
+
+        Args:
+            loader: The epochs' loader. Its length converts a step that has come without a count,
+                as after ``resume_at``.
+            steps: The length of an epoch, if the script passes one to ``epoch``.
+
+        Raises:
+            ConfigError: The loader has no length, and ``steps`` is missing.
+        """
+        if not (length := steps or find_length(loader)):
+            raise ConfigError("count_epochs(): the loader has no length. Pass the epoch's steps.")
+        loop = self._replica.loop
+        loop.find_run_step()
+        return loop.position.count_epochs(length)
 
     def register_state(self, **objects: Any) -> None:
         """Name the objects that a returning machine copies from a peer, as ``scheduler=scheduler``.

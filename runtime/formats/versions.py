@@ -10,8 +10,8 @@ from offbeat.core.errors import StorageError
 CHECKPOINT_FORMAT = 6
 RUN_FORMAT = 2
 STUDY_FORMAT = 2
-LAUNCH_STATE_FORMAT = 3
-HOSTS_LAUNCH_FORMAT = 1  # of ssh/launch.toml, by which offbeat launch --hosts attaches
+LAUNCH_STATE_FORMAT = 4
+HOSTS_LAUNCH_FORMAT = 2  # of ssh/launch.toml, by which offbeat launch --hosts attaches
 FORMAT_KEY = "format"  # of experiment.toml and study.toml; a file without it has format 1
 
 

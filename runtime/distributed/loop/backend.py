@@ -96,6 +96,10 @@ class Team(Protocol):
     def get_place(self) -> tuple[int, int]:
         """Return this process's rank among the processes of all machines, and their number."""
 
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the one live process that saves and logs."""
+
     def join(self, may_jump: bool) -> bool:
         """Join the other replicas if not done yet, and return whether that changed anything.
 

@@ -309,8 +309,11 @@ class BatchLoop:
             self._warn_of_missing_step()
         size = self._step_size
         size.batches = size.batches or self._status.batches  # the latter if ``epoch`` fetched them
+        path, ranks = self.team.describe_path(self._setup)
+        batches = ranks * size.batches
+        if warning := self.position.set_step_size(batches, batches * (size.batch_size or 0)):
+            self._connection.warn_on_first_rank(warning)
         if dist.get_rank() == self._connection.all_ranks[0]:
-            path, ranks = self.team.describe_path(self._setup)
             optimizers, step = self._optimizers.in_use.values(), self.position.step
             announce(describe_first_step(self._setup, path, ranks, optimizers, size, step))
             settings = read_step_settings(self._setup, optimizers)

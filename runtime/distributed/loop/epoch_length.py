@@ -18,5 +18,5 @@ def warn_of_unequal_lengths(connection: GroupConnection, lengths: Sequence[int])
             f"epoch(): the ranks' loaders have {min(lengths)} to {max(lengths)} batches, so an "
             f"epoch has their mean of {steps} steps, and short loaders repeat. Use that number in "
             f"place of len(loader): pass steps={steps}, build the schedule with it, and resume at "
-            f"epoch optimizer.run_step // {steps}."
+            f"epoch optimizer.count_epochs(loader, steps={steps})."
         )

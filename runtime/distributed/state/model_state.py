@@ -27,6 +27,14 @@ def _find_memory(tensor: Tensor) -> tuple[int, torch.Size]:
     return local.data_ptr(), local.shape
 
 
+def assemble_state_dict(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the model's ``state_dict`` from what ``ModelState.read`` has returned."""
+    buffers = {name: state["buffers"][name] for name in state["persistent"]}
+    entries = {**state["trainable"], **state["frozen"], **buffers, **state["extras"]}
+    tied = state.get("tied", {})  # states before format 4 lack it
+    return entries | {name: entries[first] for name, first in tied.items() if first in entries}
+
+
 class ModelState:
     """Reads and loads a model's parameters, buffers and other ``state_dict`` entries.
 
@@ -99,7 +107,20 @@ class ModelState:
             "persistent": [name for name in buffers if name in keys],
             "extras": extras,
             "left out": sorted(self._left_out),
+            "tied": self._find_tied_names(),
         }
+
+    def _find_tied_names(self) -> dict[str, str]:
+        """Return the further names of shared tensors, each with the name that a state has."""
+        module = self._parameters.module
+        named: dict[str, Tensor] = dict(module.named_parameters(remove_duplicate=False))
+        named |= module.named_buffers(remove_duplicate=False)
+        first_names: dict[int, str] = {}
+        tied = {}
+        for name, full_name in unwrap_names(module, named).items():
+            if (first := first_names.setdefault(id(named[full_name]), name)) != name:
+                tied[name] = first
+        return tied
 
     def _can_encode(self, name: str, value: object) -> bool:
         try:

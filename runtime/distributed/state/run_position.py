@@ -27,7 +27,7 @@ MAX_LOADERS = 8  # the number of loaders that keep their positions
 
 @dataclass
 class EpochHistory:
-    """What an asynchronous ``optimizer.epoch()`` passes on to the next epoch.
+    """What ``optimizer.epoch()`` passes on to the next epoch.
 
     The field names are keys in saved states.
     """
@@ -36,6 +36,8 @@ class EpochHistory:
     spare_batches: float = 0.0  # batches per rank that did not fill the last step of their epoch
     carries_spare: bool = False  # whether the loop has shown that it accumulates across epochs
     extra_batches: int = 0  # batches beyond the last epoch's end, which the next epoch leaves out
+    finished: int | None = None  # the run's whole epochs; None if its step has to show that
+    length: int = 0  # the batches per rank of the last epoch that has begun
     # The rest describes an epoch that has not ended.
     nodes: int = 0  # the number of replicas
     total: int = 0  # the epoch's batches, for all ranks together
@@ -65,6 +67,7 @@ class RunPosition:
             loader, since it may make a new lambda in each step.
         epoch_lengths: Under ``offbeat launch``, the first step and the length of each epoch over
             the machines' own loaders whose length differs from that of the epoch before.
+        step_size: The batches and the samples of all ranks in a step; 0 where that is not known.
         feeds: A ``Feed`` for each loader, in the order of their first use.
         objects: The script's registered objects, which a machine copies from a peer, by name.
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
@@ -87,6 +90,10 @@ class RunPosition:
         self.function_loader = BatchFunction()
         self.epochs = EpochHistory()
         self.epoch_lengths: list[tuple[int, int]] = []
+        self.step_size = 0, 0
+        self._saved_step_size: tuple[int, ...] = 0, 0
+        self._saved_epoch_length = 0
+        self._is_in_epoch = False
         self.epoch_batches = 0  # the batches that this rank has taken in all asynchronous epochs
         self.feeds: list[Feed] = []
         self.has_log = False
@@ -100,6 +107,53 @@ class RunPosition:
         self._lacks_data_position = False  # after a resume at a step that the script has given
         self._saved: dict[str, Any] = {}  # the positions of loaders without a feed, by name
         self._warnings: set[str] = set()
+
+    def count_epochs(self, length: int) -> int:
+        """Return the finished epochs. ``length`` is for a run that has not counted them."""
+        epochs = self.epochs
+        if epochs.finished is None:
+            return self.step // length
+        return epochs.finished + (0 < epochs.total <= epochs.taken)  # saved in its last batch
+
+    def begin_epoch(self, length: int) -> None:
+        """Note that an epoch of so many batches per rank begins or continues."""
+        epochs = self.epochs
+        if self._is_in_epoch and not 0 < epochs.total <= epochs.taken:  # the script has left it
+            self.end_epoch()
+        self._is_in_epoch = True
+        if length or epochs.finished is None:
+            epochs.finished, epochs.length = self.count_epochs(length) if length else 0, length
+        if 0 < epochs.total <= epochs.taken:
+            epochs.total = epochs.taken = 0
+        saved, self._saved_epoch_length = self._saved_epoch_length, 0
+        if saved and length and saved != length:
+            self._warn_once(
+                "epoch(): an epoch had %d steps, and now has %d. So run_step // len(loader) is not "
+                "the number of the epoch, and a schedule in steps ends at another epoch. Begin the "
+                "loop at optimizer.count_epochs(loader).",
+                saved,
+                length,
+            )
+
+    def end_epoch(self) -> None:
+        """Count an epoch that has had all its batches."""
+        self._is_in_epoch = False
+        if self.epochs.finished is not None:
+            self.epochs.finished += 1
+
+    def set_step_size(self, batches: int, samples: int) -> str:
+        """Note the size of a step, and return a warning if a loaded state has had another."""
+        (old_batches, old_samples), self._saved_step_size = self._saved_step_size, (0, 0)
+        self.step_size = batches, samples
+        old, new, unit = old_samples, samples, "samples"
+        if not (old and new):
+            old, new, unit = old_batches, batches, "batches"
+        if not (old and new) or old == new:
+            return ""
+        return (
+            f"a step had {old} {unit} before step {self.step}, and now has {new}. The same steps "
+            "then train on other amounts of data. To keep the size, change accumulate or the batch."
+        )
 
     def find_feed(self, loader: Iterable[Any]) -> Feed | None:
         """Return the feed of ``loader``, or None if it has no feed yet."""
@@ -154,6 +208,8 @@ class RunPosition:
         if feed is not None and self.find_feed(feed.loader) is None:
             self._saved.setdefault(feed.name, feed.describe_position(batches))
         self._lacks_data_position = step > 0 and not (self._saved or self.feeds)
+        if step != self.step:
+            self.epochs.finished = None
         self.step = step
         self.is_step_given = True
 
@@ -176,6 +232,8 @@ class RunPosition:
         feeds = self._saved | {feed.name: feed.state() for feed in self.feeds}
         step = self.step + self.is_in_step  # a step counts once its batch has been taken
         state = {"step": step, "epochs": asdict(epochs or self.epochs), "feeds": feeds}
+        if any(size := max(self.step_size, self._saved_step_size, key=any)):
+            state["step_size"] = size
         if self.epoch_lengths:
             state["epoch_lengths"] = self.epoch_lengths
         if self.history:
@@ -187,8 +245,11 @@ class RunPosition:
         state = json.loads(text)
         self.step = state["step"]
         self.history, self.stage = state.get("history"), state.get("stage")
-        self.epochs = EpochHistory(**state["epochs"])
+        self.epochs, self._is_in_epoch = EpochHistory(**state["epochs"]), False
         self.epoch_lengths = read_epoch_lengths(text)
+        if not any(self.step_size):  # else this process has compared them already
+            self._saved_step_size = tuple(state.get("step_size", (0, 0)))
+            self._saved_epoch_length = self.epochs.length
         self.feeds = []
         self._saved = state["feeds"]
         self.is_resumed = True

@@ -20,6 +20,8 @@ The formats differ as follows:
   the fixed factor.
   It may also have the control variates of ``correct_drift``, and the lengths of the epochs under
   ``offbeat launch``. A state without those lengths continues with each machine's own.
+- Format 7 adds the count of finished epochs and the size of a step. In a state without that count,
+  it follows from the run's step.
 """
 
 import json
@@ -36,7 +38,7 @@ from offbeat.core.state import Tree, extract_arrays, insert_arrays
 from offbeat.core.tensors import to_numpy
 
 KEY = "offbeat"
-FORMAT = 6
+FORMAT = 7
 ALL_RANKS = "all ranks"
 SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
 

@@ -69,15 +69,19 @@ class Epoch:
         self._due_steps = self._batches * steps / batches + ROUNDING if batches else 0
 
     def _iterate(self) -> Iterator[Any]:
-        if isinstance(own := make_feed(self._loader), LoaderFeed):
-            if self._may_lengths_differ(own):
-                self._exchange_lengths(self._given_length or find_length(self._loader))
-            if self._given_length is None:
-                yield from self._iterate_in_lock_step(self._loader)
-                return
+        own = make_feed(self._loader)
+        if isinstance(own, LoaderFeed) and self._may_lengths_differ(own):
+            self._exchange_lengths(self._given_length or find_length(self._loader))
+        self._position.begin_epoch(self._given_length or find_length(self._loader) or 0)
+        if isinstance(own, LoaderFeed) and self._given_length is None:
+            yield from self._iterate_in_lock_step(self._loader)
+            if not self._position.should_stop or self._batches == find_length(self._loader):
+                self._position.end_epoch()
+            return
         feed = self._open_feed(is_resumed=False)
         left = math.ceil(self._count_tickets_left(feed) / self._dealer.nodes)
-        yield from self._iterate_in_lock_step(self._fetch_in_lock_step(self._given_length or left))
+        batches = self._fetch_in_lock_step(self._given_length or left, ends_epoch=True)
+        yield from self._iterate_in_lock_step(batches)
 
     def _may_lengths_differ(self, feed: LoaderFeed) -> bool:
         """Return whether the ranks must meet to find the epoch's length."""
@@ -119,13 +123,16 @@ class Epoch:
         left = feed.plan.find_epoch(feed.slots).batches.stop - feed.slots
         return math.ceil(left / len(self._replica.connection.island))
 
-    def _fetch_in_lock_step(self, count: int) -> Iterator[Any]:
-        for _ in range(count):
+    def _fetch_in_lock_step(self, count: int, ends_epoch: bool = False) -> Iterator[Any]:
+        for left in reversed(range(count)):
             replica = self._replica.find_latest()
             dealer = _get_dealer(replica)
             feed = dealer.open_feed(self._loader)
             slot = dealer.take_slots(feed, 1) + replica.transport.index
-            if not (batch := replica.loop.fetch(feed, dealer.find_own_slot(slot))):
+            batch = replica.loop.fetch(feed, dealer.find_own_slot(slot))
+            if ends_epoch and not (left and batch):  # a state saved now is of the next epoch
+                self._position.end_epoch()
+            if not batch:
                 return
             yield batch[0]
 
@@ -222,6 +229,7 @@ class AsyncEpoch(Epoch):
         replica.meetings.after.pop("epoch", None)
         self._dealer.end_sharing()
         self._number = replica.meetings.count
+        position.begin_epoch(self._given_length or length)
         self._history = history = position.epochs
         self._skipped = self._skip_used_batches()
         position.is_resumed = False
@@ -438,6 +446,7 @@ class AsyncEpoch(Epoch):
             history.spare_batches = max(
                 0.0, history.spare_batches + self._total / dealer.nodes - scheduled
             )
+        self._position.end_epoch()
         history.extra_batches += max(0, history.taken - self._total)
         history.total = history.taken = history.scheduled = history.ahead = 0
 

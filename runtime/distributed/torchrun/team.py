@@ -37,6 +37,10 @@ class StoreTeam:
     def get_place(self) -> tuple[int, int]:
         return dist.get_rank(), dist.get_world_size()
 
+    @property
+    def is_main(self) -> bool:
+        return dist.get_rank() == self._connection.all_ranks[0]
+
     def join(self, may_jump: bool) -> bool:
         return False
 

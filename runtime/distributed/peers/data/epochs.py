@@ -27,6 +27,7 @@ def iterate_steps(
         loop.check_may_continue("epoch()")
         loop.join(may_jump=False)
         length = loop.dealer.epoch_lengths.agree(length, is_given=steps is not None)
+    loop.position.begin_epoch(length)
     history = loop.position.epochs  # it counts the batches of all nodes, as under torchrun
     done = history.taken * length // history.total if history.taken < history.total else 0
     for step in range(done, length):
@@ -46,4 +47,5 @@ def iterate_steps(
         if loop.position.should_stop:
             break
     if history.taken >= history.total:
+        loop.position.end_epoch()
         history.total = history.taken = history.scheduled = 0

@@ -7,6 +7,7 @@ Format 2 adds the script's setup, the history of its loop, the devices of the ob
 what a script needs to repeat the code after a step. Format 3 adds the meters of "motef-auto" and
 "shuffled-auto" to the method's state. A state without them continues with the fixed factor.
 It also has the machine's own control variate, and in its preamble how far the run has come.
+Format 4 adds the names of tied weights, and what format 7 of ``state_dicts.py`` adds.
 """
 
 import errno

@@ -8,6 +8,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from offbeat.core.logs import log
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.allreduce.quorum.views import BEGUN, Position
 from offbeat.runtime.distributed.peers.disk.attempts import Attempt
@@ -26,6 +27,11 @@ from offbeat.runtime.emulation.machine_links import EmulatedLinks
 from offbeat.runtime.network.links import PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 
+RESIZED = (
+    "up to step %d the run had %d ranks, and it now has %d. That changes the samples of a step and "
+    "the steps of an epoch, unless the script allows for it. A loop over epochs must begin at "
+    "optimizer.count_epochs(loader), since run_step // len(loader) would skip or repeat some."
+)
 FROM_TORCHRUN = "torchrun"  # the run identifier of a checkpoint that has none
 COMPARED = "optimizer", "algorithm", "local_steps", "seed", "the dtype of the parameters"
 SPARE_BYTES = 2**25  # room in a message beside its values; a chunk of a state fits into it
@@ -116,6 +122,8 @@ def _make_initial_ledger(launch: LaunchSettings, start: Start) -> tuple[Ledger, 
         run, saved_progress, saved_batches, size = saved["history"]
         if size == launch.world_size:
             progress, batches = saved_progress, saved_batches
+        elif start.step:
+            log.warning(RESIZED, start.step, size, launch.world_size)
     if start.is_saved:  # also after only one round, it has trained
         progress = max(progress, BEGUN)
     if start.is_reopened:  # so it wins against the same state on a machine without --continue

@@ -75,6 +75,16 @@ class PeerTeam:
         first_rank, world_size = launch.script_place
         return first_rank + session.island.rank, world_size
 
+    @property
+    def is_main(self) -> bool:
+        session = self._session
+        if session.island.rank or session.is_skipped:
+            return False
+        if not session.has_started:
+            return session.launch.index == 0
+        with session.mailbox.changed:
+            return session.member.ledger.main == session.launch.index
+
     # -- Joining ---------------------------------------------------------------------------------
 
     @property

@@ -106,6 +106,7 @@ class Ledger(msgspec.Struct):
     is_stop_final: bool = False
     stop_step: int = NEVER
     has_ended: bool = False
+    main: int = 0  # the machine on which ``optimizer.is_main`` is true
 
     @property
     def is_choosing_stop(self) -> bool:
@@ -163,6 +164,7 @@ class Ledger(msgspec.Struct):
         if meetings:
             self.met = max(meetings)
             self.fingerprints.clear()  # all may load other weights now
+        self._choose_main(notes, has_met=bool(meetings))
         if self.is_choosing_stop:  # a script may have begun one more step since its note
             self.stop_step = max(note.step for note in notes.values()) + 2
         self.is_stopping |= any(note.wants_stop for note in notes.values())
@@ -173,6 +175,19 @@ class Ledger(msgspec.Struct):
         )
         have_holders_exited = all(note.has_exited for note in holders.values() or notes.values())
         self.has_ended |= is_closed and (are_all_done or have_holders_exited)
+
+    def _choose_main(self, notes: Mapping[int, MemberNote], has_met: bool) -> None:
+        """Choose the first machine of a meeting. Between two, replace only one that is lost.
+
+        So all scripts find the same one after a meeting, whichever later round each has seen.
+        """
+        if self.has_ended:  # machines now leave one by one
+            return
+        present = [node for node in self.holders if notes[node].meeting == self.met]
+        if has_met and present:
+            self.main = min(present)
+        elif self.main not in (self.holders if self.batches else self.members):
+            self.main = min(self.holders, default=self.main)
 
     def find_gathered(self, posting: Posting) -> Gathered | None:
         """Return the result of the gather that a posting is for, if that is complete."""
