@@ -406,6 +406,13 @@ def doctor(
         raise typer.Exit(ConfigError.exit_code)
 
 
+def count_gpus() -> None:
+    """Print how many GPUs this machine's torch finds, for offbeat launch --hosts."""
+    import torch
+
+    print(f"offbeat-gpus {torch.cuda.device_count()}")
+
+
 def _get_common_memory(memory: str, server_memory: str) -> str:
     """Return the memory of every pod, or "" to use the deployment's size for each role."""
     return "" if server_memory else memory

@@ -5,6 +5,7 @@ others. Then their versions, keys and settings are compared.
 """
 
 import json
+import re
 import select
 import socket
 import subprocess
@@ -33,7 +34,7 @@ from offbeat.deploy.doctor import (
     run_checks,
     versions,
 )
-from offbeat.deploy.logins import MAX_LOGINS, Login
+from offbeat.deploy.logins import MAX_LOGINS, Login, is_dropped, iterate_tries, run_login
 from offbeat.deploy.plan import word
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts
 from offbeat.runtime.network.routes.mailbox_store import Letters
@@ -135,17 +136,20 @@ def everywhere(
     options = {"keys": keys, "experiment": experiment}
     flags = "".join(f" --{name} {path}" for name, path in options.items() if path is not None)
     logins = {host.name: Login(host.remote, offbeat) for host in hosts.hosts}
-    return check_hosts(hosts, logins, folder, flags).findings
+    return check_hosts(hosts, logins, folder, dict.fromkeys(logins, flags)).findings
 
 
 def check_hosts(
-    hosts: Hosts, logins: Mapping[str, Login], folder: str, flags: str, bandwidth: bool = True
+    hosts: Hosts,
+    logins: Mapping[str, Login],
+    folder: str,
+    flags: Mapping[str, str],
+    bandwidth: bool = True,
 ) -> HostChecks:
-    """Like ``everywhere``, with a login for each host. ``folder`` and ``flags`` are shell code.
+    """Like ``everywhere``, with a login and flags for each host. Those and ``folder`` are code.
 
     To measure the ``bandwidth``, the hosts take turns. Otherwise several are checked at once.
     """
-    flags += "" if bandwidth else " --no-bandwidth"
     text = hosts.toml()
 
     def build_doctor_command(host: Host, options: str, preparation: str = "true") -> list[str]:
@@ -155,7 +159,8 @@ def check_hosts(
 
     def check_host(host: Host) -> tuple[HostReport | None, list[Finding]]:
         findings: list[Finding] = []
-        reply = _fetch_report(findings, host, build_doctor_command(host, f"--json {flags}"))
+        options = f"--json {flags[host.name]}{'' if bandwidth else ' --no-bandwidth'}"
+        reply = _fetch_report(findings, host, build_doctor_command(host, options))
         if reply is not None:
             findings += [Finding(**finding) for finding in reply["findings"]]
         _check_clock(findings, host, logins[host.name])
@@ -164,17 +169,18 @@ def check_hosts(
     notes: list[Finding] = []
     replies: dict[str, HostReport] = {}
     with ExitStack() as stack:
-        listeners = {}
-        for host in hosts.hosts:
+
+        def open_listener(host: Host) -> tuple[bool, list[Finding]]:
             copy = f"{SENT}.{host.name}"  # hosts may share their home folder
             receive = f"head -c {len(text.encode())} >{copy} && mv -f {copy} {SENT}"
-            listeners[host.name] = _start_listener(
-                build_doctor_command(host, "--listen", receive), text
+            return _open_listener(
+                stack, host, build_doctor_command(host, "--listen", receive), text
             )
-            stack.callback(_stop_listener, listeners[host.name])
-        ready = [
-            host for host in hosts.hosts if _wait_for_listener(notes, host, listeners[host.name])
-        ]
+
+        with ThreadPoolExecutor(MAX_LOGINS) as pool:
+            opened = list(pool.map(open_listener, hosts.hosts))
+        notes += [finding for _, findings in opened for finding in findings]
+        ready = [host for host, (listens, _) in zip(hosts.hosts, opened, strict=True) if listens]
         with ThreadPoolExecutor(1 if bandwidth else MAX_LOGINS) as pool:
             for host, (reply, findings) in zip(ready, pool.map(check_host, ready), strict=True):
                 notes += findings
@@ -189,19 +195,31 @@ def check_hosts(
     return HostChecks(notes, links)
 
 
-def _get_last_line(output: str) -> str:
-    """Return a command's reply, without what a login script has printed before it."""
-    return output.strip().rpartition("\n")[2]
+def _find_reply(output: str, pattern: str) -> str:
+    """Return the end of the last line, since a login script may print something before it."""
+    found = re.search(f"({pattern})$", output.strip().rpartition("\n")[2])
+    return found[1] if found else ""
 
 
-def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        command,
-        timeout=SSH_S,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-    )
+def _open_listener(
+    stack: ExitStack, host: Host, command: list[str], text: str
+) -> tuple[bool, list[Finding]]:
+    """Return whether a host listens until the ``stack`` closes, and its findings or why not."""
+    for _ in iterate_tries():
+        process = _start_listener(command, text)
+        stack.callback(_stop_listener, process)
+        if (findings := _wait_for_listener(process)) is not None:
+            return True, findings
+        with suppress(subprocess.TimeoutExpired):  # ssh closes its output before it ends
+            process.wait(1)
+        process.kill()
+        assert process.stderr is not None
+        errors = process.stderr.read().decode(errors="replace")
+        if not is_dropped(process.wait(), errors):
+            break
+    failures: list[Finding] = []
+    _add_ssh_failure(failures, host, errors)
+    return False, failures
 
 
 def _start_listener(command: list[str], text: str) -> subprocess.Popen[bytes]:
@@ -219,22 +237,16 @@ def _start_listener(command: list[str], text: str) -> subprocess.Popen[bytes]:
     return process
 
 
-def _wait_for_listener(notes: list[Finding], host: Host, process: subprocess.Popen[bytes]) -> bool:
-    """Wait until a host listens and return True, or add a finding that says why it does not."""
+def _wait_for_listener(process: subprocess.Popen[bytes]) -> list[Finding] | None:
+    """Return a host's findings once it listens; None if it does not."""
     assert process.stdout is not None
-    assert process.stderr is not None
-    while True:
-        ready, _, _ = select.select([process.stdout], [], [], SSH_S)
-        line = process.stdout.readline() if ready else b""
-        if not line or line.startswith((b"[{", b"[]")):  # a login script may print other lines
-            break
-    try:
-        notes += [Finding(**finding) for finding in json.loads(line)]
-    except (ValueError, TypeError):
-        process.kill()
-        _add_ssh_failure(notes, host, process.stderr.read().decode(errors="replace"))
-        return False
-    return True
+    while select.select([process.stdout], [], [], SSH_S)[0] and (line := process.stdout.readline()):
+        if reply := _find_reply(line.decode(errors="replace"), r'\[\]|\[\{"host".*'):
+            try:
+                return [Finding(**finding) for finding in json.loads(reply)]
+            except (ValueError, TypeError):
+                break
+    return None
 
 
 def _stop_listener(process: subprocess.Popen[bytes]) -> None:
@@ -246,8 +258,8 @@ def _stop_listener(process: subprocess.Popen[bytes]) -> None:
 
 def _fetch_report(notes: list[Finding], host: Host, command: list[str]) -> HostReport | None:
     try:
-        done = _run(command)
-        reply: HostReport = json.loads(_get_last_line(done.stdout))
+        done = run_login(command, SSH_S)
+        reply: HostReport = json.loads(_find_reply(done.stdout, r'\{"findings".*'))
     except subprocess.TimeoutExpired:
         _add_ssh_failure(notes, host, f"no reply in {SSH_S:g} s")
     except ValueError:
@@ -267,10 +279,10 @@ def _add_ssh_failure(notes: list[Finding], host: Host, why: str) -> None:
 def _check_clock(notes: list[Finding], host: Host, login: Login) -> None:
     """Compare a host's clock with this one's, to within the round-trip time."""
     before = time.time()
-    done = _run(login.build_command("date +%s.%N"))
+    done = run_login(login.build_command('date "+ %s.%N"'), SSH_S)
     after = time.time()
     try:
-        remote_s = float(_get_last_line(done.stdout))
+        remote_s = float(_find_reply(done.stdout, r"[\d.]+"))
     except ValueError:
         return _add_ssh_failure(notes, host, done.stderr)
     skew_s = max(before - remote_s, remote_s - after, 0.0)

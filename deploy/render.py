@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Mapping
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
@@ -432,6 +432,13 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
     )
 
 
+class CopyPlaces(NamedTuple):
+    """The working directory within a node's copy of a project, and that of release 0.9."""
+
+    place: str
+    first_place: str
+
+
 def render_ssh_launcher(
     plan: Deployment,
     folder: str,
@@ -439,7 +446,7 @@ def render_ssh_launcher(
     commands: Mapping[str, str],
     *,
     live: str = "",
-    code: str = "",
+    code: CopyPlaces | None = None,
 ) -> Files:
     """Return launch.sh, and the files that it pushes to every host.
 
@@ -449,8 +456,8 @@ def render_ssh_launcher(
         logins: How each node's host is reached.
         commands: The shell command of each node.
         live: The arguments of ``offbeat`` that ask the server for its status.
-        code: For ``offbeat launch --hosts``, the shipped folder of which each node gets a working
-            copy. The launcher then also has the commands that follow a node and fetch its files.
+        code: For ``offbeat launch --hosts``, where the script works in each node's copy. The
+            launcher then also has the commands that copy a project, follow a node and fetch files.
     """
     assert plan.hosts is not None
     grace_s = _choose_grace_s(plan, SSH_GRACE_S)

@@ -4,6 +4,7 @@ import ast
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -57,6 +58,8 @@ class ScriptFiles:
     def _collect_files(self, arguments: Sequence[str]) -> None:
         if self._script.is_relative_to(self._root):
             self._add_file(self._script)
+        elif self._with_data:
+            self._unread.append(self._script)
         for folder in self._folders:
             for path in filter(_is_configuration, folder.iterdir()):
                 self._add_file(path)
@@ -131,6 +134,10 @@ class ScriptFiles:
                     self._add_named_path(path.parent)
                 else:  # perhaps an output
                     self.paths.add(path.parent)
+            elif self._with_data and re.search(r"[*?]", word):  # as in corpus/*/*.txt
+                named = next(above for above in path.parents if not re.search(r"[*?]", str(above)))
+                if self._root in named.parents and os.path.isdir(named):
+                    self._add_named_path(named)
 
     def _add_named_path(self, path: Path) -> None:
         if path in self._named or self._root.is_relative_to(path):
@@ -156,6 +163,10 @@ class ScriptFiles:
             if path.is_dir():
                 self.paths.add(path)
 
+    def list_outside_paths(self) -> list[Path]:
+        """Return the named paths that exist, and are not below the root."""
+        return sorted(path for path in self._left_out if not path.is_relative_to(self._root))
+
     def list_notes(self, besides: Sequence[Path] = ()) -> list[str]:
         """Return a sentence for each path that is left out, ``besides`` those shipped otherwise."""
         return [
@@ -164,6 +175,17 @@ class ScriptFiles:
             for path, why in sorted(self._left_out.items())
             if not any(file.is_relative_to(path) for file in besides)
         ]
+
+
+def list_relative_paths(script: Path, arguments: Sequence[str]) -> list[str]:
+    """Return the strings of a script and of its ``arguments`` that could be relative paths."""
+    words = {word for argument in arguments for word in (argument, argument.rpartition("=")[2])}
+    with suppress(SyntaxError, ValueError):  # ``ScriptFiles`` reports that
+        nodes = ast.walk(ast.parse(script.read_bytes()))
+        constants = [node.value for node in nodes if isinstance(node, ast.Constant)]
+        words.update(value for value in constants if isinstance(value, str))
+    patterns = {re.split(r"/[^/]*[*?{]", word)[0] for word in words}  # the folder of a pattern
+    return sorted(word for word in patterns if word.strip("./") and not os.path.isabs(word))
 
 
 def name_entries(paths: Iterable[Path], root: Path) -> str:

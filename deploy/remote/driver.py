@@ -2,13 +2,17 @@
 
 import hashlib
 import math
+import os
 import re
 import secrets
 import shlex
 import shutil
+import tempfile
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -18,6 +22,7 @@ from offbeat.core.toml_files import load_toml
 from offbeat.deploy import render
 from offbeat.deploy.doctor import Finding
 from offbeat.deploy.everywhere import HostChecks, check_hosts
+from offbeat.deploy.logins import Login
 from offbeat.deploy.plan import Deployment
 from offbeat.deploy.remote.following import RECIPE, RunFollower, show_line
 from offbeat.deploy.remote.host_lists import read_host_list
@@ -26,18 +31,26 @@ from offbeat.deploy.remote.launcher import (
     MISSING,
     RUNNING,
     UNREACHABLE,
+    HostError,
     Launcher,
     State,
     map_nodes,
 )
 from offbeat.deploy.remote.placement import list_logins, propose_host_files, share_hosts
 from offbeat.deploy.remote.probing import HostFacts, make_host_error, probe_hosts
+from offbeat.deploy.remote.project import Project
+from offbeat.deploy.remote.project_files import MAX_NAMED
 from offbeat.deploy.remote.request import HostsRequest
-from offbeat.deploy.script_files import ScriptFiles, name_entries
+from offbeat.deploy.remote.variables import (
+    WRAPPER,
+    describe_uneven_variables,
+    write_wrapper,
+    write_wrapper_call,
+)
+from offbeat.deploy.remote.working_copy import CopyLayout, CopyUpdate
 from offbeat.deploy.shipping import DIGEST_LENGTH, SHIPPED
 from offbeat.runtime.allreduce.quorum.rounds import count_majority
 from offbeat.runtime.engines.zmq.hosts import Hosts
-from offbeat.runtime.experiment.files import hash_file
 from offbeat.runtime.formats.versions import HOSTS_LAUNCH_FORMAT, read_format
 from offbeat.runtime.launch.fleet.grace import GRACE_S
 from offbeat.runtime.launch.fleet.records import METRICS
@@ -62,7 +75,11 @@ class LaunchRecord(msgspec.Struct):
         min_replicas: How many of them the run needs.
         hosts: The host list, in a form that does not depend on its spelling.
         words: The options, the script and its arguments.
-        code: The shipped folder, which is named after its contents.
+        code: A digest of the project's files.
+        root: The project's root at the first start, below which the hosts keep it.
+        workdir: The script's working directory within a node's copy. Format 1 lacks this and
+            ``root``, since the copy itself was that directory.
+        is_beside_script: Whether that is the script's folder, and not that of the command.
         is_open: Whether nodes may be running, or have results that were not fetched.
         format: The version of this layout.
     """
@@ -73,8 +90,43 @@ class LaunchRecord(msgspec.Struct):
     hosts: str = ""
     words: list[str] = []
     code: str = ""
+    root: str = ""
+    workdir: str = ""
+    is_beside_script: bool = False
     is_open: bool = False
     format: int = HOSTS_LAUNCH_FORMAT
+
+    @property
+    def was_beside_script(self) -> bool:
+        """Whether a script outside the working directory has run in its own folder so far."""
+        return self.is_beside_script or bool(self.code and not self.root)
+
+
+def read_launch_record(out: Path) -> LaunchRecord:
+    """Return the record in a run folder, or that of a new run."""
+    path = out / RECIPE / RECORD
+    if not path.exists():
+        stem = re.sub(r"[^a-z0-9]+", "-", out.name.lower())[:30]
+        return LaunchRecord(f"{stem}-{secrets.token_hex(4)}".lstrip("-"))
+    table = load_toml(path)
+    read_format(path, table, "launch", HOSTS_LAUNCH_FORMAT)
+    try:
+        return msgspec.convert(table | {"format": HOSTS_LAUNCH_FORMAT}, LaunchRecord)
+    except msgspec.ValidationError as error:
+        raise StorageError(f"{path}: is damaged ({error}). Use another --out.") from None
+
+
+def list_project(request: HostsRequest) -> int:
+    """Print the files that a start would copy and the notes on the others, and return 0."""
+    read_host_list(request.hosts, request.processes)
+    record = read_launch_record(request.out)
+    project = Project(request, record.was_beside_script)
+    for path, status in sorted(project.listing.items()):
+        if status is not None:
+            print(os.path.relpath(path))
+    for note in project.describe_copy(), *project.notes, "--dry-run: nothing was started.":
+        show_line(note)
+    return 0
 
 
 def run_on_hosts(request: HostsRequest) -> int:
@@ -106,7 +158,8 @@ class HostsDriver:
     """Runs a ``request``. It keeps the ssh recipe of the run in the run folder."""
 
     _record: LaunchRecord
-    _files: ScriptFiles
+    _project: Project
+    _layout: CopyLayout
     _code: str
     _measures_bandwidth = False
 
@@ -120,12 +173,12 @@ class HostsDriver:
 
     def run(self) -> int:
         """Return the exit code, once the run has ended and its files are fetched."""
-        record = self._record = self._read_record()
-        self._collect_files()
+        self._open_run()
+        record = self._record
         states = map_nodes(self.launcher.read_state, record.nodes)
         if self._should_attach(states):
             show_line(f"attaching to the run in {self._request.out}.")
-            if record.code != self._code:
+            if record.root and record.code != self._code:
                 show_line(
                     "files have changed here, but the run has those that it was started with. To "
                     "apply the changes, run the command again after Ctrl-C or the run's end."
@@ -135,7 +188,9 @@ class HostsDriver:
         else:
             self._prepare_hosts(states)
             states, to_start = dict.fromkeys(record.nodes, RUNNING), record.nodes
-        follower = RunFollower(self.launcher, self._request.out, states, record.min_replicas)
+        follower = RunFollower(
+            self.launcher, self._request.out, states, record.min_replicas, record.workdir
+        )
         code = follower.run(to_start)
         record.is_open = not follower.has_fetched_all
         self._write_record()
@@ -146,18 +201,6 @@ class HostsDriver:
     @property
     def _folder(self) -> str:
         return f"{HOST_FOLDER}/{self._record.name}"
-
-    def _read_record(self) -> LaunchRecord:
-        path = self._recipe / RECORD
-        if not path.exists():
-            stem = re.sub(r"[^a-z0-9]+", "-", self._request.out.name.lower())[:30]
-            return LaunchRecord(f"{stem}-{secrets.token_hex(4)}".lstrip("-"))
-        table = load_toml(path)
-        read_format(path, table, "launch", HOSTS_LAUNCH_FORMAT)
-        try:
-            return msgspec.convert(table, LaunchRecord)
-        except msgspec.ValidationError as error:
-            raise StorageError(f"{path}: is damaged ({error}). Use another --out.") from None
 
     def _write_record(self) -> None:
         write_atomically(self._recipe / RECORD, msgspec.toml.encode(self._record))
@@ -172,7 +215,9 @@ class HostsDriver:
         record = self._record
         running = [node for node, state in states.items() if state in (RUNNING, CLOSED)]
         has_same_hosts = record.hosts == self._describe_hosts()
-        if has_same_hosts and record.words == self._request.list_launch_words():
+        if has_same_hosts and record.words == self._request.list_launch_words(
+            self._project.workdir
+        ):
             return bool(running) or (record.is_open and 0 in states.values())
         if running:
             other = shlex.join(record.words) if has_same_hosts else "other --hosts"
@@ -183,16 +228,35 @@ class HostsDriver:
             )
         return False
 
-    def _collect_files(self) -> None:
-        request, root = self._request, self._request.root
-        names = [*request.arguments, f"{request.module}.__main__"]
-        self._files = ScriptFiles(request.script.resolve(), root, names, with_data=True)
-        listing = [
-            (str(path.relative_to(root)), path.is_file() and hash_file(path))
-            for path in sorted(self._files.paths)
-        ]
-        digest = hashlib.blake2b(repr(listing).encode()).hexdigest()
-        self._code = f"{SHIPPED}/{digest[:DIGEST_LENGTH]}"
+    def _open_run(self) -> None:
+        """Read the record and the project, and prepare the shared connections."""
+        record = self._record = read_launch_record(self._request.out)
+        project = self._project = Project(self._request, record.was_beside_script)
+        root = Path(record.root or project.root)
+        is_moved = not (root.exists() or project.root.is_relative_to(root))
+        self._layout = CopyLayout(root, project.root if is_moved else root)
+        stamps = sorted(
+            (self._layout.place(path), status.st_size, status.st_mtime_ns)
+            for path, status in project.listing.items()
+            if status is not None
+        )
+        self._code = hashlib.blake2b(repr(stamps).encode()).hexdigest()[:DIGEST_LENGTH]
+        self._logins = map_nodes(self._share_connection, self._logins)
+
+    def _share_connection(self, name: str) -> Login:
+        return self.launcher.connections.share(self._logins[name])
+
+    def _list_crowded_logins(self) -> list[Login]:
+        """Return the logins of the hosts that get several processes, which need a GPU each."""
+        listed, processes = self._listed, self._request.processes
+        if isinstance(listed, Hosts):
+            counts = [host.slots * processes for host in listed.hosts if host.slots]
+        else:
+            counts = list(listed.values())
+        totals: Counter[Login] = Counter()
+        for login, count in zip(self._logins.values(), counts, strict=True):
+            totals[login] += count
+        return [login for login, total in totals.items() if total > 1]
 
     # -- Before a start ----------------------------------------------------------------------------
 
@@ -200,14 +264,14 @@ class HostsDriver:
         """Check the hosts, and give them the files and new keys. No node is running."""
         request, record = self._request, self._record
         show_line(f"checking {', '.join(self._logins)}.")
-        facts = probe_hosts(self._logins)
+        facts = probe_hosts(self._logins, request.variables, self._list_crowded_logins())
         candidates = propose_host_files(self._listed, facts, request.processes)
         nodes = [node.name for node in candidates[0].nodes()]
         given = request.forwarded.get("min_replicas")
         record.min_replicas = given if isinstance(given, int) else count_majority(len(nodes))
         check_machines(len(nodes), record.min_replicas, has_mailbox=False)
         self._check_can_continue(nodes, states)
-        self._describe_copy()
+        self._describe_copy(facts)
         record.is_open = False
         record.nodes = [node for node in record.nodes if node in nodes]
         self._write_record()  # so that another try uses the same folder on the hosts
@@ -226,7 +290,8 @@ class HostsDriver:
         for note in share_hosts(hosts, facts, request.processes)[1]:
             show_line(note)
         record.nodes, record.code, record.is_open = nodes, self._code, True
-        record.hosts, record.words = self._describe_hosts(), request.list_launch_words()
+        workdir = self._project.workdir
+        record.hosts, record.words = self._describe_hosts(), request.list_launch_words(workdir)
         self._write_record()
         return PreparedHosts(hosts, facts, checks)
 
@@ -244,14 +309,11 @@ class HostsDriver:
                 "slots, or use another --out to begin at step 0."
             )
 
-    def _describe_copy(self) -> None:
-        request, root = self._request, self._request.root
-        if self._files.paths:
-            show_line(f"copying {name_entries(self._files.paths, root)} from {root}.")
-        package = request.module.partition(".")[0]
-        if package and not request.script.with_suffix("").is_relative_to(root / package):
-            show_line(f"{package} is not in {root}, so each host runs its own installation of it.")
-        for note in self._files.list_notes():
+    def _describe_copy(self, facts: Mapping[str, HostFacts]) -> None:
+        project = self._project
+        names = {name: host.variables for name, host in facts.items()}
+        warnings = describe_uneven_variables(project.listing, names)
+        for note in project.describe_copy(), *project.notes, *warnings:
             show_line(note)
 
     def _push_recipe(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> None:
@@ -267,12 +329,17 @@ class HostsDriver:
             launch_options={"min_replicas": str(self._record.min_replicas)},
             grace_s=max(math.ceil(GRACE_S if request.grace_s is None else request.grace_s), 1),
         )
+        workdir, layout = self._project.workdir, self._layout
+        places = render.CopyPlaces(layout.place(workdir), layout.place(request.first_root))
         files = render.render_ssh_launcher(
             plan,
             self._folder,
             logins={node: share.login for node, share in shares.items()},
-            commands={node: request.build_node_command(node, shares[node]) for node in shares},
-            code=self._code,
+            commands={
+                node: request.build_node_command(node, share, workdir, places.place)
+                for node, share in shares.items()
+            },
+            code=places,
         )
         render.write(files, self._recipe, overwrite=True)
         self._remove_staged_files()  # those of a command that was killed
@@ -281,17 +348,40 @@ class HostsDriver:
             map_nodes(partial(self.launcher.call, "push"), shares)
         finally:  # this machine may be one of the hosts, and must not keep the others' secrets
             self._remove_staged_files()
+        record = self._record
+        record.root, record.workdir = str(layout.root), places.place
+        record.is_beside_script = workdir != Path.cwd()
+        self._write_record()
+        self._describe_kept_files(map_nodes(self._update_copy, shares))
 
     def _stage_files(self, nodes: list[str]) -> None:
-        (self._recipe / self._code).mkdir(parents=True)
-        for path in self._files.paths:
-            copy = self._recipe / self._code / path.relative_to(self._request.root)
-            (copy if path.is_dir() else copy.parent).mkdir(parents=True, exist_ok=True)
-            if path.is_file():
-                shutil.copy(path, copy)
+        """Write each node's keys, and the wrapper with its environment."""
+        places = list(map(self._layout.place, self._project.list_import_folders()))
         (self._recipe / "keys").mkdir(mode=0o700)
         for node, keys in zip(nodes, make_keys(nodes), strict=True):
-            unpack_files(keys, self._recipe / "keys" / node)
+            folders = [f"work-{node}/{place}" for place in places]
+            wrapper = os.fsencode(write_wrapper(self._request.variables, folders))
+            unpack_files({**keys, WRAPPER: (wrapper, 0o600)}, self._recipe / "keys" / node)
+
+    def _update_copy(self, node: str) -> list[Path]:
+        """Send a node the files that it lacks, and return those that the run has written there."""
+        update = CopyUpdate(self._project.listing, self._layout, self.launcher.read_listing(node))
+        with tempfile.TemporaryFile(dir=self._recipe) as archive:
+            update.write_archive(archive)
+            if b"offbeat-updated" not in self.launcher.call("update", node, archive):
+                raise HostError(f"{node} has lost the run's folder")
+        return update.kept
+
+    def _describe_kept_files(self, kept: Mapping[str, list[Path]]) -> None:
+        nodes = [node for node, paths in kept.items() if paths]
+        names = sorted({os.path.relpath(path) for paths in kept.values() for path in paths})
+        if names:
+            more = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""
+            show_line(
+                f"the run has written {', '.join(names[:MAX_NAMED])}{more} on {', '.join(nodes)}, "
+                "so the version of this machine is not sent. To send it, delete the run's in "
+                f"{self._folder}/work-NODE/{self._record.workdir} on the host."
+            )
 
     def _remove_staged_files(self) -> None:
         for folder in self._recipe / "keys", self._recipe / SHIPPED:
@@ -299,14 +389,18 @@ class HostsDriver:
                 shutil.rmtree(folder)
 
     def _run_doctor(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> HostChecks:
-        logins = {name: host.login for name, host in facts.items()}
-        if all(login.local_home for login in logins.values()):
+        if all(host.login.local_home for host in facts.values()):
             return HostChecks([], {})
-        request, flags = self._request, ["--keys", "keys"]
-        if not request.module and request.script.suffix == ".py":
-            script = request.script.resolve().relative_to(request.root)
-            flags += ["--experiment", f"{self._code}/{script}"]
-        return check_hosts(hosts, logins, self._folder, shlex.join(flags), self._measures_bandwidth)
+        logins, flags, script = {}, {}, self._project.script
+        for host in hosts.hosts:
+            login, node = facts[host.name].login, host.nodes()[0].name
+            offbeat = f"{write_wrapper_call(node, login)} {login.offbeat}"
+            logins[host.name] = login._replace(offbeat=offbeat)
+            words = ["--keys", "keys"]
+            if not self._request.module and script.suffix == ".py":
+                words += ["--experiment", f"work-{node}/{self._layout.place(script)}"]
+            flags[host.name] = shlex.join(words)
+        return check_hosts(hosts, logins, self._folder, flags, self._measures_bandwidth)
 
 
 def _is_port_taken(finding: Finding) -> bool:

@@ -1,12 +1,14 @@
 """Follows the nodes of a run to its end, stops them on Ctrl-C, and fetches their files."""
 
 import codecs
+import os
 import queue
 import shlex
 import shutil
 import signal
 import sys
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,6 +16,8 @@ from pathlib import Path
 from types import FrameType
 
 from offbeat.core.errors import OffbeatError, StorageError
+from offbeat.core.logs import log
+from offbeat.deploy.remote.last_weights import WEIGHTS, fetch_weights
 from offbeat.deploy.remote.launcher import (
     CLOSED,
     DEAD,
@@ -37,6 +41,8 @@ __all__: list[str] = []
 
 RECIPE = "ssh"  # in the run folder: launch.sh, and each node's records
 RECONNECT_S = 3.0
+RECORDS_S, MAX_RECORDS_S = 2.0, 60.0  # between two copies; longer if a copy takes long
+OUTSIDE = "outside"  # among a node's files: those from outside the working directory
 TICK_S = 0.2
 MAX_QUEUED_PARTS = 64
 ERROR_BYTES = 4000  # of a failed node's last output
@@ -55,14 +61,21 @@ class RunFollower:
     """Shows the output of one node, and keeps that of all in the run folder ``out``.
 
     One thread for each node reads its log. Only the main thread changes the ``states``.
+    ``workdir`` is the script's working directory in a node's copy; "" in a run of release 0.9.
 
     Attributes:
         has_fetched_all: Whether every node has ended, and its files have arrived.
     """
 
     def __init__(
-        self, launcher: Launcher, out: Path, states: Mapping[str, State], min_replicas: int
+        self,
+        launcher: Launcher,
+        out: Path,
+        states: Mapping[str, State],
+        min_replicas: int,
+        workdir: str,
     ) -> None:
+        self._workdir = workdir
         self.has_fetched_all = False
         self._launcher = launcher
         self._out = out
@@ -81,6 +94,7 @@ class RunFollower:
     def run(self, to_start: Sequence[str]) -> int:
         """Start these nodes, and return the command's exit code once the run has ended."""
         (self._out / LOGS).mkdir(exist_ok=True)
+        copier = threading.Thread(target=self._copy_records, daemon=True)
         handler = signal.signal(signal.SIGINT, self._interrupt)
         try:
             map_nodes(partial(self._call, "start"), to_start)
@@ -91,6 +105,8 @@ class RunFollower:
             )
             for node in self._states:
                 self._start_reader(node)
+            if self._workdir:
+                copier.start()
             while not self._should_stop():
                 self._read_next_part()
             self._stop_nodes()
@@ -101,7 +117,9 @@ class RunFollower:
         finally:
             signal.signal(signal.SIGINT, handler)
             self._ended.set()
-            self._launcher.close()
+            self._launcher.cancel_calls()
+        if copier.is_alive():
+            copier.join()
         return self._conclude()
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
@@ -140,15 +158,33 @@ class RunFollower:
             self._parts.put((node, LogPart(UNREACHABLE)))
             self._ended.wait(RECONNECT_S)
 
+    def _copy_records(self) -> None:
+        """Keep the records in the run folder up to date, for offbeat watch and offbeat report."""
+
+        def rename(name: Path) -> Path:  # a summary would say that the run has ended
+            return Path(RECIPE, SUMMARY) if name.name == SUMMARY else name
+
+        (self._out / SUMMARY).unlink(missing_ok=True)
+        pause_s = RECORDS_S
+        while not self._ended.wait(pause_s):
+            if self._states.get(node := self._shown) not in (RUNNING, CLOSED):
+                continue
+            began_s = time.monotonic()
+            try:
+                self._launcher.fetch("records", node, self._out, rename)
+            except (HostError, StorageError) as error:  # the last fetch reports a lasting problem
+                log.debug("the records were not copied: %s", error)
+            pause_s = min(max(RECORDS_S, 20 * (time.monotonic() - began_s)), MAX_RECORDS_S)
+
     def _read_next_part(self) -> None:
         try:
             node, part = self._parts.get(timeout=TICK_S)
         except queue.Empty:
             return
         if part.data:
-            with self._get_log(node).open("ab") as log:
-                log.truncate(part.offset)
-                log.write(part.data)
+            with self._get_log(node).open("ab") as file:
+                file.truncate(part.offset)
+                file.write(part.data)
             if node == self._shown:
                 print(self._decoder.decode(part.data), end="", flush=True)
         before, self._states[node] = self._states[node], part.state
@@ -184,9 +220,9 @@ class RunFollower:
     def _show_failure(self, node: str) -> None:
         path, state = self._get_log(node), self._states[node]
         if node != self._shown:
-            with path.open("rb") as log:
-                log.seek(max(path.stat().st_size - ERROR_BYTES, 0))
-                for line in log.read().decode(errors="replace").splitlines():
+            with path.open("rb") as file:
+                file.seek(max(path.stat().st_size - ERROR_BYTES, 0))
+                for line in file.read().decode(errors="replace").splitlines():
                     print(f"[{node}] {line}", file=sys.stderr)
         how = "was killed" if state == DEAD else f"has ended with exit code {state}"
         show_line(f"{node} {how}. Its output is in {path}.")
@@ -241,11 +277,16 @@ class RunFollower:
         if what == "records" and folder.exists():
             shutil.rmtree(folder)
         try:
-            self._launcher.fetch(what, node, folder)
+            self._launcher.fetch(what, node, folder, Path if what == "records" else self._rename)
         except HostError as error:
             show_line(f"{error}.")
             return False
         return True
+
+    def _rename(self, place: Path) -> Path:
+        """Return a file's path from the working directory, with OUTSIDE for each step up."""
+        parts = Path(os.path.relpath(place, self._workdir or ".")).parts
+        return Path(*(OUTSIDE if part == ".." else part for part in parts))
 
     def _fetch_node(self, node: str) -> bool:
         is_reachable = self._states[node] != UNREACHABLE
@@ -267,6 +308,29 @@ class RunFollower:
         command = f"offbeat report {shlex.quote(str(self._out))}"
         show_line(f"the records end at step {step:,}. To see the run, use: {command}")
 
+    def _secure_model(self) -> bool:
+        """Fetch the weights if the run has ended without rank 0. Return False if that fails."""
+        first, finished = next(iter(self._states)), self._list_nodes(0)
+        if not finished or first in finished:
+            return True
+        show_line(
+            f"{first} has rank 0 but has not finished, so what the script saves only on rank 0 is "
+            "missing or old. To save on a live rank, test optimizer.is_main."
+        )
+        for node in finished:
+            try:
+                step = fetch_weights(self._launcher, node, self._out)
+            except (HostError, StorageError) as error:
+                show_line(f"{error}.")
+            else:
+                show_line(
+                    f"the weights of step {step:,} are in {self._out / WEIGHTS}. Load them with "
+                    "model.load_state_dict(safetensors.torch.load_file(PATH))."
+                )
+                return True
+        show_line("the weights could not be fetched. That needs --save-every-s above 0.")
+        return False
+
     def _conclude(self) -> int:
         has_arrived = map_nodes(self._fetch_node, self._states)
         self.has_fetched_all = all(has_arrived.values())
@@ -278,6 +342,7 @@ class RunFollower:
                 f"the files of {', '.join(lacking)} were not fetched, and the script may still be "
                 "running there. Run the command again once ssh works."
             )
+        has_model = self._secure_model()
         members = [node for node in self._states if node not in self._absent]
         if absent := sorted(self._absent.difference(self._list_nodes(0))):
             show_line(f"the run has ended without {', '.join(absent)}.")
@@ -287,6 +352,12 @@ class RunFollower:
                 self._states[node] = StorageError.exit_code
             elif self._states[node] not in (0, *STOPPED, UNREACHABLE):
                 self._show_failure(node)
+        first = next(iter(self._states))
+        has_crashed = isinstance(self._states[first], int) and self._states[first] not in STOPPED
+        if (
+            has_crashed and first not in self._stopping and not (self._out / FILES).exists()
+        ):  # nobody has saved in its place
+            members.append(first)
         states = [self._states[node] for node in members]
         if failures := [one for one in states if isinstance(one, int) and one not in (0, *STOPPED)]:
             return failures[0]
@@ -294,4 +365,4 @@ class RunFollower:
             show_line("the run is stopped. The same command continues it.")
             return INTERRUPTED
         is_complete = all(self._states[node] == 0 and has_arrived[node] for node in members)
-        return 0 if is_complete else OffbeatError.exit_code
+        return 0 if is_complete and has_model else OffbeatError.exit_code

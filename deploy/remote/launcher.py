@@ -1,5 +1,6 @@
 """Calls the ssh recipe's launch.sh, and reads its replies."""
 
+import io
 import os
 import shutil
 import subprocess
@@ -13,7 +14,9 @@ from typing import IO, NamedTuple, TypeVar
 
 from offbeat.core import system
 from offbeat.core.errors import OffbeatError, StorageError
-from offbeat.deploy.logins import MAX_LOGINS
+from offbeat.deploy.logins import MAX_LOGINS, is_dropped, iterate_tries
+from offbeat.deploy.remote.connections import SharedConnections
+from offbeat.deploy.remote.working_copy import HostListing, parse_listing
 
 __all__: list[str] = []
 
@@ -33,6 +36,10 @@ class HostError(OffbeatError):
     """A command of launch.sh has failed on a host."""
 
 
+class DroppedLogin(HostError):
+    """A host has closed the connection before a command could run."""
+
+
 class LogPart(NamedTuple):
     """A node's state, and the bytes of its log from ``offset`` on."""
 
@@ -49,23 +56,31 @@ def map_nodes(function: Callable[[str], T], nodes: Iterable[str]) -> dict[str, T
 
 
 class Launcher:
-    """The launch.sh in a ``folder``. Several threads may use it at once."""
+    """The launch.sh in a ``folder``. Several threads may use it at once.
+
+    Attributes:
+        connections: The ssh connections that its commands share.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "launch.sh"
+        self.connections = SharedConnections()
         self._calls: set[subprocess.Popen[bytes]] = set()
 
     @contextmanager
-    def _open(self, command: str, node: str, offset: int = 0) -> Iterator[IO[bytes]]:
+    def _open(
+        self, command: str, node: str, offset: int = 0, data: IO[bytes] | None = None
+    ) -> Iterator[IO[bytes]]:
         """Yield the output of a command, and then raise HostError if it has failed."""
+        variables = {"LOG_OFFSET": str(offset), "SSH_OPTIONS": str(self.connections.folder or "")}
         with (
             tempfile.TemporaryFile() as errors,
             subprocess.Popen(
                 ["bash", self.path.absolute(), command, node],
-                stdin=subprocess.DEVNULL,
+                stdin=data or subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=errors,
-                env=os.environ | {"LOG_OFFSET": str(offset)},
+                env=os.environ | variables,
                 start_new_session=True,  # the terminal's signals must not reach a local node
             ) as process,
         ):
@@ -79,19 +94,37 @@ class Launcher:
                 self._calls.discard(process)
             if process.returncode:
                 errors.seek(0)
-                why = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
-                raise HostError(f"{command} has failed on {node} ({why or 'connection lost'})")
+                text = errors.read().decode(errors="replace").strip()
+                why = text.rpartition("\n")[2] or "connection lost"
+                kind = DroppedLogin if is_dropped(process.returncode, text) else HostError
+                raise kind(f"{command} has failed on {node} ({why})")
 
-    def call(self, command: str, node: str) -> None:
-        """Push, start, stop or remove a node, or raise HostError."""
-        with self._open(command, node) as output:
-            output.read()
+    def call(self, command: str, node: str, data: IO[bytes] | None = None) -> bytes:
+        """Return the output of a command that reads the file ``data``, or raise HostError."""
+        for is_last in iterate_tries():
+            if data is not None:
+                data.seek(0)
+            try:
+                with self._open(command, node, data=data) as output:
+                    reply = output.read()
+                break
+            except DroppedLogin:
+                if is_last:
+                    raise
+        return reply
+
+    def read_listing(self, node: str) -> HostListing:
+        """Return the files of a node's copy, or raise HostError."""
+        _, marker, data = self.call("listing", node).partition(b"offbeat-listing\n")
+        if not marker:
+            raise HostError(f"{node} has lost the run's folder")
+        return parse_listing(data)
 
     def read_state(self, node: str) -> State:
         """Return the state of a node."""
         try:
-            with self._open("state", node) as output:
-                return next(_read_log_parts(output), LogPart(UNREACHABLE)).state
+            output = io.BytesIO(self.call("state", node))
+            return next(_read_log_parts(output), LogPart(UNREACHABLE)).state
         except HostError:
             return UNREACHABLE
 
@@ -100,8 +133,10 @@ class Launcher:
         with self._open("follow", node, offset) as output:
             yield from _read_log_parts(output)
 
-    def fetch(self, what: str, node: str, folder: Path) -> None:
-        """Copy a node's "records" or "outputs" into ``folder``.
+    def fetch(
+        self, what: str, node: str, folder: Path, rename: Callable[[Path], Path] = Path
+    ) -> None:
+        """Copy a node's "records", "outputs" or "saved" state into ``folder``, under new names.
 
         Raises:
             HostError: They have not arrived completely.
@@ -110,16 +145,21 @@ class Launcher:
         try:
             with self._open(what, node) as output:
                 if b"offbeat-archive\n" in output:
-                    _unpack_archive(output, folder)
+                    _unpack_archive(output, folder, rename)
         except tarfile.TarError as error:
             raise HostError(f"the {what} of {node} have not arrived ({error})") from None
         except OSError as error:
             raise StorageError(f"--out: {folder} cannot be written ({error.strerror})") from None
 
-    def close(self) -> None:
+    def cancel_calls(self) -> None:
         """End the calls that are under way. The nodes go on."""
         for process in list(self._calls):
             system.kill_process_group(process.pid)
+
+    def close(self) -> None:
+        """End the calls and the connections."""
+        self.cancel_calls()
+        self.connections.close()
 
 
 def _read_log_parts(output: IO[bytes]) -> Iterator[LogPart]:
@@ -135,20 +175,22 @@ def _read_log_parts(output: IO[bytes]) -> Iterator[LogPart]:
         yield LogPart(int(state) if state.isdecimal() else state, offset, data)
 
 
-def _unpack_archive(stream: IO[bytes], folder: Path) -> None:
-    """Write an archive's files. A broken transfer leaves no partial one."""
+def _unpack_archive(stream: IO[bytes], folder: Path, rename: Callable[[Path], Path]) -> None:
+    """Write an archive's files with their times and modes, and none that is incomplete."""
     with tarfile.open(fileobj=stream, mode="r|", encoding="utf-8") as archive:
         for member in archive:
             name = Path(member.name)
             if not member.isfile() or name.is_absolute() or ".." in name.parts:
                 raise tarfile.TarError(f"{name} is not a file within the folder")
-            source, target = archive.extractfile(member), folder / name
+            source, target = archive.extractfile(member), folder / rename(name)
             assert source is not None
             target.parent.mkdir(parents=True, exist_ok=True)
             partial = target.with_name(".offbeat-partial")
             try:
                 with partial.open("wb") as file:
                     shutil.copyfileobj(source, file)
+                partial.chmod(member.mode & 0o777 | 0o400)
+                os.utime(partial, (member.mtime, member.mtime))
                 system.replace_file(partial, target)
             finally:
                 partial.unlink(missing_ok=True)

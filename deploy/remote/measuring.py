@@ -25,6 +25,7 @@ from offbeat.deploy.remote.following import ERROR_BYTES, show_line
 from offbeat.deploy.remote.launcher import CLOSED, RUNNING, HostError, State, map_nodes
 from offbeat.deploy.remote.probing import HostFacts
 from offbeat.deploy.remote.request import HostsRequest
+from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.calibration.script_fleet import MachineTimes, summarize_machine
 from offbeat.runtime.distributed.peers.fleet.timed import ScriptEnded, read_entries
 from offbeat.runtime.engines.zmq.hosts import Hosts
@@ -71,12 +72,12 @@ def measure_hosts(
         driver = MeasuringDriver(request)
         try:
             driver.local_home.mkdir(parents=True)
-            with closing(driver.launcher):
-                return driver.measure()
+            return driver.measure()
         except OSError as error:
             raise StorageError(f"{error.filename or folder}: {error.strerror}") from error
         finally:
-            with _handling_signals(_ask_for_patience):
+            with _handling_signals(_ask_for_patience), closing(driver.launcher):
+                driver.launcher.cancel_calls()
                 driver.clean_hosts()
 
 
@@ -114,8 +115,7 @@ class MeasuringDriver(HostsDriver):
 
     def measure(self) -> HostMeasurements:
         """Return the measurements. Call ``clean_hosts`` afterwards, also if this has failed."""
-        self._record = self._read_record()
-        self._collect_files()
+        self._open_run()
         prepared = self._prepare_hosts({})
         _check_links(prepared)
         show_line("timing the script's batches on each machine.")
@@ -178,7 +178,8 @@ class MeasuringDriver(HostsDriver):
         login, ranks = prepared.facts[name].login, host.slots * (host.nproc_per_node or 1)
         device = machines[host.nodes()[0].name].model.device
         words = shlex.join(["calibrate", "--rates-of", device, "--workers", str(ranks)])
-        command = login.build_command(f"cd {self._folder} && exec {login.offbeat} {words}")
+        offbeat = f"{write_wrapper_call(host.nodes()[0].name, login)} {login.offbeat}"
+        command = login.build_command(f"cd {self._folder} && exec {offbeat} {words}")
         try:
             done = subprocess.run(
                 command,

@@ -1,12 +1,14 @@
 """What ``offbeat launch --hosts`` was asked to run, and the command of each machine."""
 
+import os
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from offbeat.core import defaults
 from offbeat.deploy.remote.placement import NodeShare
+from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.launch.modules import name_script
 
 __all__: list[str] = []
@@ -26,6 +28,9 @@ class HostsRequest:
         grace_s: From SIGTERM to SIGKILL, if the user has set it.
         forwarded: The options that each machine's ``offbeat launch`` gets, such as
             ``{"timeout_s": 20}``. True is a flag, and None or False leaves the option out.
+        include: Further paths or patterns to copy.
+        exclude: Patterns of paths to leave here.
+        variables: The values of ``--env``.
     """
 
     hosts: str
@@ -36,14 +41,17 @@ class HostsRequest:
     processes: int
     grace_s: float | None
     forwarded: Mapping[str, object]
+    include: Sequence[str] = ()
+    exclude: Sequence[str] = ()
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     @property
-    def root(self) -> Path:
-        """The folder whose copy is the working directory on the machines."""
+    def first_root(self) -> Path:
+        """The only folder that release 0.9 copied from, and in which it ran the script."""
         script, here = self.script.resolve(), Path.cwd()
         return here if self.module or script.is_relative_to(here) else script.parent
 
-    def list_launch_words(self, without: str = "") -> list[str]:
+    def list_launch_words(self, workdir: Path, without: str = "") -> list[str]:
         """Return the arguments of ``offbeat launch`` that are the same on all machines."""
         words = [] if self.processes == 1 else [f"--nproc-per-node={self.processes}"]
         for key, value in self.forwarded.items():
@@ -53,17 +61,23 @@ class HostsRequest:
         if self.module:
             words += name_script(self.script, self.module)
         else:
-            words += ["--script", str(self.script.resolve().relative_to(self.root))]
+            words += ["--script", os.path.relpath(self.script.resolve(), workdir)]
         return [*words, "--", *self.arguments]
 
-    def build_node_command(self, node: str, share: NodeShare) -> str:
-        """Return the shell command that runs a node, from the run's folder on its host."""
-        environment = ["env", f"--chdir=work-{node}"]
+    def build_node_command(self, node: str, share: NodeShare, workdir: Path, place: str) -> str:
+        """Return the shell command that runs a node, from the run's folder on its host.
+
+        ``place`` is that of the script's ``workdir`` within the node's copy.
+        """
+        folder = Path(f"work-{node}", place)
+        up = "/".join([".."] * len(folder.parts))
+        environment = ["env", f"--chdir={folder}"]
         if share.threads:
             environment.append(f"OMP_NUM_THREADS={share.threads}")
         if defaults.get_release() != defaults.CURRENT:
             environment.append(f"{defaults.VARIABLE}={defaults.get_release()}")
-        words = ["launch", "../hosts.toml", "--node", node, "--device", share.device]
-        words += ["--keys", f"../keys/{node}", "--out", f"../run-{node}"]
-        words += self.list_launch_words(without="" if share.is_first else "metrics")  # one port
-        return f"{shlex.join(environment)} {share.login.offbeat} {shlex.join(words)}"
+        words = ["launch", f"{up}/hosts.toml", "--node", node, "--device", share.device]
+        words += ["--keys", f"{up}/keys/{node}", "--out", f"{up}/run-{node}"]
+        words += self.list_launch_words(workdir, "" if share.is_first else "metrics")  # one port
+        wrapper = write_wrapper_call(node, share.login)
+        return f"{wrapper} {shlex.join(environment)} {share.login.offbeat} {shlex.join(words)}"

@@ -21,7 +21,7 @@ from offbeat.core import system
 from offbeat.core.deprecation import show_deprecations
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError, suggest_name
 from offbeat.core.logs import log_events
-from offbeat.deploy.cli import deploy, doctor
+from offbeat.deploy.cli import count_gpus, deploy, doctor
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import ABOUT, network
 from offbeat.runtime.cli.advise import advise
@@ -363,6 +363,7 @@ app.add_typer(keyring, name="keys")
 for command in (network.serve, network.join, launch, network.relay, network.peer, status):
     app.command()(command)
 app.command()(doctor)
+app.command(hidden=True)(count_gpus)
 app.command()(advise)
 app.command()(calibrate)
 app.command()(scale)

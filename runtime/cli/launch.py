@@ -154,6 +154,26 @@ def launch(
     module: Annotated[
         str, typer.Option("--module", "-m", help="In place of --script, a module as for python -m.")
     ] = "",
+    include: Annotated[
+        list[str] | None,
+        _for_host_file("With --hosts, also copy this path or pattern. It may be repeated."),
+    ] = None,
+    exclude: Annotated[
+        list[str] | None,
+        _for_host_file("With --hosts, do not copy what matches this line of a .gitignore."),
+    ] = None,
+    env: Annotated[
+        list[str] | None,
+        _for_host_file("With --hosts, give all workers this variable: NAME or NAME=VALUE."),
+    ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="With --hosts, list the files that would be copied, and start nothing.",
+            rich_help_panel="For DistributedOptimizer",
+        ),
+    ] = False,
     time_batches: Annotated[
         float | None, typer.Option(help="For calibrate, time them alone so long.", hidden=True)
     ] = None,
@@ -182,8 +202,9 @@ def launch(
     has_keys = folder is not None and folder != Path(os.environ.get("OFFBEAT_KEYS", ""))
     supervision = {"max_restarts": max_restarts, "start_method": start_method}
     if hosts is not None and fleet is None and not _names_experiment(words, name):
-        from offbeat.deploy.remote.driver import run_on_hosts
+        from offbeat.deploy.remote.driver import list_project, run_on_hosts
         from offbeat.deploy.remote.request import HostsRequest
+        from offbeat.deploy.remote.variables import parse_variables
 
         _check_hosts_options(
             words,
@@ -205,8 +226,17 @@ def launch(
             grace_s=grace_s,
             # Each machine's own offbeat launch gets these options.
             forwarded={**options, **supervision, "continue": continues},
+            include=include or (),
+            exclude=exclude or (),
+            variables=parse_variables(env or ()),
         )
-        raise typer.Exit(run_on_hosts(request))
+        raise typer.Exit(list_project(request) if dry_run else run_on_hosts(request))
+    copying = {"include": include, "exclude": exclude, "env": env, "dry-run": dry_run}
+    for option in filter(copying.get, copying):
+        raise ConfigError(
+            f"--{option} is for --hosts gpu1,gpu2, which copies the project to those machines. "
+            "Leave it out, or put it after -- if it is an argument of the script."
+        )
     if continues:
         _check_can_continue(address, fleet)
         given["continues"] = True

@@ -113,6 +113,11 @@ class RecordedRun:
         return path if path is not None and path.exists() else None
 
 
+def awaits_records(folder: Path) -> bool:
+    """Return whether ``offbeat launch --hosts`` has begun a run here, and has no records yet."""
+    return (folder / "ssh" / "launch.toml").exists() and not (folder / "experiment.toml").exists()
+
+
 def find_run_folders(folder: Path) -> list[Path]:
     """Return the run folders of a comparison or of gossip peers, or ``folder`` if it is one run.
 
@@ -138,6 +143,8 @@ def find_run_folders(folder: Path) -> list[Path]:
                     f"{run}: has the folders of several machines or runs. Each machine records its "
                     f"whole run, so pass one of them, such as {machines[0].parent}."
                 )
+            if awaits_records(run):
+                raise ConfigError(f"{run}: its hosts have sent no records yet. Try again later.")
             raise ConfigError(f"{run}: is neither a run (experiment.toml) nor a study (study.toml)")
         read_format(path, read_toml(path), "run folder", RUN_FORMAT)
     return runs

@@ -65,6 +65,8 @@ def render_status(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool
     """
     if not folder.is_file() and (folder / FILE).exists():
         return _render_study_status(folder)
+    if recorded.awaits_records(folder):
+        return Group(f"{folder}: waiting for the first records of its hosts."), False
     runs = recorded.find_run_folders(folder)
     evaluations = [
         recorded.read_evaluations(run) if (run / "metrics.jsonl").exists() else [] for run in runs

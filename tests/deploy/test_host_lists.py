@@ -90,6 +90,7 @@ def test_an_ambiguous_or_wrong_list_is_refused_with_its_cause(text, message):
     [
         ("--hosts gpu1, gpu2 -- x", '"gpu2" has no use'),
         ("--hosts gpu1 --seed 0", "--seed cannot be combined"),
+        ("--fleet 2 --dry-run", "--dry-run is for --hosts"),
         ("--hosts gpu1 --name a", "--name cannot be combined"),
     ],
 )
@@ -111,7 +112,7 @@ def test_each_node_gets_its_gpus_its_cores_and_the_options(parse_request):
     assert note.startswith("b has 4 GPUs for 2 processes")
     found = {}
     for node, share in shares.items():
-        words = shlex.split(request.build_node_command(node, share))
+        words = shlex.split(request.build_node_command(node, share, Path.cwd(), "project"))
         given = deploying.parses(words[words.index("launch") :])
         assert (given["nproc_per_node"], given["max_restarts"], given["continues"]) == (2, 0, True)
         assert (given["start_method"], *given["arguments"]) == ("fork", "train.py", "x y")

@@ -1,6 +1,6 @@
-# What offbeat launch --hosts calls. On a host, a node's script runs in work-NODE/, and NODE.code
-# names the shipped folder that this is a copy of. Each reply begins with a line "offbeat-...",
-# since a login script may print something before it.
+# What offbeat launch --hosts calls. On a host, work-NODE/ is a node's copy of the project, NODE.sent
+# lists its files as they were sent, and NODE.code is as old as the last start. Each reply begins
+# with a line "offbeat-...", since a login script may print something before it.
 
 in_run_folder() {  # in_run_folder NODE: runs the script on standard input there, with $node set
     {
@@ -25,26 +25,58 @@ END
     } | there "$1"
 }
 
-# A file that the script has changed stays as it is, unless the user has changed it too.
-update_working_copy() {
+# Three parts: the files that a node has, those that were sent, and their versions on the laptop.
+listing() {
     in_run_folder "$1" <<'END'
-set -e
-new={{ code }} work=work-$node
+set -eo pipefail
+work=work-$node
 old=$(cat "$node.code" 2>/dev/null) || old=
-if [ -d "$old" ]; then
-    find "$old" -type f -printf '%P\0' | while IFS= read -r -d '' file; do
-        if [ -e "$new/$file" ]; then
-            cmp -s "$old/$file" "$new/$file" || rm -f "$work/$file"
-        elif cmp -s "$old/$file" "$work/$file"; then
-            rm "$work/$file"
-        fi
-    done
+if [ -d "$old" ]; then  # release 0.9 has shipped that folder, and its copy has to move
+    place={{ code.first_place|quote }}
+    if [ ! -d "$work.old" ]; then
+        (cd "$work" && find . -type f -printf '%s %Ts %P\0') | while IFS=' ' read -r -d '' size time file; do
+            ! cmp -s "$old/$file" "$work/$file" || printf '%s %s %s\0' "$size" "$time" "$place/$file"
+        done >"$node.sent"
+        mv "$work" "$work.old"
+    fi
+    mkdir -p "$(dirname "$work/$place")"
+    mv "$work.old" "$work/$place"
+    : >"$node.code"
 fi
 mkdir -p "$work"
-tar -cf - -C "$new" . | tar -xmf - -C "$work" --skip-old-files
-echo "$new" >"$node.code"
-rm -f "$node.exit"
+printf '\noffbeat-listing\n'
+find "$work" -name __pycache__ -prune -o ! -type d -printf '%s %Ts %P\0'
+printf -- '-\0'
+cat "$node.sent" 2>/dev/null || true
+printf -- '-\0'
+cat "$node.sources" 2>/dev/null || true
 END
+}
+
+update() {  # applies the archive on standard input to a node's copy
+    {
+        cat <<'END'
+{
+set -e
+work=work-$node new=.update-$node
+rm -rf "$new"
+mkdir -p "$new/work"
+tar -xpf - --no-same-owner --warning=no-timestamp -C "$new"
+[ -e "$new/sent" ]
+(cd "$work" && xargs -0r rm -f --) <"$new/removed"
+cp -al --remove-destination "$new/work/." "$work" 2>/dev/null ||
+    cp -a --remove-destination "$new/work/." "$work"
+mv -f "$new/sent" "$node.sent"
+mv -f "$new/sources" "$node.sources"
+printf '%s\n' {{ code.place|quote }} >"$node.workdir"
+: >"$node.code"
+rm -rf "$new" "$node.exit"
+printf '\noffbeat-updated\n'
+exit
+}
+END
+        cat
+    } | in_run_folder "$1"
 }
 
 state() {
@@ -101,6 +133,16 @@ mkdir -p "run-$node"
 cd "run-$node"
 printf '\noffbeat-archive\n'
 find . -maxdepth 1 -type f \( -name '*.json*' -o -name '*.toml' \) ! -name script.json -print0 |
+    { tar -cf - --null -T - || [ $? = 1 ]; }  # that code means that a file has grown meanwhile
+END
+}
+
+saved() {  # an archive of the node's saved state
+    in_run_folder "$1" <<'END'
+set -eo pipefail
+cd "run-$node/state"
+printf '\noffbeat-archive\n'
+find . -maxdepth 1 -type f \( -name state.bin -o -name 'frozen-*.bin' \) -print0 |
     tar -cf - --null -T -
 END
 }
@@ -108,11 +150,11 @@ END
 outputs() {  # an archive of the files that the node's script has written or changed
     in_run_folder "$1" <<'END'
 set -eo pipefail
-code=$PWD/$(cat "$node.code")
+export LC_ALL=C
 cd "work-$node"
 printf '\noffbeat-archive\n'
-find . -name __pycache__ -prune -o -xtype f -print0 | while IFS= read -r -d '' file; do
-    { [ -e "$code/$file" ] && cmp -s "$code/$file" "$file"; } || printf '%s\0' "$file"
-done | tar -cf - --dereference --hard-dereference --null -T -
+find . -name __pycache__ -prune -o -xtype f -printf '%s %Ts %P\0' | sort -z |
+    comm -z -23 - <(sort -z "../$node.sent") | cut -z -d ' ' -f 3- |
+    tar -cf - --format=pax --dereference --hard-dereference --null --verbatim-files-from -T -
 END
 }

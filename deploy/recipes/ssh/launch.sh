@@ -45,7 +45,17 @@ on_host() {  # on_host NODE COMMAND
 {% for node in plan.nodes if logins[node].local_home %}
         {{ node }}) (mkdir -p local && cd local && bash -c "$2") ;;
 {% endfor %}
+{% if code %}
+        *)
+            # offbeat launch lists there the options with which its commands share a connection.
+            local file options=() word
+            file=${SSH_OPTIONS:-/nonexistent}/$(host_of "$1").options
+            [ ! -e "$file" ] || while IFS= read -r word; do options+=("$word"); done <"$file"
+            {{ ssh|join_words }} ${options[@]+"${options[@]}"} "$(host_of "$1")" "$2"
+            ;;
+{% else %}
         *) {{ ssh|join_words }} "$(host_of "$1")" "$2" ;;
+{% endif %}
     esac
 }
 
@@ -67,34 +77,36 @@ push() {
         return 2
     fi
 {% endif %}
-    COPYFILE_DISABLE=1 tar -cf - experiment.toml {{ "hosts.toml " if plan.peers }}{{ "files " if plan.files or code }}keep.sh{{ ' "keys/$node"' if plan.keyed }} |
-        on_host "$node" \
-            "bash -c '
-                set -eu
-                umask 077
-                mkdir -p $dir
-                cd $dir
-                rm -rf .new-$node
-                mkdir -p .new-$node{{ " keys/$node/authorized" if plan.keyed }}
-                tar -xpf - -C .new-$node
+    # The script comes first on standard input, since a login shell such as tcsh would mangle it.
+    {
+        cat <<END
+{
+set -eu
+umask 077
+mkdir -p $dir
+cd $dir
+rm -rf .new-$node
+mkdir -p .new-$node{{ " keys/$node/authorized" if plan.keyed }}
+tar -xpf - -C .new-$node
 {% if plan.keyed %}
-                for known in keys/$node/authorized/*.key; do  # remove revoked keys
-                    [ -e \".new-$node/\$known\" ] || rm -f \"\$known\"
-                done
-                mv -f .new-$node/keys/$node/authorized/* keys/$node/authorized/
-                mv -f .new-$node/keys/$node/*.* keys/$node/
+for known in keys/$node/authorized/*.key; do  # remove revoked keys
+    [ -e ".new-$node/\$known" ] || rm -f "\$known"
+done
+mv -f .new-$node/keys/$node/authorized/* keys/$node/authorized/
+mv -f .new-$node/keys/$node/*.* keys/$node/
 {% endif %}
-                mv -f .new-$node/*.* .
-{% if plan.files or code %}
-                mkdir -p files
-                # Rename each data folder into place atomically; another node may have done so already.
-                mv -n .new-$node/files/* files/ 2>/dev/null || true
+mv -f .new-$node/*.* .
+{% if plan.files %}
+mkdir -p files
+# Rename each data folder into place atomically; another node may have done so already.
+mv -n .new-$node/files/* files/ 2>/dev/null || true
 {% endif %}
-                rm -rf .new-$node
-            '"
-{% if code %}
-    update_working_copy "$node"
-{% endif %}
+rm -rf .new-$node
+exit
+}
+END
+        COPYFILE_DISABLE=1 tar -cf - experiment.toml {{ "hosts.toml " if plan.peers }}{{ "files " if plan.files }}keep.sh{{ ' "keys/$node"' if plan.keyed }}
+    } | there "$node"
     echo "$node: pushed to $(host_of "$node")"
 }
 
@@ -102,10 +114,13 @@ push() {
 # shellcheck disable=SC2016  # expanded there
 find_it='
     pid=
+{% if code %}
+    workdir=work-$node/$(cat "$node.workdir" 2>/dev/null) || true
+{% endif %}
     own="{{ "--node" if plan.peers else "--name" }} $node "
     [ "$node" != server ] || own=" serve "
     for process in /proc/[0-9]*; do
-        [ "$process/cwd" -ef . ] || {{ '[ "$process/cwd" -ef "work-$node" ] || ' if code }}continue
+        [ "$process/cwd" -ef . ] || {{ '[ "$process/cwd" -ef "$workdir" ] || ' if code }}continue
         { words=$(tr "\\0" " " <"$process/cmdline"); } 2>/dev/null || continue
         case "${words%% -- *} " in  # without the arguments of a script
 {% if not plan.peers %}
@@ -232,14 +247,20 @@ done
 [ $# -gt 0 ] || set -- "${nodes[@]}"
 case $command in
 {% if code %}
-    state | follow | records | outputs | remove) "$command" "$1" ;;
+    state | follow | listing | update | records | outputs | saved | remove) "$command" "$1" ;;
 {% elif plan.keyed %}
     keys) "$command" ;;
 {% endif %}
 {% if not plan.peers %}
     live) "$command" ;;
 {% endif %}
+{% if code %}
+    push | start | status | logs)
+        if [ $# -eq 1 ]; then "$command" "$1"; else each "$command" "$@"; fi  # with ssh's exit code
+        ;;
+{% else %}
     push | start | status | logs) each "$command" "$@" ;;
+{% endif %}
     stop)
         last=()
         others=()
