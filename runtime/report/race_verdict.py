@@ -167,7 +167,9 @@ class RaceVerdict:
         finite = [one for one in race.rivals if math.isfinite(one.average(race.metric))]
         if not finite:
             return f"{text} All other methods have failed or diverged."
-        rival = max(finite, key=lambda one: (race.ends_well(one), race.find_gain(one)))
+        # One seed cannot be compared with the range of all.
+        as_good = [one for one in finite if one.seeds == race.seeds and race.ends_well(one)]
+        rival = max(as_good or finite, key=race.find_gain)
         return (
             f"{text} The closest, {name_entrant(rival)}, is {race.find_gain(rival):.2f} times as "
             f"fast, with {self._describe_end(rival)}."
