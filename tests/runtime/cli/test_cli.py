@@ -377,7 +377,8 @@ def test_help_and_version_avoid_slow_imports():
         done = subprocess.run(line, capture_output=True, text=True, check=True)
         assert said in done.stdout
         assert done.stdout.endswith("False\n")
-    own = typer.main.get_command(cli.app).commands
+    commands = typer.main.get_command(cli.app).commands
+    own = {name: command for name, command in commands.items() if not command.hidden}
     about = {name: " ".join(one.help.split("\n\n")[0].split()) for name, one in own.items()}
     assert about == start.COMMANDS
     assert list(start.COMMANDS)[:2] == ["launch", "run"]
