@@ -1,6 +1,6 @@
 """Ends a script under ``offbeat calibrate`` before it changes the user's files, or if unported.
 
-The script works in a copy of its folder, but an absolute path may lead to a real run's checkpoints.
+The script works in a copy of its files, but an absolute path may lead to a real run's checkpoints.
 The guard sees Python's file operations, ``torch.save`` and safetensors. It cannot see the writes of
 subprocesses, or of other compiled libraries.
 """
