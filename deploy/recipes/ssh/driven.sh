@@ -132,7 +132,8 @@ set -eo pipefail
 mkdir -p "run-$node"
 cd "run-$node"
 printf '\noffbeat-archive\n'
-find . -maxdepth 1 -type f \( -name '*.json*' -o -name '*.toml' \) ! -name script.json -print0 |
+find . -maxdepth 1 -type f \( -name '*.json*' -o -name '*.toml' \) \
+    ! -name script.json ! -name '*.partial' -print0 |
     { tar -cf - --null -T - || [ $? = 1 ]; }  # that code means that a file has grown meanwhile
 END
 }
