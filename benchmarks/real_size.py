@@ -72,6 +72,8 @@ FURTHER_FIELDS = {  # those that a full race adds
         DILOCO,
         "dsgd",
         "launch",
+        "asgrad, int4, balance",
+        "launch, asgrad, int4, balance",
     ],
     "slow links": [
         FLOAT16,
@@ -79,6 +81,8 @@ FURTHER_FIELDS = {  # those that a full race adds
         "dsgd",
         MOTEF,
         "shuffled-auto, int4",
+        "asgrad, int4",
+        "launch, asgrad, int4",
         "launch, int4, overlap",
         "launch, motef-auto, rotated1",
         "launch, motef-auto, rotated1, one peer",
@@ -136,7 +140,7 @@ def plan_run(name: str, case: str, steps: int, parameters: int, step_s: float) -
         steps = max(steps // 2, 1)
     if name.endswith(NESTEROV):  # its ranks wait once per job, so the span needs several
         steps = max(steps, 2 * contender.local_steps)
-    elif contender.method.startswith("shuffled"):  # its queues come and go
+    elif contender.method.startswith(("asgrad", "shuffled")):  # its queues come and go
         steps *= 2
     whole_rounds = contender.local_steps * math.ceil(steps / contender.local_steps)
     return Run(name, case, whole_rounds, parameters, step_s)

@@ -149,7 +149,7 @@ def count_settling_steps(run: Run) -> int:
         return BALANCED_GOSSIP_STEPS
     if contender.topology and CASES[run.case].stragglers:
         return RANKS  # gossip nodes run ahead of a straggler, until its delay has reached them all
-    if contender.method.startswith("shuffled"):
+    if contender.method.startswith(("asgrad", "shuffled")):
         return RANKS  # jobs queue at a straggler until its speed is known
     if contender.topology:
         return WARM_STEPS  # a node's thread is still allocating its copies after the warm-up

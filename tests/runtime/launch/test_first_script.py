@@ -145,11 +145,14 @@ def test_a_well_known_name_of_a_graph_works():
     assert TOPOLOGIES["fully-connected"] is TOPOLOGIES["complete"]
 
 
+def test_asgrad_may_be_spelled_as_in_its_paper():
+    assert ALGORITHMS["AsGrad"] is ALGORITHMS["asgrad"]
+
+
 @pytest.mark.parametrize(
     ("registry", "name", "meaning"),
     [
         (ALGORITHMS, "as-grad", "asgrad"),
-        (ALGORITHMS, "AsGrad", "asgrad"),
         (ALGORITHMS, "gossip", "dsgd"),
         (TOPOLOGIES, "mesh", "grid"),
         (TOPOLOGIES, "small-world", "watts-strogatz"),
