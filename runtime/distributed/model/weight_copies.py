@@ -67,6 +67,7 @@ def _find_copies(root: object, parameter: Tensor, own: list[Tensor]) -> dict[str
         path: tensor.dtype
         for path, tensor in _iterate_tensors(root, "optimizer")
         if type(tensor) in plain_types
+        and type(get_local(tensor)) in plain_types  # nor shards of them
         and tensor.is_floating_point()
         and tensor.layout == torch.strided
         and get_local(tensor).untyped_storage().data_ptr() not in own_memory
