@@ -48,6 +48,8 @@ from offbeat.runtime.distributed.state.step_end import (
 from offbeat.runtime.distributed.state.trees import (
     Group,
     copy_containers,
+    copy_tensor,
+    is_finite,
     list_device_paths,
     load_settings,
     place_tree_like,
@@ -462,7 +464,7 @@ class ScriptState:
                 tensors = [
                     get_local(value) for value in state.values() if isinstance(value, Tensor)
                 ]
-                if not all(tensor.sum().isfinite() for tensor in tensors):
+                if not all(map(is_finite, tensors)):
                     del optimizer.state[p]
 
 
@@ -494,7 +496,7 @@ def _place_like(state: Any, parameter: Tensor) -> Any:
 
     def place(tensor: Tensor) -> Tensor:
         is_view = not tensor.is_sparse and tensor.nbytes >= LARGE_BYTES
-        copy = tensor.to(get_local(parameter).device, copy=True) if is_view else tensor
+        copy = copy_tensor(tensor, get_local(parameter).device) if is_view else tensor
         return shard_like(copy, parameter)
 
     return map_leaves(Tensor, place, state)

@@ -7,6 +7,7 @@ written and read tensor by tensor, so no step holds the GIL for long, and no siz
 import hashlib
 import io
 import math
+import sys
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 from pathlib import Path, PurePath
@@ -120,6 +121,12 @@ class StateLayout:
             return ["sparse", indices, values, list(value.shape)]
         if _is_plain_tensor(value):
             return self._add_tensor(value)
+        if is_wrapper_class(type(value)):
+            names, context = value.__tensor_flatten__()
+            inner = {key: getattr(value, key) for key in names}
+            parts = [inner, context, list(value.shape), list(value.stride())]
+            kind = type(value)
+            return ["wrapper", kind.__module__, kind.__qualname__, self._tag_types(parts, name)]
         if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
             return [
                 "array",
@@ -157,6 +164,12 @@ def _is_plain_tensor(value: object) -> bool:
         return False
     # A subclass, such as a quantised weight of bitsandbytes, may only add attributes to plain data.
     return type(value) is Tensor or type(value.data) is Tensor or is_sharded(value)
+
+
+def is_wrapper_class(kind: object) -> bool:
+    """Return whether its tensors consist of other tensors, as the moments of torchao do."""
+    is_tensor_class = isinstance(kind, type) and issubclass(kind, Tensor)
+    return is_tensor_class and hasattr(kind, "__tensor_unflatten__")
 
 
 def _tag_simple_type(value: object) -> list[Any] | None:
@@ -211,6 +224,19 @@ def decode_state(data: Any) -> Any:
         raise PeerError(f"a state cannot be read: {error!r}") from None
 
 
+def _find_wrapper_class(module: str, name: str) -> Any:
+    """Return a subclass of Tensor that the script has imported. Decoding imports nothing."""
+    kind: Any = sys.modules.get(module)
+    for part in name.split("."):
+        kind = getattr(kind, "__dict__", {}).get(part)
+    if not is_wrapper_class(kind):
+        raise PeerError(
+            f"a state holds tensors of the class {module}.{name}, which the script has not "
+            "imported. Use the optimiser and the model that have saved the state."
+        )
+    return kind
+
+
 def _restore_types(value: Any, tensors: list[Tensor]) -> Any:
     if not isinstance(value, list):
         return value
@@ -221,6 +247,10 @@ def _restore_types(value: Any, tensors: list[Tensor]) -> Any:
         case "sparse", [indices, values, shape]:
             indices, values = _restore_types(indices, tensors), _restore_types(values, tensors)
             return torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()
+        case "wrapper", [module, name, parts]:
+            inner, context, shape, stride = _restore_types(parts, tensors)
+            kind = _find_wrapper_class(module, name)
+            return kind.__tensor_unflatten__(inner, context, torch.Size(shape), tuple(stride))
         case "array", [tensor]:
             return Tensor.numpy(_restore_types(tensor, tensors))
         case "generator", [device, state]:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from offbeat.runtime.distributed.state.shards import is_sharded
-from offbeat.runtime.distributed.state.trees import iterate_leaves, place_tree_like
+from offbeat.runtime.distributed.state.trees import copy_tensor, iterate_leaves, place_tree_like
 from offbeat.runtime.distributed.torch_internals import get_version, map_leaves
 
 log = logging.getLogger("offbeat")
@@ -178,4 +178,4 @@ class ObjectSnapshots:
 
 
 def _copy_tensor(tensor: Tensor) -> Tensor:
-    return tensor.detach().clone() if is_sharded(tensor) else tensor.detach().to("cpu", copy=True)
+    return copy_tensor(tensor.detach(), None if is_sharded(tensor) else torch.device("cpu"))

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
-from offbeat.runtime.distributed.state.state_codec import LARGE_BYTES
+from offbeat.runtime.distributed.state.state_codec import LARGE_BYTES, is_wrapper_class
 
 Group = dict[str, Any]
 KeyPath = tuple[Any, ...]  # the keys and indices that lead to a leaf
@@ -31,10 +31,27 @@ def load_settings(group: Group, settings: Mapping[str, Any]) -> None:
             group[key] = place_tree_like(value, own)
 
 
+def copy_tensor(tensor: Any, device: torch.device | None = None) -> Tensor:
+    """Return a copy. The tensors of torchao have no ``clone``, and their ``to`` shares memory."""
+    if is_sharded(tensor) or not is_wrapper_class(type(tensor)):
+        return tensor.clone() if device is None else tensor.to(device, copy=True)
+    names, context = tensor.__tensor_flatten__()
+    inner = {name: copy_tensor(getattr(tensor, name), device) for name in names}
+    return type(tensor).__tensor_unflatten__(inner, context, tensor.shape, tensor.stride())
+
+
+def is_finite(tensor: Any) -> bool:
+    """Return whether a tensor's sum is finite. A quantised one is judged by its scales."""
+    if not is_wrapper_class(type(tensor)):
+        return bool(tensor.sum().isfinite())
+    inner = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+    return all(is_finite(part) for part in inner if part.itemsize > 1)
+
+
 def copy_containers(tree: Any) -> Any:
     """Return a copy that shares only the large tensors, since a state may be loaded twice."""
     if isinstance(tree, Tensor):
-        return tree if tree.is_sparse or tree.nbytes >= LARGE_BYTES else tree.clone()
+        return tree if tree.is_sparse or tree.nbytes >= LARGE_BYTES else copy_tensor(tree)
     if isinstance(tree, dict):
         copy = tree.copy()
         dict.update(copy, {key: copy_containers(value) for key, value in tree.items()})
@@ -103,7 +120,7 @@ def place_tree_like(
         if is_sharded(like) or not copies:
             return shard_like(copy_containers(value), like)
         if isinstance(like, Tensor) and like.device.type != "cpu":
-            return value.to(like.device, copy=True)
-        return value.to(device if path in device_paths else value.device, copy=True)
+            return copy_tensor(value, like.device)
+        return copy_tensor(value, device if path in device_paths else None)
 
     return place(tree, example, ())
