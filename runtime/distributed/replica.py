@@ -3,7 +3,7 @@
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -24,6 +24,7 @@ from offbeat.runtime.distributed.data.workers import protect_loader_workers
 from offbeat.runtime.distributed.loop.backend import Backend
 from offbeat.runtime.distributed.loop.batch_loop import BatchLoop
 from offbeat.runtime.distributed.loop.meetings import Meetings
+from offbeat.runtime.distributed.model.adapters import unmerging_adapters
 from offbeat.runtime.distributed.model.max_norm import NormLimits
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
@@ -211,10 +212,18 @@ class Replica:
         if self.own_parameters is not None:  # all have met on entering the block
             self.transport.barrier()
             return []
-        notes = self.meetings.synchronize(make_note)
+        with self._unmerging_adapters():  # an asynchronous method still changes the weights
+            notes = self.meetings.synchronize(make_note)
         if checks_model:
             self.stepper.current.check_model()
         return notes
+
+    def _unmerging_adapters(self) -> AbstractContextManager[None]:
+        setup = self.setup
+        if setup.holds_one_model and not setup.has_late_gradients and setup.server_method is None:
+            return nullcontext()  # a meeting changes no weights, and merging would round them
+        self.parameters.reshard()
+        return unmerging_adapters(self.parameters.module)
 
     def gather_values(self, value: object) -> list[Any]:
         """Return each live rank's ``value``, which travels without a pickle."""
@@ -318,22 +327,32 @@ class Replica:
 
     @contextmanager
     def _holding_mean(self) -> Iterator[None]:
+        restoring = ExitStack()
+        try:
+            with self._unmerging_adapters():
+                self.own_parameters = self._swap_in_mean(restoring)
+            with self.parameters.ignoring_writes():  # they are undone
+                yield
+        finally:
+            self.own_parameters = self.leave_averaged = None
+            with self._unmerging_adapters():
+                restoring.close()
+
+    def _swap_in_mean(self, restoring: ExitStack) -> Tensor:
+        """Load the mean until ``restoring`` is closed, and return this rank's own parameters."""
         parameters = self.parameters
         shapes = self.synchronize(make_note=parameters.describe_untrained)
         if any(theirs != shapes[0] for theirs in shapes):  # a buffer may have grown
             self.connection.ranks.check_equal(parameters.describe_untrained())
         frozen = self._list_unequal_frozen()
         # The lock keeps the thread from relaying a skipped step, but it must serve unequal ones.
-        lock = nullcontext() if self.monitor.loop else self.connection.lock
-        with lock, parameters.preserved(frozen) as own, parameters.keeping_gradients():
-            self._load_mean(frozen)
-            self._average_between_machines()
-            self.own_parameters = own
-            try:
-                with parameters.ignoring_writes():  # they are undone
-                    yield
-            finally:
-                self.own_parameters = self.leave_averaged = None
+        if not self.monitor.loop:
+            restoring.enter_context(self.connection.lock)
+        own = restoring.enter_context(parameters.preserved(frozen))
+        restoring.enter_context(parameters.keeping_gradients())
+        self._load_mean(frozen)
+        self._average_between_machines()
+        return own
 
     @property
     def can_communicate(self) -> bool:
@@ -346,10 +365,11 @@ class Replica:
             return
         if communicates and self.can_communicate:
             self.check_not_averaged("close()")
-            self.synchronize(checks_model=False)
-            self._average_between_machines()
-            self.stepper.discard_messages()
-            self._finish_training()
+            with self._unmerging_adapters():
+                self.synchronize(checks_model=False)
+                self._average_between_machines()
+                self.stepper.discard_messages()
+                self._finish_training()
             journal.note_weights()
             return_group(self.connection.ranks.group)
         else:
