@@ -39,7 +39,7 @@ class LoaderFeed:
         name: Identifies it in a state dict.
         is_restored: Whether a loader with ``load_state_dict`` is at the position of this feed.
         depth: How many batches the loader's workers must at least be ahead.
-        sets_epoch: Whether a new pass calls ``set_epoch`` of its sampler and its batch sampler.
+        sets_epoch: Whether a new pass calls ``set_epoch`` of its samplers, or of its stream.
     """
 
     def __init__(self, loader: Iterable[Any]) -> None:
@@ -58,6 +58,8 @@ class LoaderFeed:
         self._batches: Iterator[Any] | None = None
         self._taken = 0  # in this pass
         self._epoch: int | None = None  # of the sampler, in this pass
+        self._stream_epoch: int | None = None  # of the stream, in this pass
+        self._is_stream_set_by_script = False
         self._totals: list[int] = []  # the batches of each node since the first pass began
         self._node = 0  # whose position this is
         self._saved_passes = 0  # that it had completed, in a loaded state
@@ -102,7 +104,7 @@ class LoaderFeed:
 
     def restart(self) -> None:
         """Take the next batch from a new pass."""
-        self._batches = self._epoch = None
+        self._batches = self._epoch = self._stream_epoch = None
         self._taken = 0
         self._totals = []
 
@@ -148,6 +150,7 @@ class LoaderFeed:
             batch = list(islice(self._batches, 1))
             if not batch:
                 self._taken = 0
+                self._reshuffle_stream()
                 self._batches = self._begin_pass(
                     None if self._epoch is None else max(self._epoch + 1, self._read_epoch() or 0)
                 )
@@ -157,7 +160,29 @@ class LoaderFeed:
         self._taken += len(batch)
         return batch
 
+    @property
+    def _stream(self) -> Any:
+        """The loader's ``IterableDataset``, if that has a ``set_epoch``; otherwise None."""
+        dataset = getattr(self.loader, "dataset", self.loader)
+        is_stream = isinstance(dataset, IterableDataset)
+        return dataset if is_stream and hasattr(dataset, "set_epoch") else None
+
+    def _read_stream_epoch(self) -> int:
+        """Return the epoch that the stream shows, or else the last one that it was given."""
+        return int(getattr(self._stream, "epoch", self._stream_epoch) or 0)
+
+    def _reshuffle_stream(self) -> None:
+        """Call ``set_epoch`` of a stream for its next pass, unless the script has ever done so."""
+        if self._stream is None or self._stream_epoch is None:
+            return
+        self._is_stream_set_by_script |= self._read_stream_epoch() != self._stream_epoch
+        if self.sets_epoch and not self._is_stream_set_by_script:
+            self._stream_epoch += 1
+            self._stream.set_epoch(self._stream_epoch)
+
     def _begin_pass(self, epoch: int | None) -> Iterator[Any]:
+        if self._stream is not None:
+            self._stream_epoch = self._read_stream_epoch()
         if self.sets_epoch and epoch is not None:
             for sampler in self._shufflers:
                 sampler.set_epoch(epoch)
@@ -170,6 +195,8 @@ class LoaderFeed:
         """Begin the first pass, at the saved position unless the script restores that itself."""
         if self._epoch is not None and not self._taken:  # the script may count its epochs from 1
             self._epoch = max(self._epoch, self._read_epoch() or 0)
+        if self.sets_epoch and self._stream is not None and self._stream_epoch:
+            self._stream.set_epoch(max(self._stream_epoch, self._read_stream_epoch()))
         batches = self._begin_pass(self._epoch)
         if not self._taken or (self.has_loader_state and self.is_restored):
             return batches
@@ -224,6 +251,8 @@ class LoaderFeed:
     def state(self) -> dict[str, Any]:
         """Return the position as plain values."""
         state = {"taken": self._taken, "length": self._length, "epoch": self._epoch}
+        if self._stream_epoch and not self._is_stream_set_by_script:
+            state["stream_epoch"] = self._stream_epoch
         is_unequal = len(set(self._totals)) > 1
         return state | ({"totals": self._totals, "node": self._node} if is_unequal else {})
 
@@ -236,6 +265,7 @@ class LoaderFeed:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue at the same share of a pass, whose length depends on the number of ranks."""
         self._taken, self._epoch = state["taken"], state["epoch"]
+        self._stream_epoch = state.get("stream_epoch")
         self._totals, self._node = state.get("totals", []), state.get("node", 0)
         if self._totals and state["length"]:
             self._saved_passes = (self._totals[self._node] - self._taken) // state["length"]
