@@ -37,6 +37,19 @@ def get_world_size() -> int:
     return find_place()[1]
 
 
+def explain_missing_group() -> str:
+    """Return what a script without a process group has to change, under its launcher."""
+    if RUN_SIZE not in os.environ:
+        return (
+            "Start the script with torchrun, and call torch.distributed.init_process_group() first"
+        )
+    return (
+        "Call torch.distributed.init_process_group() first, also if WORLD_SIZE is 1: under offbeat "
+        "launch, that counts only this machine's processes. To test for other workers, use "
+        "offbeat.get_world_size() > 1"
+    )
+
+
 def find_place() -> tuple[int, int]:
     """Return this process's rank among those of all machines, and their number."""
     if dist.is_available() and dist.is_initialized():

@@ -12,6 +12,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import use_device
 from offbeat.runtime.distributed.comm.groups import borrow_group
 from offbeat.runtime.distributed.comm.transport import choose_wire_device
+from offbeat.runtime.distributed.place import explain_missing_group
 
 T = TypeVar("T")
 
@@ -35,10 +36,8 @@ class Ranks:
         island: Sequence[dist.ProcessGroup] = (),
     ) -> None:
         if not (dist.is_available() and dist.is_initialized()):
-            raise ConfigError(
-                "DistributedOptimizer: torch.distributed is not initialised. Start the script with "
-                "torchrun, and call torch.distributed.init_process_group() first."
-            )
+            fix = explain_missing_group()
+            raise ConfigError(f"DistributedOptimizer: torch.distributed is not initialised. {fix}.")
         if group is not None and dist.get_rank(group) < 0:
             raise ConfigError(
                 f"group: rank {dist.get_rank()} is not in it. Pass every rank the group that it "

@@ -352,3 +352,13 @@ def test_only_code_and_data_are_shipped(tmp_path, monkeypatch):
     monkeypatch.setattr(shipping, "MAX_SHIPPED_BYTES", 10_100)
     with pytest.raises(ConfigError, match=r"such as .*a\.csv"):
         shipping.pack_script_folder(script)
+
+
+def test_a_script_that_tests_world_size_is_told_which_line_to_change(tmp_path):
+    script = write_script(tmp_path)
+    start = 'torch.distributed.init_process_group("gloo")'
+    text = script.read_text().replace(start, f'if int(os.environ["WORLD_SIZE"]) > 1: {start}')
+    script.write_text(text.replace("torch.distributed.get_world_size() > 1", "False"))
+    with launch_fleet(tmp_path, "--fleet", 2, script=script) as run:
+        run.check_end(2)
+    assert "init_process_group() first, also if WORLD_SIZE is 1" in run.output
