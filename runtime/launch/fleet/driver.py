@@ -322,7 +322,7 @@ class FleetDriver:
         if not self._code:
             self._code, self._kill_s = code, time.monotonic() + self._grace_s
             if self._emulator is not None:
-                self._emulator.stop()
+                self._emulator.stop(has_failed=code != INTERRUPTED)
             for index in range(len(self.phases)):
                 self.machines.call(index, MachineAgent.terminate)
 

@@ -64,7 +64,7 @@ class Emulator:
             self._resources = stack.pop_all()
         self._decoder = msgspec.msgpack.Decoder(FromMachine)
         self._connections: dict[int, Connection[FromMachine]] = {}
-        self._is_stopping = False
+        self._is_stopping = self._has_failed = False
         self._moved_s = self._turned_s = time.monotonic()  # the last jump of the clock, and turn
         self._began_s = math.inf  # the first batch, in real time
         self._real_s = self._emulated_s = 0.0  # from then until the last event
@@ -134,9 +134,9 @@ class Emulator:
                 log.warning(text, self._plan.names[index], self._frozen_s)
                 self.hub.give_up(index)
 
-    def stop(self) -> None:
+    def stop(self, has_failed: bool = False) -> None:
         """Note that the scripts were told to stop. ``--pace`` no longer holds them up."""
-        self._is_stopping = True
+        self._is_stopping, self._has_failed = True, has_failed
 
     def note_exit(self, index: int) -> None:
         """Note that a machine's script has ended, and is not restarted."""
@@ -235,6 +235,8 @@ class Emulator:
             return "the clock stopped waiting for a script that slept or hung"
         if self.hub.restarts:
             return "a script has died outside the fleet's outages"
+        if self._has_failed:
+            return "a script has failed, which has stopped the others"
         return "it was stopped from outside" if self._is_stopping else ""
 
     def summarize(self) -> dict[str, float]:

@@ -116,6 +116,7 @@ def test_an_error_of_one_script_ends_all(tmp_path):
         run.check_end(1)
     assert "a mistake in the script" in run.output
     assert "w2 has ended with exit code 1" in run.output
+    assert "because a script has failed" in run.output
 
 
 @WIDE
