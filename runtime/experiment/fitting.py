@@ -90,7 +90,7 @@ def fit_settings(
         elif key == "balance" and "micro-batches" in str(values) and can_divide_steps(built):
             notes.append(
                 f"{name} runs without the given balance, which a comparison gives only to the "
-                "all-reduces and the -auto presets. To use it, run that method alone."
+                "all-reduces and the presets. To use it, run that method alone."
             )
         elif key in TRAINING_KEYS or isinstance(built, Gossip):
             notes.append(f"{name} cannot use the given {key}, and runs without that setting.")
@@ -125,7 +125,7 @@ def _takes_setting(method: Method, key: str, value: object, table: Mapping[str, 
     if key == "balance":
         if value != "" and Balance.parse(value).micro_batches is not None:
             # Other methods have run without it in the comparisons of earlier releases.
-            is_preset = get_method_name(method).endswith(("-auto", "motef-pairs"))
+            is_preset = get_method_name(method).endswith(("-auto", "motef-pairs", "asgrad"))
             is_meant = method.optimizer_use == "mean" or is_preset
             return is_meant and can_divide_steps(method)
         return value == "" or not has_unequal_jobs(method)
