@@ -43,6 +43,10 @@ class Machine(msgspec.Struct):
     times_s: dict[Activity, float] | msgspec.UnsetType = msgspec.UNSET  # the sums of its timeline
     waited_for: dict[str, float] = {}  # with gossip, the seconds of waiting for each neighbour
 
+    def restart_counters(self) -> None:
+        """Note that its next report is that of a new process, which counts from 0."""
+        self.reported = {"bytes": self.reported.get("bytes", 0)}
+
     def add_wait(self, neighbour: str, seconds: float) -> None:
         """Count the seconds in which the last missing message was that of a ``neighbour``."""
         self.waited_for[neighbour] = self.waited_for.get(neighbour, 0.0) + seconds

@@ -138,6 +138,8 @@ class RunLog:
         self._event_counts.update(one.event for one in events)
         self._start_s -= max([self._row["time_s"], *(one.time_s for one in events)])
         for name, machine in loop_folder.read_machines(folder).items():
+            if machine.state == "finished":  # its next process may pass the old counters unseen
+                machine.restart_counters()
             machine.state = "left"  # until it reports again
             self._machines[name] = machine
         self._new_settings = stamp_settings(tomli_w.dumps(table)).encode()
@@ -247,7 +249,7 @@ class RunLog:
         counters |= {WAITED_FOR + other: seconds for other, seconds in status.waited_for.items()}
         # Counters begin at 0 in every process.
         if any(value < machine.reported.get(key, 0) for key, value in counters.items()):
-            machine.reported = {"bytes": machine.reported.get("bytes", 0)}
+            machine.restart_counters()
         if bytes_sent is not None:
             counters["bytes"] = int(bytes_sent)
             if bytes_sent < machine.reported.get("bytes", 0):

@@ -219,3 +219,11 @@ def test_mlflow_is_written_and_closed_by_another_thread(tmp_path, monkeypatch):
     log.close(True)
     (run,) = client.search_runs([client.get_experiment_by_name("offbeat").experiment_id])
     assert (run.info.status, run.data.metrics["machines/oslo/steps"]) == ("FINISHED", 11)
+
+
+def test_a_continued_run_counts_a_machine_whose_first_report_exceeds_its_old_one(tmp_path):
+    for step, own_steps in (11, 11), (24, 13):
+        log = RunLog(tmp_path, SETTINGS, NAMES)
+        log.write(step, {name: make_status(own_steps) for name in NAMES}, dict.fromkeys(NAMES, 0))
+        log.close(True)
+    assert [one.steps for one in loop_folder.read_machines(tmp_path).values()] == [24, 24]
