@@ -207,7 +207,7 @@ class MeasuredTimes(BatchPacer):
 
     @property
     def backward_s(self) -> float:
-        """That of the passes so far, since the share's later batches have not been timed yet."""
+        """The time of the backward passes so far. The share's later batches are not timed yet."""
         return BACKWARD_SHARE * self.share_s / max(self._passes.values(), default=1)
 
     def begin_fetching(self) -> None:
