@@ -76,12 +76,12 @@ class LaunchRecord(msgspec.Struct):
         hosts: The host list, in a form that does not depend on its spelling.
         words: The options, the script and its arguments.
         code: A digest of the project's files.
+        is_open: Whether nodes may be running, or have results that were not fetched.
+        format: The version of this layout.
         root: The project's root at the first start, below which the hosts keep it.
         workdir: The script's working directory within a node's copy. Format 1 lacks this and
             ``root``, since the copy itself was that directory.
         is_beside_script: Whether that is the script's folder, and not that of the command.
-        is_open: Whether nodes may be running, or have results that were not fetched.
-        format: The version of this layout.
     """
 
     name: str
@@ -90,11 +90,11 @@ class LaunchRecord(msgspec.Struct):
     hosts: str = ""
     words: list[str] = []
     code: str = ""
+    is_open: bool = False
+    format: int = HOSTS_LAUNCH_FORMAT
     root: str = ""
     workdir: str = ""
     is_beside_script: bool = False
-    is_open: bool = False
-    format: int = HOSTS_LAUNCH_FORMAT
 
     @property
     def was_beside_script(self) -> bool:
@@ -216,7 +216,7 @@ class HostsDriver:
         running = [node for node, state in states.items() if state in (RUNNING, CLOSED)]
         has_same_hosts = record.hosts == self._describe_hosts()
         if has_same_hosts and record.words == self._request.list_launch_words(
-            self._project.workdir
+            workdir=self._project.workdir
         ):
             return bool(running) or (record.is_open and 0 in states.values())
         if running:
@@ -291,7 +291,8 @@ class HostsDriver:
             show_line(note)
         record.nodes, record.code, record.is_open = nodes, self._code, True
         workdir = self._project.workdir
-        record.hosts, record.words = self._describe_hosts(), request.list_launch_words(workdir)
+        record.hosts = self._describe_hosts()
+        record.words = request.list_launch_words(workdir=workdir)
         self._write_record()
         return PreparedHosts(hosts, facts, checks)
 
@@ -330,7 +331,7 @@ class HostsDriver:
             grace_s=max(math.ceil(GRACE_S if request.grace_s is None else request.grace_s), 1),
         )
         workdir, layout = self._project.workdir, self._layout
-        places = render.CopyPlaces(layout.place(workdir), layout.place(request.first_root))
+        places = render.CopyPlaces(layout.place(workdir), layout.place(request.root))
         files = render.render_ssh_launcher(
             plan,
             self._folder,

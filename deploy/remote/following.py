@@ -73,7 +73,7 @@ class RunFollower:
         out: Path,
         states: Mapping[str, State],
         min_replicas: int,
-        workdir: str,
+        workdir: str = "",
     ) -> None:
         self._workdir = workdir
         self.has_fetched_all = False

@@ -89,7 +89,9 @@ class HostFacts(NamedTuple):
 
 
 def probe_hosts(
-    logins: Mapping[str, Login], variables: Mapping[str, str], crowded: Collection[Login]
+    logins: Mapping[str, Login],
+    variables: Mapping[str, str] | None = None,
+    crowded: Collection[Login] = (),
 ) -> dict[str, HostFacts]:
     """Return the facts of each host, or raise a ConfigError that names every unusable one.
 
@@ -100,7 +102,7 @@ def probe_hosts(
     """
     with ThreadPoolExecutor(MAX_LOGINS) as pool:
         futures = {
-            name: pool.submit(_probe_host, login, variables, login in crowded)
+            name: pool.submit(_probe_host, login, variables or {}, login in crowded)
             for name, login in logins.items()
         }
     errors = [future.exception() for future in futures.values()]

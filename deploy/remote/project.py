@@ -71,7 +71,7 @@ class Project:
 
     def _choose_workdir(self, was_beside_script: bool) -> Path:
         """Return the working directory, or as in 0.9 the script's, if its files are only there."""
-        here, beside = Path.cwd(), self._request.first_root
+        here, beside = Path.cwd(), self._request.root
         if beside == here:
             return here
         only_here, only_beside = [], []
@@ -106,7 +106,7 @@ class Project:
         request = self._request
         words = [*request.arguments, f"{request.module}.__main__"]
         outside = []
-        for folder in dict.fromkeys([request.first_root, self.workdir]):
+        for folder in dict.fromkeys([request.root, self.workdir]):
             found = ScriptFiles(self.script, folder, words, with_data=True)
             files.add_needed(found.paths)
             outside = found.list_outside_paths()  # only those from the working directory count

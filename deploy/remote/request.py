@@ -46,12 +46,12 @@ class HostsRequest:
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     @property
-    def first_root(self) -> Path:
+    def root(self) -> Path:
         """The only folder that release 0.9 copied from, and in which it ran the script."""
         script, here = self.script.resolve(), Path.cwd()
         return here if self.module or script.is_relative_to(here) else script.parent
 
-    def list_launch_words(self, workdir: Path, without: str = "") -> list[str]:
+    def list_launch_words(self, without: str = "", workdir: Path | None = None) -> list[str]:
         """Return the arguments of ``offbeat launch`` that are the same on all machines."""
         words = [] if self.processes == 1 else [f"--nproc-per-node={self.processes}"]
         for key, value in self.forwarded.items():
@@ -61,10 +61,12 @@ class HostsRequest:
         if self.module:
             words += name_script(self.script, self.module)
         else:
-            words += ["--script", os.path.relpath(self.script.resolve(), workdir)]
+            words += ["--script", os.path.relpath(self.script.resolve(), workdir or self.root)]
         return [*words, "--", *self.arguments]
 
-    def build_node_command(self, node: str, share: NodeShare, workdir: Path, place: str) -> str:
+    def build_node_command(
+        self, node: str, share: NodeShare, workdir: Path | None = None, place: str = ""
+    ) -> str:
         """Return the shell command that runs a node, from the run's folder on its host.
 
         ``place`` is that of the script's ``workdir`` within the node's copy.
@@ -78,6 +80,6 @@ class HostsRequest:
             environment.append(f"{defaults.VARIABLE}={defaults.get_release()}")
         words = ["launch", f"{up}/hosts.toml", "--node", node, "--device", share.device]
         words += ["--keys", f"{up}/keys/{node}", "--out", f"{up}/run-{node}"]
-        words += self.list_launch_words(workdir, "" if share.is_first else "metrics")  # one port
+        words += self.list_launch_words("" if share.is_first else "metrics", workdir)  # one port
         wrapper = write_wrapper_call(node, share.login)
         return f"{wrapper} {shlex.join(environment)} {share.login.offbeat} {shlex.join(words)}"

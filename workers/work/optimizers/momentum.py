@@ -150,15 +150,15 @@ def divides_by_magnitude(group: Mapping[str, Any]) -> bool:
 
 
 def takes_measured_factor(
-    optimizer: "Optimizer", group: Mapping[str, Any], is_averaged: bool
+    optimizer: "Optimizer", group: Mapping[str, Any], is_tracked: bool
 ) -> bool:
     """Return whether a group's rate needs the factor of a ``StepMeter``.
 
     LAMB's trust ratio fixes the length of a step. If it steps on an average of all workers'
-    gradients (``is_averaged``), such as MoTEF's momentum or a spread one, that is DDP's step
+    gradients (``is_tracked``), such as MoTEF's momentum or a spread one, that is DDP's step
     already. Steps on single gradients partly cancel, with LAMB too.
     """
-    return divides_by_magnitude(group) and not (is_averaged and has_trust_ratio(optimizer, group))
+    return divides_by_magnitude(group) and not (is_tracked and has_trust_ratio(optimizer, group))
 
 
 def find_noise_factor(lam: float) -> float:
@@ -199,6 +199,19 @@ def _convert_like_rate(optimizer: "Optimizer", lr: object, decay: float) -> "flo
     from offbeat.workers.work.optimizers.master_weights import is_of_torch
 
     return decay if is_of_torch(optimizer) else torch.as_tensor(decay, dtype=lr.dtype, device="cpu")
+
+
+def without_momentum(
+    optimizer: "Optimizer",
+    rate_factor: float = 1.0,
+    parts: int = 1,
+    *,
+    max_lr: float | None = None,
+    probes_momentum: bool = False,
+) -> AbstractContextManager[list[float]]:
+    """Return the block of ``changing_steps`` in which the optimiser's momentum is off."""
+    changes = StepChanges(rate_factor, parts, max_lr=max_lr, probes_momentum=probes_momentum)
+    return changing_steps(optimizer, changes)
 
 
 @contextmanager

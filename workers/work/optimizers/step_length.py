@@ -122,13 +122,18 @@ class StepOptions(NamedTuple):
 
 
 def read_step_options(
-    optimizer: "Optimizer", parameters: Sequence[object], is_tracked: bool, changes: StepChanges
+    optimizer: "Optimizer",
+    parameters: Sequence[object],
+    is_tracked: bool,
+    changes: StepChanges | None = None,
 ) -> StepOptions | None:
     """Return the optimiser's options now, or None if its steps need no factor, as Lion's do not."""
     from torch.optim import SGD
 
+    step = changes or StepChanges()
+
     def is_averaged(group: Mapping[str, Any]) -> bool:
-        return is_tracked or read_momentum(changes.list_betas(optimizer, group)) > 0
+        return is_tracked or read_momentum(step.list_betas(optimizer, group)) > 0
 
     groups = [group for group in optimizer.param_groups if group.get("lr") is not None]
     is_sgd = isinstance(optimizer, SGD)
@@ -143,7 +148,7 @@ def read_step_options(
     if is_sgd:
         return StepOptions(is_measured, beta=None, lr=float(first["lr"]))
     corrects_start = "betas" in first or not read_momentum(first)
-    beta = _read_second_beta(first | changes.list_betas(optimizer, first))
+    beta = _read_second_beta(first | step.list_betas(optimizer, first))
     return StepOptions(is_measured, beta, corrects_start)
 
 
