@@ -114,7 +114,7 @@ class RecordedRun:
 
 
 def awaits_records(folder: Path) -> bool:
-    """Return whether ``offbeat launch --hosts`` has begun a run here, and has no records yet."""
+    """Return whether ``offbeat launch --hosts`` has started a run here that has no records yet."""
     return (folder / "ssh" / "launch.toml").exists() and not (folder / "experiment.toml").exists()
 
 

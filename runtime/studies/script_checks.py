@@ -50,7 +50,7 @@ def find_unfair_runs(study: Study, done: Done, new_keys: set[str]) -> list[Line]
 
 
 def _find_warm_starts(lines: Sequence[Line]) -> list[Line]:
-    """Return a failed line for each run that has begun with the weights that a run has trained."""
+    """Return a failed line for each run that starts from weights that another has trained."""
     weights = [line["weights"] for line in lines if "weights" in line]
     trained = {(one["size"], checksum) for one in weights for checksum in one["trained"]}
     error = f"the run has resumed from weights that another run has trained. {KEEP_APART}"
@@ -97,7 +97,7 @@ def list_caveats(lines: Sequence[Line], stop_s: float | None) -> list[str]:
             starts.setdefault(model, set()).add(weights["first"])
     if any(len(checksums) > 1 for checksums in starts.values()):
         caveats.append(
-            "Runs with the same seed have begun with different weights. Unless a setting changes "
+            "Runs with the same seed have started with different weights. Unless a setting changes "
             f"those, the script does not seed its model, or loads another run's. {KEEP_APART}"
         )
     if step := min((line.get("first_step", 0) for line in lines), default=0):

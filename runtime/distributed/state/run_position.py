@@ -37,7 +37,7 @@ class EpochHistory:
     carries_spare: bool = False  # whether the loop has shown that it accumulates across epochs
     extra_batches: int = 0  # batches beyond the last epoch's end, which the next epoch leaves out
     finished: int | None = None  # the run's whole epochs; None if its step has to show that
-    length: int = 0  # the batches per rank of the last epoch that has begun
+    length: int = 0  # the batches per rank of the last epoch that has started
     # The rest describes an epoch that has not ended.
     nodes: int = 0  # the number of replicas
     total: int = 0  # the epoch's batches, for all ranks together

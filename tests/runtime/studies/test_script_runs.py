@@ -110,7 +110,7 @@ def test_weights_that_no_log_of_files_shows_are_noticed(scale):
     warnings = " ".join(collect_data([result.folder])["warnings"])
     assert not first
     assert ("weights that another run has trained" in second) == (scale == 1)
-    assert ("have begun with different weights" in warnings) == (scale != 1)
+    assert ("have started with different weights" in warnings) == (scale != 1)
 
 
 @pytest.mark.wide

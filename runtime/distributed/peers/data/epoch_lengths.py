@@ -63,7 +63,7 @@ class EpochLengths:
         return self._get_last_steps() if has_begun else None
 
     def _get_last_steps(self) -> int | None:
-        """Return the recorded length of the last epoch that has begun up to the script's step."""
+        """Return the recorded length of the last epoch that has started up to the script's step."""
         entries = reversed(self._position.epoch_lengths)
         return next((steps for first, steps in entries if first <= self._position.step), None)
 
