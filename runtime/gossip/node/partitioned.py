@@ -18,42 +18,57 @@ from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.gossip.node.all_reduce import MAX_EARLY_ROUNDS, PIECES
-from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.messaging.items import Item, load_vector
 
 if TYPE_CHECKING:
-    from offbeat.algorithms.compression.partition import PartReducer
+    import torch
+
+    from offbeat.algorithms.compression.partition import Partition, PartReducer
 
 Messages = dict[int, dict[int, list[bytes]]]  # message number -> other node -> bytes per vector
 
 
 class PartitionedProtocol(Stateful):
-    """Node ``i``'s side of the compressed all-reduce, with ``AllReduceProtocol``'s interface."""
+    """One node's side of the compressed all-reduce, with ``AllReduceProtocol``'s interface.
+
+    Args:
+        partition: How the model is divided among the nodes and compressed.
+        i: The node's index.
+        sizes: The length of each vector.
+        dtype: Their type.
+        warmup_rounds: The number of rounds at the start that are not compressed.
+        device: Where the model is; None for NumPy.
+    """
 
     # These attribute names are checkpoint keys.
     _STATE = ("round", "is_active", "received", "sent", "errors")
 
-    def __init__(self, network: Network, i: int) -> None:
+    def __init__(
+        self,
+        partition: "Partition",
+        i: int,
+        sizes: Sequence[int],
+        dtype: np.dtype,
+        warmup_rounds: int,
+        device: "torch.device | None",
+    ) -> None:
         from offbeat.algorithms.compression.partition import Partition, PartReducer
 
-        assert network.partition is not None
-        self._network = network
-        self._n = n = network.topology.n
+        self._warmup_rounds = warmup_rounds
+        self._device = device
+        self._n = n = len(partition.parts)
         self._i = i
-        self._exact_reducers = [
-            PartReducer(Partition(None, [size], network.dtype, n), i)
-            for size in network.reduced_sizes
-        ]
+        self._exact_reducers = [PartReducer(Partition(None, [size], dtype, n), i) for size in sizes]
         self.partners = set(range(n)) - {i}
-        self.errors = PartReducer(network.partition, i)  # compresses the model, with error feedback
+        self.errors = PartReducer(partition, i)  # compresses the model, with error feedback
         self.round = -1  # the current or the last round
         self.is_active = False
         self.received: Messages = {}  # including this node's messages to itself
         self.sent: Messages = {}  # kept for retransmission
 
     def _list_reducers(self, round_: int) -> list["PartReducer"]:
-        is_compressed = self._network.is_partitioned(round_)
+        is_compressed = round_ >= self._warmup_rounds
         return [self.errors, *self._exact_reducers[1:]] if is_compressed else self._exact_reducers
 
     def _has_all_messages(self, number: int) -> bool:
@@ -111,7 +126,7 @@ class PartitionedProtocol(Stateful):
         """End the complete all-reduce, and return the means. The first is on the nodes' device."""
         self.is_active = False
         (first, model), *others = self._take_messages(2 * self.round + 1)
-        mean = first.decode(load_vector(model, self._network.device))
+        mean = first.decode(load_vector(model, self._device))
         return [mean, *(reducer.decode(data) for reducer, data in others)]
 
     def _take_messages(self, number: int) -> list[tuple["PartReducer", Array]]:

@@ -89,7 +89,14 @@ class SynchronousNode(GossipNode):
         self._drift = DriftDetector(network.settings.method)
         self._all_reduce: AllReduceProtocol | PartitionedProtocol | None = None
         if network.partition is not None:
-            self._all_reduce = PartitionedProtocol(network, i)
+            self._all_reduce = PartitionedProtocol(
+                network.partition,
+                i,
+                network.reduced_sizes,
+                network.dtype,
+                network.warmup_rounds,
+                network.device,
+            )
         elif network.all_reduce is not None:
             sizes = network.reduced_sizes
             segments = network.all_reduce.count_segments(sum(sizes) * network.dtype.itemsize)
