@@ -1,1 +1,1 @@
-"""The rounds of ``async-allreduce`` and DiLoCo without I/O, for scripts and ``offbeat.run``."""
+"""All-reduce protocols, and the rounds of ``async-allreduce`` and DiLoCo, without I/O."""

@@ -16,13 +16,13 @@ from torch import Tensor
 from offbeat.core.array_types import Array
 from offbeat.core.state import Tree, dump_state, load_state
 from offbeat.core.tensors import get_device, is_tensor, to_numpy
+from offbeat.runtime.allreduce.all_gather import average_frames
 from offbeat.runtime.allreduce.buckets import Layout
 from offbeat.runtime.allreduce.outer_round import Result, Update
 from offbeat.runtime.allreduce.pacing import REPORT_FIELDS
 from offbeat.runtime.distributed.comm.partitioned import PartitionedMean, PendingMean
 from offbeat.runtime.distributed.comm.transport import PendingGather, PendingSum, Transport
 from offbeat.runtime.experiment.training import has_gradient_rounds, has_outer_rounds
-from offbeat.runtime.gossip.node.all_gather import average_frames
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.messaging.items import load_vector
 

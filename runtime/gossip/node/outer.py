@@ -10,12 +10,12 @@ from typing import Any, Unpack
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import to_numpy
+from offbeat.runtime.allreduce.all_gather import FRAMES, AllGatherProtocol
+from offbeat.runtime.allreduce.all_reduce import AllReduceProtocol
 from offbeat.runtime.allreduce.outer_round import Action, OuterRound, Result, Transfer, Update
-from offbeat.runtime.gossip.node.all_gather import FRAMES, AllGatherProtocol
-from offbeat.runtime.gossip.node.all_reduce import AllReduceProtocol
+from offbeat.runtime.allreduce.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.node import GossipNode, NodeOptions
-from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 from offbeat.runtime.messaging.effects import Effect, RoundDone, Send
 from offbeat.runtime.messaging.items import Item

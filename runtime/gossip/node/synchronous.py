@@ -22,12 +22,12 @@ from typing import Any, Unpack
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
-from offbeat.runtime.gossip.node.all_reduce import PIECES, AllReduceProtocol
+from offbeat.runtime.allreduce.all_reduce import PIECES, AllReduceProtocol
+from offbeat.runtime.allreduce.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.channels import NodeChannels
 from offbeat.runtime.gossip.node.drift import DriftDetector, measure_norm
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode, NodeOptions
-from offbeat.runtime.gossip.node.partitioned import PartitionedProtocol
 from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
 from offbeat.runtime.messaging.effects import Effect, RoundDone, Send
 from offbeat.runtime.messaging.items import (

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from offbeat.core.errors import PeerError, make_divergence_error
 from offbeat.core.state import Stateful, dump_state, load_state
 from offbeat.core.tensors import to_numpy
+from offbeat.runtime.allreduce.all_gather import average_frames
 from offbeat.runtime.allreduce.buckets import Layout
 from offbeat.runtime.allreduce.outer_round import Result, Update
 from offbeat.runtime.allreduce.quorum import snapshots
@@ -36,7 +37,6 @@ from offbeat.runtime.allreduce.quorum.views import Position, choose_source
 from offbeat.runtime.experiment.training import has_outer_rounds
 from offbeat.runtime.gossip.live.surviving.faults import DIVERGED, NOT_FINITE
 from offbeat.runtime.gossip.live.surviving.links import OrderedLinks
-from offbeat.runtime.gossip.node.all_gather import average_frames
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.messaging.items import Item, decode_items

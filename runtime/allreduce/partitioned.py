@@ -17,7 +17,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import to_numpy
-from offbeat.runtime.gossip.node.all_reduce import MAX_EARLY_ROUNDS, PIECES
+from offbeat.runtime.allreduce.all_reduce import MAX_EARLY_ROUNDS, PIECES
 from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.messaging.items import Item, load_vector
 

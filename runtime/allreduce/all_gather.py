@@ -15,7 +15,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import get_namespace
-from offbeat.runtime.gossip.node.all_reduce import MAX_EARLY_ROUNDS
+from offbeat.runtime.allreduce.all_reduce import MAX_EARLY_ROUNDS
 from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.messaging.items import Item, decode_items
 
