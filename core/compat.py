@@ -15,7 +15,7 @@ NAMES = {
     "algorithms.server.muloco:ErrorFeedback": "runtime.compat.algorithms:ErrorFeedback",
     "algorithms.server.ringleader:Table": "algorithms.server.ringleader:GradientTable",
     "core.renamed_members:Rename": "core.renamed_members:RenamedMethod",
-    "runtime.engines.zmq.hosts:Node": "runtime.engines.zmq.hosts:HostNode",
+    "runtime.network.hosts:Node": "runtime.network.hosts:HostNode",
     "deploy.doctor:box_of": "deploy.doctor:get_mailbox_subfolder",
     "deploy.doctor:ears": "deploy.doctor:list_listening_addresses",
     "deploy.manifests:compose": "runtime.compat.deploy:compose",
@@ -116,7 +116,7 @@ WRAPPERS = {
 
 # Old module -> its present path. Both import the same module object, without a warning.
 MOVED_MODULES = {
-    "deploy.hosts": "runtime.engines.zmq.hosts",
+    "deploy.hosts": "runtime.network.hosts",
     "runtime.base.errors": "core.errors",
     "runtime.base.logs": "core.logs",
     "runtime.base.randomness": "core.randomness",
@@ -136,6 +136,7 @@ MOVED_MODULES = {
     "runtime.compute.farmed": "runtime.compute.remote_gradients",
     "runtime.compute.private": "runtime.compute.isolation",
     "runtime.compute.running": "runtime.server.vectorized.running",
+    "runtime.engines.zmq.hosts": "runtime.network.hosts",
     "runtime.gossip.hosted": "runtime.gossip.live.node_loop",
     "runtime.gossip.node.all_gather": "runtime.allreduce.all_gather",
     "runtime.gossip.node.all_reduce": "runtime.allreduce.all_reduce",

@@ -18,8 +18,8 @@ from offbeat.deploy import render
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
 from offbeat.deploy.script_plan import plan_script
 from offbeat.deploy.scripts import parse_script
-from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
 from offbeat.runtime.join.placement import ADDRESS
+from offbeat.runtime.network.hosts import PORT, read_hosts
 
 __all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "systemd"]
 

@@ -32,12 +32,12 @@ from offbeat.deploy.bandwidth import MeasuredLink, choose_targets, send_stream
 from offbeat.deploy.plan import SERVER, as_run
 from offbeat.deploy.resources import MARGIN
 from offbeat.runtime.allreduce.quorum.rounds import count_majority
-from offbeat.runtime.engines.zmq.hosts import Host, Hosts, endpoint
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.code_files import hash_shared_option
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.memory import estimate_experiment_memory
 from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.network.hosts import Host, Hosts, endpoint
 from offbeat.runtime.network.routes.mailbox import MIN_DELIVERIES
 from offbeat.runtime.network.routes.mailbox_store import Letters
 from offbeat.runtime.network.routes.relay import RELAY

@@ -36,7 +36,7 @@ from offbeat.deploy.doctor import (
 )
 from offbeat.deploy.logins import MAX_LOGINS, Login, is_dropped, iterate_tries, run_login
 from offbeat.deploy.plan import word
-from offbeat.runtime.engines.zmq.hosts import Host, Hosts
+from offbeat.runtime.network.hosts import Host, Hosts
 from offbeat.runtime.network.routes.mailbox_store import Letters
 
 __all__ = ["compare", "everywhere", "listen", "report"]

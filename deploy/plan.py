@@ -24,15 +24,6 @@ from offbeat.deploy.resources import (
 )
 from offbeat.deploy.scripts import Script, check_script, ship_loop_module, ship_script
 from offbeat.deploy.shipping import SHIPPED, Shipment, list_tracker_requirements
-from offbeat.runtime.engines.zmq.hosts import (
-    MAX_HOSTS,
-    MAX_NAME_LENGTH,
-    PORT,
-    Hosts,
-    endpoint,
-    matching,
-    name,
-)
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.checks import find_remote_worker_errors, raise_first
@@ -41,6 +32,15 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read, read_toml
 from offbeat.runtime.experiment.memory import Role
 from offbeat.runtime.experiment.overrides import apply_overrides
+from offbeat.runtime.network.hosts import (
+    MAX_HOSTS,
+    MAX_NAME_LENGTH,
+    PORT,
+    Hosts,
+    endpoint,
+    matching,
+    name,
+)
 from offbeat.workers.tasks.external import ELSEWHERE, External
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop

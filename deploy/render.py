@@ -28,7 +28,7 @@ from offbeat.deploy.resources import (
     request_storage_gb,
 )
 from offbeat.deploy.scripts import ARGUMENT
-from offbeat.runtime.engines.zmq.hosts import THROUGH, Host, Hosts
+from offbeat.runtime.network.hosts import THROUGH, Host, Hosts
 
 __all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write"]
 

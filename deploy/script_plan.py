@@ -9,8 +9,8 @@ from offbeat.deploy.plan import DEVICES, Deployment, checked, count_names, name_
 from offbeat.deploy.resources import MIN_MEMORY_MB, parse_memory_mb
 from offbeat.deploy.scripts import Script, ship_script
 from offbeat.deploy.shipping import SHIPPED, Shipment
-from offbeat.runtime.engines.zmq.hosts import Hosts
 from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.network.hosts import Hosts
 
 __all__: list[str] = []
 

@@ -50,12 +50,12 @@ from offbeat.deploy.remote.variables import (
 from offbeat.deploy.remote.working_copy import CopyLayout, CopyUpdate
 from offbeat.deploy.shipping import DIGEST_LENGTH, SHIPPED
 from offbeat.runtime.allreduce.quorum.rounds import count_majority
-from offbeat.runtime.engines.zmq.hosts import Hosts
 from offbeat.runtime.formats.versions import HOSTS_LAUNCH_FORMAT, read_format
 from offbeat.runtime.launch.fleet.grace import GRACE_S
 from offbeat.runtime.launch.fleet.records import METRICS
 from offbeat.runtime.launch.fleet.shipping import make_keys, unpack_files
 from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.network.hosts import Hosts
 from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS

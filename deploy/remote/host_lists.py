@@ -8,7 +8,7 @@ from pathlib import Path
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tables import read_text
-from offbeat.runtime.engines.zmq.hosts import (
+from offbeat.runtime.network.hosts import (
     ADDRESS,
     MAX_HOSTS,
     MAX_NAME_LENGTH,

@@ -28,7 +28,7 @@ from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.calibration.script_fleet import MachineTimes, summarize_machine
 from offbeat.runtime.distributed.peers.fleet.timed import ScriptEnded, read_entries
-from offbeat.runtime.engines.zmq.hosts import Hosts
+from offbeat.runtime.network.hosts import Hosts
 
 __all__: list[str] = []
 

@@ -12,8 +12,8 @@ from offbeat.deploy.logins import Login
 from offbeat.deploy.remote.host_lists import LOCALHOST, Slots, is_loopback, name_hosts
 from offbeat.deploy.remote.probing import HostFacts
 from offbeat.deploy.render import FIRST_PORT, PORTS
-from offbeat.runtime.engines.zmq.hosts import PORT, Hosts, from_table
 from offbeat.runtime.launch.supervisor import LOOPBACK
+from offbeat.runtime.network.hosts import PORT, Hosts, from_table
 
 __all__: list[str] = []
 

@@ -18,13 +18,13 @@ from offbeat.runtime.distributed.peers.launch_settings import (
     TIMEOUT_S,
     LaunchSettings,
 )
-from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.join.placement import ADDRESS, Placement
 from offbeat.runtime.launch.machine_settings import make_launch_settings
 from offbeat.runtime.launch.method_options import check_method_options
 from offbeat.runtime.launch.modules import find_script, name_script
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor
+from offbeat.runtime.network.hosts import read_hosts
 from offbeat.runtime.network.routes.direct import is_direct
 
 RUNNER = "offbeat.runtime.launch.script"

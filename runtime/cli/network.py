@@ -25,12 +25,12 @@ from offbeat.runtime.cli.options import (
     Metrics,
 )
 from offbeat.runtime.cli.runs import INTERRUPTED, choose_run_folder, run_and_report
-from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
 from offbeat.runtime.engines.zmq.replacement import allow_replacement
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES, Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read
+from offbeat.runtime.network.hosts import PORT, read_hosts
 from offbeat.runtime.network.transport import keys
 from offbeat.workers.tasks.torch import device as devices
 

@@ -18,8 +18,8 @@ from offbeat.core.errors import ComputeError
 from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.options import Keys
-from offbeat.runtime.engines.zmq.hosts import HostNode, read_hosts
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.network.hosts import HostNode, read_hosts
 from offbeat.runtime.network.protocol import messages, wire
 from offbeat.runtime.network.routes.resolve import make_outgoing_route
 from offbeat.runtime.network.transport import keys, sockets

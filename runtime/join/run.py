@@ -409,10 +409,10 @@ def _prepare_peer(
     options: dict[str, Any],
 ) -> Callable[[JobExchange], Source]:
     """Return a function that creates the job source of the gossip node ``name``."""
-    from offbeat.runtime.engines.zmq.hosts import read_hosts
     from offbeat.runtime.engines.zmq.peer_config import make_standalone
     from offbeat.runtime.experiment.loading import read
     from offbeat.runtime.join.peering import LoopSource
+    from offbeat.runtime.network.hosts import read_hosts
     from offbeat.runtime.network.peer_sockets import PeerAddress
     from offbeat.runtime.network.routes.direct import is_direct
     from offbeat.runtime.network.transport.keys import choose_bind

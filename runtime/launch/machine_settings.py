@@ -6,7 +6,7 @@ from typing import Any
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.engines.zmq.hosts import Hosts
+from offbeat.runtime.network.hosts import Hosts
 from offbeat.runtime.network.peer_limits import check_peer_count
 from offbeat.runtime.network.transport import keys
 

@@ -23,9 +23,9 @@ from offbeat.runtime.distributed.peers.launch_settings import (
     LaunchSettings,
     TimingSettings,
 )
-from offbeat.runtime.engines.zmq.hosts import Hosts
 from offbeat.runtime.launch.supervisor import INTERRUPTED, Supervisor
 from offbeat.runtime.launch.timing_guards import remove_made_folders
+from offbeat.runtime.network.hosts import Hosts
 
 LOCAL_METHOD = "async-diloco"  # between its rounds, a step is that of the script's optimiser
 LOCAL_STEPS = 720_720  # so that no round ends; up to 16 fragments divide it

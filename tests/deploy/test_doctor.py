@@ -18,7 +18,7 @@ from zmq.auth import create_certificates
 from offbeat.core.errors import ConfigError
 from offbeat.deploy import doctor, everywhere
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.engines.zmq.hosts import read_hosts
+from offbeat.runtime.network.hosts import read_hosts
 from offbeat.runtime.network.routes.mailbox_store import Lease, Letters
 from offbeat.runtime.network.transport import keys
 

@@ -13,7 +13,7 @@ from offbeat.deploy.remote.host_lists import read_host_list
 from offbeat.deploy.remote.placement import list_logins, propose_host_files, share_hosts
 from offbeat.deploy.remote.probing import HostFacts
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.engines.zmq.hosts import read_hosts
+from offbeat.runtime.network.hosts import read_hosts
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import pytest
 from offbeat import ConfigError
 from offbeat.deploy import render
 from offbeat.deploy.plan import plan
-from offbeat.runtime.engines.zmq.hosts import from_table
+from offbeat.runtime.network.hosts import from_table
 
 COMMANDS = ["$(touch marker)", "`touch marker`", "a;touch marker", "a'b", 'a"b', "a\nb", "a b"]
 

@@ -21,8 +21,8 @@ import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.deploy import cli, render
 from offbeat.deploy import plan as plans
-from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.experiment.loading import read
+from offbeat.runtime.network.hosts import read_hosts
 
 BIN = Path(sys.executable).parent
 RECIPES = [

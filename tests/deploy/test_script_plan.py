@@ -15,8 +15,8 @@ from offbeat.deploy import doctor, render
 from offbeat.deploy.script_plan import plan_script
 from offbeat.deploy.scripts import parse_script
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.engines.zmq.hosts import from_table, read_hosts
 from offbeat.runtime.launch.fleet.plan import parse_engine
+from offbeat.runtime.network.hosts import from_table, read_hosts
 
 
 @pytest.fixture(autouse=True)

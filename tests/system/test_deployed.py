@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from offbeat.deploy import render
-from offbeat.runtime.engines.zmq.hosts import read_hosts
+from offbeat.runtime.network.hosts import read_hosts
 
 WAIT_S = 40.0
 

@@ -16,12 +16,12 @@ from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, Attempt, re
 from offbeat.runtime.distributed.peers.disk.state_files import SavePoint
 from offbeat.runtime.distributed.peers.launch_settings import ENDPOINTS
 from offbeat.runtime.distributed.reporting.journal import JOURNAL, START
-from offbeat.runtime.engines.zmq.hosts import Host, Hosts
 from offbeat.runtime.forking.programs import Process, Program, spawn_program
 from offbeat.runtime.forking.server import request_fork
 from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.machine_settings import make_launch_settings
 from offbeat.runtime.launch.start_method import StartMethod
+from offbeat.runtime.network.hosts import Host, Hosts
 from offbeat.runtime.run.checkpoint import write_atomically
 
 log = logging.getLogger("offbeat")

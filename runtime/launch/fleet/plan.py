@@ -11,11 +11,11 @@ from offbeat.core.limits import check_limit
 from offbeat.core.registry import Unset
 from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation
-from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS
 from offbeat.runtime.experiment.engines import ENGINES, Ray
 from offbeat.runtime.launch.machine_settings import check_machines
 from offbeat.runtime.launch.modules import name_script
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
+from offbeat.runtime.network.hosts import MAX_HOSTS
 from offbeat.workers.fleet.fleet import Fleet
 
 FILES = "files"  # in the run folder: what scripts on other hosts have written

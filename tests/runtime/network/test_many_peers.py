@@ -6,9 +6,9 @@ from contextlib import closing
 import pytest
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.hosts import from_table
 from offbeat.runtime.launch.machine_settings import make_launch_settings
 from offbeat.runtime.network import peer_limits
+from offbeat.runtime.network.hosts import from_table
 from offbeat.runtime.network.links import PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 

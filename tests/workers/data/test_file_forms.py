@@ -12,8 +12,8 @@ import pytest
 
 from offbeat import ConfigError, Fleet
 from offbeat.core import input_rules
-from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.experiment.loading import read
+from offbeat.runtime.network.hosts import read_hosts
 from offbeat.runtime.studies.study import Study
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.data import datasets as data

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 from offbeat.core.errors import ConfigError
 from offbeat.deploy.plan import plan
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS, read_hosts
 from offbeat.runtime.join import peering
 from offbeat.runtime.join.run import _prepare_peer
+from offbeat.runtime.network.hosts import MAX_HOSTS, read_hosts
 
 
 @pytest.fixture
