@@ -35,6 +35,8 @@ NAMES = {
         "runtime.join.sharded_params:ShardedExchange"
     ),
     "runtime.report.studied:Studied": "runtime.report.studied:StudyResult",
+    "runtime.run.checkpoint:stream_atomically": "core.atomic_files:stream_atomically",
+    "runtime.run.checkpoint:write_atomically": "core.atomic_files:write_atomically",
     "topologies.graphs:file": "topologies.files:file",
     "topologies.graphs:table": "runtime.compat.topologies:table",
     "workers.fleet.speeds:Paused": "runtime.compat.workers:Paused",
@@ -523,7 +525,7 @@ PRIVATE_NAMES = {
     "runtime.report.whatif:shown": "runtime.report.whatif:tabulate_predictions",
     "runtime.run.checkpoint:Attempts": "runtime.run.checkpoint:SaveSchedule",
     "runtime.run.checkpoint:exist": "runtime.run.checkpoint:has_checkpoint",
-    "runtime.run.checkpoint:write_whole": "runtime.run.checkpoint:write_atomically",
+    "runtime.run.checkpoint:write_whole": "core.atomic_files:write_atomically",
     "runtime.run.loop:uninterrupted": "runtime.run.signals:defer_interrupts",
     "runtime.run.records:Growing": "runtime.run.records:AppendOnlyFile",
     "runtime.run.records:MOST_TRACED": "runtime.run.records:MAX_TRACED_WORKERS",

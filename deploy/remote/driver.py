@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.toml_files import load_toml
 from offbeat.deploy import render
@@ -56,7 +57,6 @@ from offbeat.runtime.launch.fleet.records import METRICS
 from offbeat.runtime.launch.fleet.shipping import make_keys, unpack_files
 from offbeat.runtime.launch.machine_settings import check_machines
 from offbeat.runtime.network.hosts import Hosts
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
 

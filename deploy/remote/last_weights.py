@@ -3,9 +3,9 @@
 import shutil
 from pathlib import Path
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import StorageError
 from offbeat.deploy.remote.launcher import HostError, Launcher
-from offbeat.runtime.run.checkpoint import write_atomically
 
 __all__: list[str] = []
 

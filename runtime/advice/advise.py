@@ -10,6 +10,7 @@ from typing import Any
 import tomli_w
 
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.runtime.advice.cluster import DEVICES, has_unequal_workers
 from offbeat.runtime.advice.page import render_page
@@ -28,7 +29,6 @@ from offbeat.runtime.api.shown import ProgressBar, open_progress
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.method_costs import LARGE_MODEL
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.lines import CellsFile, Table
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks import Task, TorchTask

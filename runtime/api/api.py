@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.core import defaults, input_rules
+from offbeat.core.atomic_files import PARTIAL, write_atomically
 from offbeat.core.deadline import JobOverran, limit_jobs
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, Diverged, StorageError, suggest_name
@@ -298,7 +299,7 @@ def prepare(experiment: Experiment, folder: Path) -> None:
     """Create a run folder with the experiment's settings, from which ``resume`` can start it."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        if any(path.suffix != checkpoint.PARTIAL for path in folder.iterdir()):
+        if any(path.suffix != PARTIAL for path in folder.iterdir()):
             raise ConfigError(f"{folder}: is not empty; use a new folder, or resume the run")
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
@@ -646,7 +647,7 @@ def _apply_legacy_rules(parts: dict[str, Any]) -> dict[str, Any]:
 
 def _write(path: Path, data: str | bytes) -> None:
     try:
-        checkpoint.write_atomically(path, data.encode() if isinstance(data, str) else data)
+        write_atomically(path, data.encode() if isinstance(data, str) else data)
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import tomli_w
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.runtime.run.checkpoint import write_atomically
 
 HEADER = "# Measured by offbeat calibrate"
 

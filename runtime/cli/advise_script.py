@@ -7,6 +7,7 @@ from pathlib import Path
 import tomli_w
 import typer
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.runtime.advice import script_study
 from offbeat.runtime.advice.script_study import Choice, Request
 from offbeat.runtime.cli.runs import print_plain
@@ -16,7 +17,6 @@ from offbeat.runtime.report import studied
 from offbeat.runtime.report.collection import collect_runs
 from offbeat.runtime.report.race_verdict import write_script_lines
 from offbeat.runtime.report.verdict import Verdict
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.stored import FOLDERS
 from offbeat.runtime.studies.study import Study

@@ -11,6 +11,7 @@ from pathlib import Path
 import typer
 
 from offbeat.core import system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.runtime.advice.script_study import Choice, choose_methods
 from offbeat.runtime.api.shown import build_table
@@ -30,7 +31,6 @@ from offbeat.runtime.report.recorded import read_runs
 from offbeat.runtime.report.report import describe_collection, render_page
 from offbeat.runtime.report.speedups import TIME
 from offbeat.runtime.run import loop_folder
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_evaluations import EVALUATIONS
 from offbeat.runtime.studies.table import SPEEDUP, Target

@@ -14,6 +14,7 @@ import typer
 from rich.console import Console
 
 from offbeat.core import system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ComputeError, ConfigError, Diverged, StorageError
 from offbeat.core.logs import is_terminal
 from offbeat.core.names import replace_unprintable
@@ -25,7 +26,6 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import format_value, list_columns
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.signals import finish_after_interrupt
 
 INTERRUPTED = 130  # the exit code after Ctrl-C

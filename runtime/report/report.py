@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from itertools import zip_longest
 from pathlib import Path
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import StorageError
 from offbeat.core.imports import forbid_code
 from offbeat.runtime.experiment import metrics
@@ -25,7 +26,6 @@ from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.sections import Column, ReportData
 from offbeat.runtime.report.speedups import add_speedups
 from offbeat.runtime.report.verdict import describe_verdict
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
 from offbeat.runtime.studies.judge import Judge
 from offbeat.runtime.studies.layout import Layout

@@ -18,12 +18,13 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from offbeat.core import system
+from offbeat.core.atomic_files import PARTIAL
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import StorageError, is_transient
 from offbeat.core.logs import log, log_event
 from offbeat.core.state import insert_arrays
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, check_not_newer
-from offbeat.runtime.run.checkpoint_file import PARTIAL as PARTIAL
 from offbeat.runtime.run.checkpoint_file import CheckpointFile, label_array, start_digest
 
 FORMAT_NAME = "offbeat checkpoint "
@@ -58,26 +59,6 @@ def commit(file: CheckpointFile) -> None:
     file.commit()
     for old in _newest_first(file.path.parent)[MAX_CHECKPOINTS:]:
         system.remove_file(old)
-
-
-def write_atomically(path: Path, *parts: bytes | memoryview) -> None:
-    """Write a file atomically and durably: a crash leaves either the old or the new contents."""
-    stream_atomically(path, parts)
-
-
-def stream_atomically(path: Path, parts: Iterable[bytes | memoryview]) -> None:
-    """Like ``write_atomically``. If ``parts`` raises an OSError, the old contents stay."""
-    temporary = path.with_name(path.name + PARTIAL)
-    try:
-        with temporary.open("wb") as file:
-            file.writelines(parts)
-            file.flush()
-            system.sync_file(file.fileno())
-        system.replace_file(temporary, path)
-    except OSError:
-        temporary.unlink(missing_ok=True)
-        raise
-    system.sync_folder(path.parent)
 
 
 class SaveSchedule:
@@ -236,3 +217,6 @@ def _digest(tree: str, arrays: dict[str, NDArray]) -> str:
         digest.update(label_array(key, arrays[key].dtype, arrays[key].shape))
         digest.update(np.asarray(arrays[key], order="C").data)
     return digest.hexdigest()
+
+
+__getattr__ = old_names(__name__)

@@ -24,10 +24,10 @@ from numpy.typing import NDArray
 from safetensors.numpy import save
 
 from offbeat.core import system
+from offbeat.core.atomic_files import PARTIAL
 from offbeat.core.errors import StorageError
 from offbeat.core.state import Packed, Tree, extract_packed_arrays, unpack_array
 
-PARTIAL = ".partial"
 DIGEST_BYTES = 16
 CHUNK_BYTES = 2**20  # read at once for the digest
 MAX_HEADER_BYTES = 100_000_000  # that safetensors reads

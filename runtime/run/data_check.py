@@ -9,8 +9,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.runtime.run import checkpoint
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.contract import TEST, TRAIN, VALIDATION
 from offbeat.workers.tasks.locking import synchronized
@@ -69,7 +69,7 @@ def write_data_record(folder: Path, task: Task) -> None:
         return
     text = json.dumps(_describe_data(torch_task), indent=1)
     try:
-        checkpoint.write_atomically(folder / DATA_RECORD, text.encode())
+        write_atomically(folder / DATA_RECORD, text.encode())
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from offbeat.core import system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.logs import log
 from offbeat.runtime.run import checkpoint
 
@@ -81,7 +82,7 @@ def record_environment(folder: Path) -> None:
     if current not in environments and len(environments) < MAX_ENVIRONMENTS:
         text = json.dumps([*environments, current], indent=1) + "\n"
         folder.mkdir(parents=True, exist_ok=True)
-        checkpoint.write_atomically(folder / ENVIRONMENT_RECORD, text.encode())
+        write_atomically(folder / ENVIRONMENT_RECORD, text.encode())
 
 
 def list_environment_changes(recorded: Iterable[Environment]) -> list[str]:

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core import system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import Fenced, StorageError, is_transient
-from offbeat.runtime.run.checkpoint import write_atomically
 
 
 class RunLock:

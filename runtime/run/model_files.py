@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from safetensors import SafetensorError, safe_open
 
 from offbeat.core import shapes
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import BadHeader, StorageError
 from offbeat.core.model_state import Digests, encode_constants
 from offbeat.core.shapes import Shapes
@@ -52,7 +53,7 @@ def _write_task_summary(folder: Path, task: Task) -> None:
     summary = task.summarize() if isinstance(task, TorchTask) else {}
     text = json.dumps({**summary, "gradients_per_epoch": float(gradients_per_epoch)})
     try:
-        checkpoint.write_atomically(folder / TASK_SUMMARY, text.encode())
+        write_atomically(folder / TASK_SUMMARY, text.encode())
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
 
@@ -82,9 +83,9 @@ def write_encoded(folder: Path, layout: Shapes, constants: bytes | None) -> None
         StorageError: A file cannot be written.
     """
     try:
-        checkpoint.write_atomically(folder / shapes.FILE, shapes.encode_shapes(layout).encode())
+        write_atomically(folder / shapes.FILE, shapes.encode_shapes(layout).encode())
         if constants is not None:
-            checkpoint.write_atomically(folder / CONSTANTS, constants)
+            write_atomically(folder / CONSTANTS, constants)
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
 

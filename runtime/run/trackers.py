@@ -14,10 +14,10 @@ from typing import Any, Protocol
 
 import tomli_w
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.imports import import_optional
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.files import flatten
-from offbeat.runtime.run.checkpoint import write_atomically
 
 log = logging.getLogger("offbeat")
 PROJECT = "offbeat"  # unless the tracker's own environment variables name another

@@ -8,9 +8,9 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import StorageError
 from offbeat.core.registry import to_plain
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.script_command import is_script_table
 from offbeat.runtime.studies.study_table import FACTORIES, LABEL, PARTS
 from offbeat.topologies import Topology, saved

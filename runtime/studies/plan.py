@@ -18,6 +18,7 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import parse_call
 from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure, use_log_scale
@@ -42,7 +43,6 @@ from offbeat.runtime.experiment.training import (
     find_optimizer_use,
     has_replicated_server,
 )
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.bottleneck import find_bottleneck
 from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.runner import run_study

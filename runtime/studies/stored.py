@@ -4,11 +4,11 @@ from pathlib import Path
 
 import tomli_w
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, list_corrections
 from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.versions import FORMAT_KEY, STUDY_FORMAT, read_format
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.lines import Done, Table
 
 FILE = "study.toml"

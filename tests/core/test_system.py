@@ -10,9 +10,9 @@ import pytest
 
 import offbeat
 from offbeat.core import system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.registry import parse_call
 from offbeat.runtime.cli.runs import name_folders
-from offbeat.runtime.run.checkpoint import write_atomically
 
 
 @pytest.fixture

@@ -35,6 +35,7 @@ from sites import (
 )
 
 import offbeat
+from offbeat.core.atomic_files import write_atomically
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.status import StatusClient
 from offbeat.runtime.network.protocol import messages, wire
@@ -185,7 +186,7 @@ def test_two_servers_on_one_folder(tmp_path, stack):
     assert site.ask()["incarnation"] == 1
     taken = json.loads((site.out / "server.json").read_text()) | {"incarnation": 7}
     # Take over immediately, as a server on a host without shared locks would.
-    checkpoint.write_atomically(site.out / "server.json", json.dumps(taken).encode())
+    write_atomically(site.out / "server.json", json.dumps(taken).encode())
     assert "another server has taken this run over" in done(first, code=3)
 
 

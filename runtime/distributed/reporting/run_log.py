@@ -15,6 +15,7 @@ import msgspec
 import tomli_w
 
 from offbeat.core import clock, system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.registry import parse_call
@@ -27,7 +28,6 @@ from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import loop_folder
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_evaluations import EVALUATIONS, Evaluation, EvaluationLog
 from offbeat.runtime.run.loop_folder import (

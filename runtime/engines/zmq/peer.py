@@ -33,6 +33,7 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from offbeat.core import system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ComputeError, ConfigError, PeerError, Refused, StorageError
 from offbeat.core.logs import Reminder, add_fault_note, log_event, report_fault, set_log_identity
 from offbeat.runtime.engines.zmq.coordinated import MAX_WAIT_S, CoordinatedPolicy, RestartNeeded
@@ -658,7 +659,7 @@ class PeerProcess:
     def write_text(self, name: str, text: str) -> None:
         """Write a file in the peer's folder atomically."""
         try:
-            checkpoint.write_atomically(self.folder / name, text.encode())
+            write_atomically(self.folder / name, text.encode())
         except OSError as error:
             path = self.folder / name
             raise StorageError(f"{path}: cannot be written ({error.strerror})") from None

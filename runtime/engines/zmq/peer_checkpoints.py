@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core import system
+from offbeat.core.atomic_files import PARTIAL
 from offbeat.core.errors import StorageError
 from offbeat.core.logs import log
 from offbeat.runtime.run import checkpoint
@@ -103,7 +104,7 @@ class RoundCheckpoints:
 
 
 def _link_atomically(source: Path, target: Path) -> None:
-    temporary = target.with_name(target.name + checkpoint.PARTIAL)
+    temporary = target.with_name(target.name + PARTIAL)
     temporary.unlink(missing_ok=True)
     try:
         os.link(source, temporary)

@@ -12,6 +12,7 @@ from typing import IO, Any, NamedTuple
 import psutil
 
 from offbeat.core import system
+from offbeat.core.atomic_files import write_atomically
 from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, Attempt, read_line, write_line
 from offbeat.runtime.distributed.peers.disk.state_files import SavePoint
 from offbeat.runtime.distributed.peers.launch_settings import ENDPOINTS
@@ -22,7 +23,6 @@ from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.machine_settings import make_launch_settings
 from offbeat.runtime.launch.start_method import StartMethod
 from offbeat.runtime.network.hosts import Host, Hosts
-from offbeat.runtime.run.checkpoint import write_atomically
 
 log = logging.getLogger("offbeat")
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import tomli_w
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.launch.fleet.plan import FleetPlan
 from offbeat.runtime.launch.fleet.states import FleetStates, SavedState
-from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
 from offbeat.runtime.run.records import AppendOnlyFile

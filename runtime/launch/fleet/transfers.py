@@ -11,6 +11,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from offbeat.core.atomic_files import PARTIAL, stream_atomically
 from offbeat.core.errors import StorageError
 from offbeat.runtime.distributed.peers.disk.state_files import (
     FROZEN_FILES,
@@ -24,7 +25,6 @@ from offbeat.runtime.engines.ray.actors import describe_death
 from offbeat.runtime.launch.fleet.actor import CHUNK_BYTES, Place
 from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
 from offbeat.runtime.launch.fleet.states import FleetStates
-from offbeat.runtime.run.checkpoint import PARTIAL, stream_atomically
 
 log = logging.getLogger("offbeat")
 

@@ -23,8 +23,8 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, Refused, is_transient
-from offbeat.runtime.run.checkpoint import write_atomically
 
 log = getLogger("offbeat.net")
 SERVER = "server"  # the name under which workers know the server's key

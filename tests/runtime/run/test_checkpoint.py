@@ -16,6 +16,7 @@ import offbeat
 from offbeat import ConfigError, StorageError
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.api import api
 from offbeat.runtime.api.api import load_experiment
@@ -500,7 +501,7 @@ def test_a_run_resumes_from_another_working_directory(law, tmp_path, monkeypatch
 
 def test_a_failed_atomic_write_keeps_the_old_file(tmp_path, monkeypatch):
     path = tmp_path / "state.json"
-    checkpoint.write_atomically(path, b"before")
+    write_atomically(path, b"before")
 
     def full(number):
         assert path.read_bytes() == b"before"  # what a kill at this moment would leave
@@ -508,5 +509,5 @@ def test_a_failed_atomic_write_keeps_the_old_file(tmp_path, monkeypatch):
 
     monkeypatch.setattr("os.fsync", full)
     with pytest.raises(OSError, match="No space left"):
-        checkpoint.write_atomically(path, b"after")
+        write_atomically(path, b"after")
     assert [(p.name, p.read_bytes()) for p in tmp_path.iterdir()] == [("state.json", b"before")]

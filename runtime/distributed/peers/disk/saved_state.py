@@ -28,6 +28,7 @@ import torch
 from numpy.typing import NDArray
 
 from offbeat.core import system
+from offbeat.core.atomic_files import stream_atomically
 from offbeat.core.errors import PeerError, StorageError
 from offbeat.runtime.distributed.peers.disk.state_files import (
     FROZEN_FILES,
@@ -38,7 +39,6 @@ from offbeat.runtime.distributed.peers.disk.state_files import (
 )
 from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
 from offbeat.runtime.formats.versions import LAUNCH_STATE_FORMAT, check_not_newer
-from offbeat.runtime.run.checkpoint import stream_atomically
 from offbeat.runtime.run.loop_folder import LastSave
 
 log = logging.getLogger("offbeat")

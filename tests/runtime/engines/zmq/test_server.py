@@ -12,11 +12,12 @@ from processes import checkpoints, start, wait_for
 from sites import LIMIT_S, finish, free_port
 
 import offbeat
+from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ComputeError, Fenced
 from offbeat.core.logs import FIRST_REMINDER_S
 from offbeat.runtime.engines.zmq.server import ZmqBackend
 from offbeat.runtime.engines.zmq.worker import Worker
-from offbeat.runtime.run.checkpoint import SaveSchedule, write_atomically
+from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.lock import RunLock
 
 
