@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import offbeat
-from offbeat.runtime.gossip.live.node_loop import JobThread
+from offbeat.runtime.gossip.live.job_thread import JobThread
 
 N = 4
 TOTAL = 60  # of the cosine

@@ -14,8 +14,8 @@ import numpy as np
 from offbeat.core.tensors import use_device
 from offbeat.runtime.distributed.comm.transfer import CollectiveTransfer
 from offbeat.runtime.distributed.comm.transport import Transport
+from offbeat.runtime.gossip.live.job_thread import JobThread
 from offbeat.runtime.gossip.live.node_jobs import JobResult, NodeJobs
-from offbeat.runtime.gossip.live.node_loop import JobThread
 from offbeat.runtime.gossip.node.experiment_network import ExperimentNetwork
 from offbeat.runtime.gossip.node.gradient_node import GradientNode
 from offbeat.runtime.messaging.effects import Compute

@@ -18,7 +18,6 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from queue import SimpleQueue
 from typing import Any
 
 import numpy as np
@@ -27,6 +26,7 @@ from numpy.typing import NDArray
 from offbeat.core.errors import OffbeatError, PeerError
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.live.job_thread import JobThread
 from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.live.messages import (
     Begin,
@@ -649,41 +649,6 @@ class NodeLoop:
         self._outgoing += self._lifecycle.make_messages(node, self.nodes)
         self._report.rows.append(row)
         self._apply_effects(i, effects)
-
-
-class JobThread(threading.Thread):
-    """Runs the jobs of nodes that must pass on messages while they compute.
-
-    It is a daemon, so a stuck job cannot keep its process alive.
-
-    Args:
-        on_error: Receives what a job raises, after which the thread ends.
-    """
-
-    def __init__(self, on_error: Callable[[Exception], None]) -> None:
-        super().__init__(daemon=True)
-        self._on_error = on_error
-        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-
-    def submit(self, job: Callable[[], None]) -> None:
-        """Queue a job. The first one starts the thread."""
-        self._jobs.put(job)
-        if self.ident is None:
-            self.start()
-
-    def run(self) -> None:
-        """Run the queued jobs until ``finish`` is called."""
-        try:
-            while (job := self._jobs.get()) is not None:
-                job()
-        except Exception as error:
-            self._on_error(error)
-
-    def finish(self) -> None:
-        """Wait for the queued jobs, and end the thread."""
-        self._jobs.put(None)
-        if self.ident is not None:
-            self.join()
 
 
 def _copy_totals(report: NodeReport) -> NodeReport:
