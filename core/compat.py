@@ -500,7 +500,7 @@ PRIVATE_NAMES = {
     "runtime.gossip.node.channels:read": "runtime.gossip.node.channels:decode_items",
     "runtime.gossip.node.node:Link": "runtime.gossip.node.node:Edge",
     "runtime.gossip.node.synchronous:RoundNode": "runtime.gossip.node.synchronous:SynchronousNode",
-    "runtime.gossip.live.node_loop:AGAIN_S": "runtime.gossip.live.node_loop:RETRANSMIT_S",
+    "runtime.gossip.live.node_loop:AGAIN_S": "runtime.gossip.live.node_dispatcher:RETRANSMIT_S",
     "runtime.gossip.live.node_loop:Hosted": "runtime.gossip.live.node_loop:NodeLoop",
     "runtime.gossip.live.node_loop:Input": "runtime.gossip.live.messages:Input",
     "runtime.gossip.live.node_loop:Parcel": "runtime.gossip.live.messages:Envelope",

@@ -237,8 +237,8 @@ def rests(end, i):
 
 @pytest.fixture
 def soon(monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.gossip.live.node_loop.RETRANSMIT_S", 0.2)
-    monkeypatch.setattr("offbeat.runtime.gossip.live.node_loop.MAX_SLEEP_S", 0.05)
+    monkeypatch.setattr("offbeat.runtime.gossip.live.node_dispatcher.RETRANSMIT_S", 0.2)
+    monkeypatch.setattr("offbeat.runtime.gossip.live.event_queue.MAX_SLEEP_S", 0.05)
 
 
 @pytest.mark.parametrize("far", [1, 2])
@@ -275,7 +275,7 @@ def test_nothing_is_handled_or_sent_after_the_end():
     assert started.wait(10.0)
     envelopes = [Envelope(0, 1, 0, 0, "mail", 0, (NOISY.initial(0),))]
     with ours._turn_lock:  # while it sleeps
-        ours._put(ours._end)
+        ours._events.put(ours._mark_ended)
         ours.deliver(envelopes)
     ours.end(10.0)
     ours.deliver_and_process(envelopes)
