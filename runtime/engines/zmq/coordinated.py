@@ -94,7 +94,7 @@ class CoordinatedPolicy(StandalonePolicy):
         neighbours = protocol.neighbours.values()
         self._is_ending |= any(other.stage == Stage.DONE for other in neighbours)
         agreement = self._agreement
-        agreement.own = self._describe_holdings()
+        agreement.own_holdings = self._describe_holdings()
         agreement.update(
             {other.number: get_process(other.session) for other in protocol.list_reachable(now_s)},
             {other.number: get_process(other.own_session) for other in neighbours},
@@ -116,7 +116,7 @@ class CoordinatedPolicy(StandalonePolicy):
 
     def _send_votes(self, now_s: float) -> None:
         protocol = self.peer.protocol
-        self._agreement.own = self._describe_holdings()
+        self._agreement.own_holdings = self._describe_holdings()
         if now_s >= self._next_repeat_s:
             self._next_repeat_s = now_s + protocol.liveness.heartbeat_s
             self._sent.clear()
@@ -128,7 +128,7 @@ class CoordinatedPolicy(StandalonePolicy):
 
     def _act_on_votes(self, now_s: float) -> None:
         agreement = self._agreement
-        total = agreement.find_total()
+        total = agreement.sum_holdings()
         if agreement.start is not None and self._passed < 0:
             self._adopt_start(agreement.start)
         if agreement.is_restarting:
@@ -145,7 +145,7 @@ class CoordinatedPolicy(StandalonePolicy):
             )
         elif agreement.start is None and start and self._is_blank:
             self._request_checkpoint(start, now_s)
-        elif total.passed >= 0 and total.rounds and self._saving is None:
+        elif total.last_stop >= 0 and total.rounds and self._saving is None:
             self._checkpoints.remove_before(total.rounds[-1])
         if total is not None:
             self._complete_s = now_s
@@ -225,9 +225,9 @@ class CoordinatedPolicy(StandalonePolicy):
             self._previous_stop, self._saved_stop = self._saved_stop, self._stop
             self._request_save(node_loop)
         agreement = self._agreement
-        if self._stop >= self.limit or (total := agreement.find_total()) is None:
+        if self._stop >= self.limit or (total := agreement.sum_holdings()) is None:
             return
-        if agreement.is_root and total.passed >= self._previous_stop:
+        if agreement.is_root and total.last_stop >= self._previous_stop:
             shortest_s = min(MIN_STRETCH_S, MIN_STRETCH_ROUNDS * self._round_s)
             rounds = math.ceil(max(self._saves.wait_s, shortest_s) / self._round_s)
             agreement.stops = [self._stop, self._stop + rounds]
@@ -245,8 +245,8 @@ class CoordinatedPolicy(StandalonePolicy):
 
     def _may_finish(self) -> bool:
         """Return whether all peers have saved the last round, so that none needs this one again."""
-        total = self._agreement.find_total()
-        have_all = self._is_ending or (total is not None and total.passed >= self.limit)
+        total = self._agreement.sum_holdings()
+        have_all = self._is_ending or (total is not None and total.last_stop >= self.limit)
         return have_all and self._passed >= self.limit
 
     # -- A peer without checkpoints --------------------------------------------------------------

@@ -376,9 +376,9 @@ class Holdings(Struct, array_like=True, frozen=True, forbid_unknown_fields=True)
     """Whether none has sent anything since its newest checkpoint."""
     has_blank: bool
     """Whether one has a new folder."""
-    reached: Counter
+    newest_round: Counter
     """The highest round of their newest checkpoints."""
-    passed: Annotated[int, Meta(ge=-1, lt=2**53)]
+    last_stop: Annotated[int, Meta(ge=-1, lt=2**53)]
     """The last round at which all have tried to save; -1 while one is undecided."""
 
 
@@ -387,14 +387,17 @@ class Vote(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
 
     number: Counter
     """Counts the sender's votes."""
-    bound: Counter
+    receiver_process: Counter
     """The receiver's process for which ``start`` holds; 0 while undecided."""
     start: Annotated[int, Meta(ge=EXACT_START, lt=2**53)] | None
+    """The round that the sender starts from, or EXACT_START; None while undecided."""
     stops: Annotated[list[Counter], Meta(max_length=2)]
+    """The last one or two rounds at which all peers save."""
     is_restarting: bool
     is_blank: bool
-    side: Holdings | None
-    """What the peers on the sender's side of the tree hold; None while one is missing."""
+    """Whether the sender has a new folder, without checkpoints."""
+    side_holdings: Holdings | None
+    """The checkpoints of the peers on the sender's side of the tree; None while one is missing."""
 
 
 class CheckpointRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):

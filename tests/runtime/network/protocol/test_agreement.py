@@ -91,7 +91,7 @@ def test_nobody_starts_while_a_peer_is_missing():
     ring = Ring([hold(8)] * N)
     del ring.peers[4]
     assert ring.run(600) == {None}
-    assert all(peer.find_total() is None for peer in ring.peers.values())
+    assert all(peer.sum_holdings() is None for peer in ring.peers.values())
 
 
 @pytest.mark.each(4)
