@@ -157,13 +157,13 @@ class QuorumTransfer(Stateful):
         if not is_up:
             self.healer.snapshots.forget(j)
             self._sources.discard(j)
-            if self._links.connections[j].theirs:  # the other end has seen a failure
+            if self._links.connections[j].peer_epoch:  # the other end has seen a failure
                 self._greetings = GREETINGS
 
     def receive(self, sender: int, kind: str, number: int, items: Sequence[Item]) -> None:
         """Pass a message to the rounds or to the snapshot protocol, or raise PeerError."""
         for message in self._links.receive(sender, kind, number, items):
-            protocol = self.healer.snapshots if message[0] in snapshots.KINDS else self._rounds
+            protocol = self.healer.snapshots if message.kind in snapshots.KINDS else self._rounds
             protocol.receive(sender, *message)
 
     def advance(self) -> list[Send]:
@@ -188,7 +188,7 @@ class QuorumTransfer(Stateful):
     def _have_all_greeted(self) -> bool:
         connections = self._links.connections
         if self._greetings == 1:
-            return all(connection.theirs for connection in connections.values())
+            return all(connection.peer_epoch for connection in connections.values())
         return not self._greetings or len(self._rounds.views.others) == len(connections)
 
     @property
