@@ -11,7 +11,7 @@ from offbeat.runtime.distributed.peers.disk import state_files
 from offbeat.runtime.distributed.peers.disk.state_files import STATE_FILE, SavePoint
 from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.nodes import list_draining_nodes
-from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News
+from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, MachineUpdate
 from offbeat.runtime.launch.fleet.shipping import Files, read_dates, unpack_files
 from offbeat.runtime.launch.supervisor import LOOPBACK
 
@@ -64,13 +64,13 @@ class MachineActor(MachineAgent, SupervisedActor):
         directory, folder = str(self._copy), str(self._state.parent)
         self.start(assignment._replace(directory=directory, folder=folder, options=options))
 
-    def read_news(self) -> News:
-        news = super().read_news()
-        is_training = news.exit_code is None and not self._read_attempt().has_ended
+    def read_update(self) -> MachineUpdate:
+        update = super().read_update()
+        is_training = update.exit_code is None and not self._read_attempt().has_ended
         if self._is_draining and is_training and not self._is_leaving:
             self._is_leaving = True
             self.terminate()
-        return news._replace(saved=self.read_save_point(), is_drained=self._is_leaving)
+        return update._replace(saved=self.read_save_point(), is_drained=self._is_leaving)
 
     # -- The state -------------------------------------------------------------------------------
 

@@ -1,4 +1,23 @@
-"""The driver's hand on one machine. It lives in the driver's process, or in a Ray actor."""
+"""Starts, watches and kills one machine's script, on behalf of a fleet's driver.
+
+A ``MachineAgent`` lives in the driver's process, or in a Ray actor on the machine's host. It starts
+a supervisor (``supervised.py``), which starts the script and restarts it after a failure. The
+driver makes these calls, none of which waits for the script:
+
+1. ``describe_site`` returns the address and port at which the machine will listen.
+2. ``start`` launches the script, once the sites of all machines are known.
+3. ``allow_start`` lets the script join the other machines.
+4. ``read_update`` returns the script's new output and records, until it has an exit code.
+5. ``close`` kills what is left, and removes the temporary files.
+
+The agent and the script communicate through files in a temporary folder:
+
+    ENDPOINTS   to the script: the addresses of all machines, which change if one is replaced
+    START       to the script: exists once it may join the others
+    KILLED      to the supervisor: the driver has killed the script, which is not to blame
+    JOURNAL     from the script: its steps, metrics and events, one on each line
+    ATTEMPT     from the script: how far its current process has come
+"""
 
 import logging
 import os
@@ -26,12 +45,12 @@ from offbeat.runtime.network.hosts import Host, Hosts
 
 log = logging.getLogger("offbeat")
 
-MAX_JOURNAL_BYTES = 2**24  # after which the script begins a new file
+MAX_JOURNAL_BYTES = 2**24  # after this size, the script begins a new journal file
 MAX_OUTPUT_BYTES = 2**20  # in one read, which is all that a pipe can hold
 
 
 class Site(NamedTuple):
-    """Where a machine will listen, and what its host has."""
+    """Where a machine will listen, and the cores and free memory of its host."""
 
     address: str
     port: int
@@ -40,43 +59,47 @@ class Site(NamedTuple):
 
 
 class Assignment(NamedTuple):
-    """What a machine runs. ``FleetPlan`` describes the options."""
+    """The script that a machine runs, and its settings. ``FleetPlan`` describes the options."""
 
     name: str
     sites: Mapping[str, Site]  # of all machines, by name
     command: Sequence[str]  # the script and its arguments
-    directory: str
-    folder: str  # in which it keeps its state
-    processes: int
+    directory: str  # the script's working directory
+    folder: str  # where the machine saves its state
+    processes: int  # on this machine
     max_restarts: int | None
     options: Mapping[str, Any]
-    variables: Mapping[str, str]
+    variables: Mapping[str, str]  # added to the script's environment
     has_lost_model: bool  # whether it replaces a machine that had trained
     start_method: StartMethod
     fork_server: str  # the address of the server that forks the supervisor; "" if there is none
 
 
-class News(NamedTuple):
-    """What a machine has written since the last news."""
+class MachineUpdate(NamedTuple):
+    """What a machine has written since it was last polled, and its present state."""
 
     stdout: bytes
     stderr: bytes
-    journal: list[bytes]
-    exit_code: int | None  # of its supervisor
+    journal: list[bytes]  # complete lines
+    exit_code: int | None  # of its supervisor; None while that runs
     clock_s: float  # the host's monotonic clock
-    offset_s: float = 0.0  # from that clock to the driver's
+    offset_s: float = 0.0  # added to that clock, it gives the driver's
     is_paused: bool = False  # whether its script has ended after a stop that leaves the run open
-    saved: SavePoint | None = None  # on another host, that of the state on its disk
+    saved: SavePoint | None = None  # of the state on its disk, if it is on another host
     is_drained: bool = False  # whether it leaves, because Ray is about to remove its node
 
 
 class JournalReader:
-    """Follows the journal at ``path``, and keeps it from filling the disk."""
+    """Reads the lines that a script appends to the journal at ``path``.
+
+    A journal that has grown too large is replaced by an empty file, so that it cannot fill the
+    disk. The previous file stays open, because a write that has begun may still go there.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._files = [self._open_file()]  # a write may still reach the one before the newest
-        self._rest = b""
+        self._files = [self._open_file()]  # the previous file, if any, and the current one
+        self._partial_line = b""
 
     def _open_file(self) -> IO[bytes]:
         self._path.touch()
@@ -85,13 +108,16 @@ class JournalReader:
     def read_lines(self) -> list[bytes]:
         """Return the new complete lines."""
         data = b"".join(file.read() for file in self._files)
-        *lines, self._rest = (self._rest + data).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         if self._files[-1].tell() > MAX_JOURNAL_BYTES:
-            if len(self._files) > 1:
-                self._files.pop(0).close()
-            self._path.unlink()
-            self._files.append(self._open_file())
+            self._begin_new_file()
         return [line for line in lines if line]
+
+    def _begin_new_file(self) -> None:
+        if len(self._files) > 1:
+            self._files.pop(0).close()
+        self._path.unlink()
+        self._files.append(self._open_file())
 
     def close(self) -> None:
         """Close the files."""
@@ -100,7 +126,7 @@ class JournalReader:
 
 
 class MachineAgent:
-    """Starts and watches a machine that listens at ``address``. No method waits for its script."""
+    """Controls the processes of one machine, which will listen at ``address``."""
 
     def __init__(self, address: str) -> None:
         self._resources = ExitStack()
@@ -111,17 +137,20 @@ class MachineAgent:
         self._journal = JournalReader(self._scratch / JOURNAL)
         self._resources.callback(self._journal.close)
         self._supervisor: Process | None = None
-        self._outputs: list[int] = []  # the pipes of its standard output and error
+        self._output_pipes: list[int] = []  # the supervisor's standard output and error
 
     def describe_site(self) -> Site:
-        """Return where the machine is."""
-        cores, free_bytes = system.count_usable_cores(), system.find_free_memory()
-        return Site(self._address, self._port, cores, free_bytes)
+        """Return where the machine will listen, and what its host offers."""
+        return Site(
+            self._address, self._port, system.count_usable_cores(), system.find_free_memory()
+        )
 
     def start(self, assignment: Assignment, shares_input: bool = False) -> None:
         """Start the script, which waits for ``allow_start`` before it joins the others.
 
-        If it ``shares_input``, a debugger in it reads the standard input of this process.
+        Args:
+            assignment: What to run.
+            shares_input: Give the script the standard input of this process, for a debugger.
         """
         launch = make_launch_settings(
             _list_hosts(assignment.sites),
@@ -133,7 +162,8 @@ class MachineAgent:
             **assignment.options,
         )
         self.set_sites(assignment.sites)
-        if assignment.has_lost_model:  # its initial weights must not pass for the run's
+        if assignment.has_lost_model:
+            # Pretend that it has trained before, or its initial weights would pass for the run's.
             write_line(self._scratch / ATTEMPT, Attempt(batches=1))
         restarts = "" if assignment.max_restarts is None else str(assignment.max_restarts)
         script_input = os.dup(0) if shares_input else os.open(os.devnull, os.O_RDONLY)
@@ -145,19 +175,27 @@ class MachineAgent:
             directory=assignment.directory,
             has_own_session=True,
         )
-        (stdin, lifeline), (output, stdout), (errors, stderr) = os.pipe(), os.pipe(), os.pipe()
-        self._outputs = [output, errors]
-        for descriptor in (lifeline, output, errors):
-            self._resources.callback(os.close, descriptor)
+        descriptors = {**self._open_pipes(), script_input: script_input}
         try:
-            descriptors = {0: stdin, 1: stdout, 2: stderr, script_input: script_input}
             self._supervisor = _start_supervisor(program, descriptors, assignment.fork_server)
         finally:
-            for descriptor in (stdin, stdout, stderr, script_input):
+            for descriptor in descriptors.values():
                 os.close(descriptor)
 
+    def _open_pipes(self) -> dict[int, int]:
+        """Return the supervisor's ends of new pipes, by the standard stream that each becomes."""
+        # Nothing is written to its input. If this process dies, the pipe closes, and the
+        # supervisor's guard then kills all processes of the machine.
+        stdin_reader, stdin_writer = os.pipe()
+        stdout_reader, stdout_writer = os.pipe()
+        stderr_reader, stderr_writer = os.pipe()
+        self._output_pipes = [stdout_reader, stderr_reader]
+        for descriptor in (stdin_writer, stdout_reader, stderr_reader):
+            self._resources.callback(os.close, descriptor)
+        return {0: stdin_reader, 1: stdout_writer, 2: stderr_writer}
+
     def set_sites(self, sites: Mapping[str, Site]) -> None:
-        """Tell the script where the machines are now."""
+        """Write the present addresses of all machines, for the script."""
         endpoints = [node.endpoint for node in _list_hosts(sites).nodes()]
         write_atomically(self._scratch / ENDPOINTS, "\n".join(endpoints).encode())
 
@@ -165,14 +203,16 @@ class MachineAgent:
         """Let the script join the others."""
         (self._scratch / START).touch()
 
-    def read_news(self) -> News:
+    def read_update(self) -> MachineUpdate:
         """Return what has happened since the last call."""
-        supervisor, clock_s = self._supervisor, time.monotonic()
-        assert supervisor is not None
-        code = supervisor.poll()  # first, so that the news with a code is complete
-        stdout, stderr = map(_read_pipe, self._outputs)
-        is_paused = code == 0 and self._read_attempt().is_paused
-        return News(stdout, stderr, self._journal.read_lines(), code, clock_s, is_paused=is_paused)
+        assert self._supervisor is not None
+        clock_s = time.monotonic()
+        # Before the output, so that an update with an exit code has all that was written.
+        exit_code = self._supervisor.poll()
+        stdout, stderr = map(_read_pipe, self._output_pipes)
+        is_paused = exit_code == 0 and self._read_attempt().is_paused
+        journal = self._journal.read_lines()
+        return MachineUpdate(stdout, stderr, journal, exit_code, clock_s, is_paused=is_paused)
 
     def _read_attempt(self) -> Attempt:
         return read_line(self._scratch / ATTEMPT, Attempt)
@@ -209,24 +249,28 @@ class MachineAgent:
             self._supervisor = None
 
     def close(self) -> None:
-        """Kill them, and remove the machine's temporary files. It may be called again."""
+        """Kill all processes, and remove the temporary files. It may be called again."""
         with self._resources:
             self.kill()
 
 
-def _start_supervisor(program: Program, descriptors: Mapping[int, int], server: str) -> Process:
-    if server:
+def _start_supervisor(
+    program: Program, descriptors: Mapping[int, int], fork_server: str
+) -> Process:
+    """Fork the supervisor from a server that has imported torch, or else start an interpreter."""
+    if fork_server:
         try:
-            return request_fork(server, program, descriptors)
+            return request_fork(fork_server, program, descriptors)
         except OSError as error:
             log.warning("a machine cannot be forked (%s), so it imports torch itself", error)
     return spawn_program(program, descriptors)
 
 
 def _list_hosts(sites: Mapping[str, Site]) -> Hosts:
-    hosts = (Host(name=name, address=one.address, port=one.port) for name, one in sites.items())
+    hosts = (Host(name=name, address=site.address, port=site.port) for name, site in sites.items())
     return Hosts(tuple(hosts))
 
 
 def _read_pipe(pipe: int) -> bytes:
+    """Return what is in a pipe now, without waiting for more."""
     return os.read(pipe, MAX_OUTPUT_BYTES) if system.wait_until_readable([pipe], 0) else b""

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from offbeat.runtime.launch.fleet.agent import News
+from offbeat.runtime.launch.fleet.agent import MachineUpdate
 from offbeat.runtime.launch.fleet.folder import LOGS, FleetFolder
 from offbeat.runtime.run.loop_evaluations import describe_evaluation_share
 from offbeat.runtime.run.loop_folder import ACTIVITIES, describe_step
@@ -31,9 +31,9 @@ class Display:
         self._shown_s = time.monotonic()
         self._has_progress = self._is_within_line = False
 
-    def add_output(self, index: int, news: News) -> None:
+    def add_output(self, index: int, update: MachineUpdate) -> None:
         """Log what a machine has printed, and show it if that is the first."""
-        streams = (sys.stdout, news.stdout), (sys.stderr, news.stderr)
+        streams = (sys.stdout, update.stdout), (sys.stderr, update.stderr)
         for (stream, data), decoder in zip(streams, self._decoders[index], strict=True):
             text = decoder.decode(data)
             self._folder.append(f"{LOGS}/{self._names[index]}.log", text)

@@ -16,7 +16,7 @@ from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.engines.ray.job import read_user_variable
 from offbeat.runtime.forking.server import ForkServer
 from offbeat.runtime.launch.fleet import supervised
-from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News, Site
+from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, MachineUpdate, Site
 from offbeat.runtime.launch.fleet.display import Display, describe_summary
 from offbeat.runtime.launch.fleet.emulator import Emulator
 from offbeat.runtime.launch.fleet.folder import FINISHED, LOGS, FleetFolder
@@ -164,7 +164,7 @@ class FleetDriver:
             elif isinstance(event, Lost):
                 self._note_loss(index, event.why)
             else:
-                self._read_news(index, event)
+                self._apply_update(index, event)
         if not self._code:
             self._start_machines()
             self._watch_start()
@@ -244,20 +244,20 @@ class FleetDriver:
                 "its first has one, or after --hang-timeout-s. Raise that for a long download."
             )
 
-    # -- News ------------------------------------------------------------------------------------
+    # -- Updates ---------------------------------------------------------------------------------
 
-    def _read_news(self, index: int, news: News) -> None:
-        self._display.add_output(index, news)
-        for line in news.journal:
+    def _apply_update(self, index: int, update: MachineUpdate) -> None:
+        self._display.add_output(index, update)
+        for line in update.journal:
             try:
                 entry = journal.decode_entry(line)
             except ValueError as error:
                 log.warning("a record of %s was cut off: %s", self._plan.names[index], error)
             else:
-                self._read_entry(index, entry, news.offset_s)
-        if news.exit_code is not None:
-            self._is_paused |= news.is_paused
-            self._note_exit(index, news.exit_code)
+                self._read_entry(index, entry, update.offset_s)
+        if update.exit_code is not None:
+            self._is_paused |= update.is_paused
+            self._note_exit(index, update.exit_code)
 
     def _read_entry(self, index: int, entry: journal.AnyEntry, offset_s: float) -> None:
         self.phases[index] = max(self.phases[index], PHASE_AFTER.get(type(entry), Phase.STARTED))

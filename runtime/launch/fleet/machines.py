@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, News, Site
+from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, MachineUpdate, Site
 from offbeat.runtime.launch.supervisor import LOOPBACK
 
 
@@ -15,11 +15,11 @@ class Lost(NamedTuple):
     why: str
 
 
-MachineEvent = tuple[int, Site | News | Lost]  # with the machine's index
+MachineEvent = tuple[int, Site | MachineUpdate | Lost]  # with the machine's index
 
 
 class Machines(ABC):
-    """Each machine first reports its site. After ``start`` it reports news, until it has exited."""
+    """Each machine first reports its site. After ``start`` it sends updates until it exits."""
 
     @abstractmethod
     def poll(self) -> list[MachineEvent]:
@@ -55,9 +55,9 @@ class ProcessMachines(Machines):
     def poll(self) -> list[MachineEvent]:
         events, self._events = self._events, []
         for index in sorted(self._running):
-            news = self._agents[index].read_news()
-            events.append((index, news))
-            if news.exit_code is not None:
+            update = self._agents[index].read_update()
+            events.append((index, update))
+            if update.exit_code is not None:
                 self._running.remove(index)
         return events
 

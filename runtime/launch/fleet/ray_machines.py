@@ -18,7 +18,7 @@ from offbeat.runtime.engines.ray.gpus import count_room, list_needs
 from offbeat.runtime.engines.ray.nodes import is_idle_head, list_open_nodes
 from offbeat.runtime.engines.ray.start import last_line
 from offbeat.runtime.launch.fleet.actor import MachineActor
-from offbeat.runtime.launch.fleet.agent import Assignment, News, Site
+from offbeat.runtime.launch.fleet.agent import Assignment, MachineUpdate, Site
 from offbeat.runtime.launch.fleet.machines import Lost, MachineEvent, Machines
 from offbeat.runtime.launch.fleet.plan import FleetPlan
 from offbeat.runtime.launch.fleet.shipping import make_keys, pack_script_folder
@@ -138,7 +138,7 @@ class RayMachines(Machines):
                 events += self._end_transfer(index, state.transfer.exception())
             elif now_s >= state.news_due_s:
                 state.news_due_s = math.inf
-                self._send(index, "read_news")
+                self._send(index, "read_update")
             elif now_s >= state.replace_due_s:
                 state.replace_due_s = math.inf
                 # It chooses among the live nodes. Without room, the actor waits for a new node.
@@ -197,7 +197,7 @@ class RayMachines(Machines):
         index, asked_s = self._calls.pop(call)
         state = self._states[index]
         try:
-            answer: Site | News | None = self._ray.get(call)
+            answer: Site | MachineUpdate | None = self._ray.get(call)
         except self._ray.exceptions.RayTaskError as error:
             name = self._plan.names[index]
             raise ComputeError(f"the actor of {name} has failed: {last_line(error)}") from None
@@ -208,7 +208,7 @@ class RayMachines(Machines):
         if isinstance(answer, Site):
             state.has_site = True
             self._sites[index] += 1
-        elif isinstance(answer, News):
+        elif isinstance(answer, MachineUpdate):
             if answer.exit_code == system.KILLED_CODE:  # as a node that shuts down does first
                 return self._drop_actor(index, "its supervisor was killed")
             now_s = time.monotonic()
