@@ -1,109 +1,172 @@
-"""A training loop's machines, who left or joined, and the graphs of their gossip."""
+"""The parts of a report that describe the machines of a training script.
+
+They are built from two files of a run folder: each machine's totals, and the events at which
+machines left, joined or began to gossip on a new graph.
+
+    list_marks                 marks on the curves, where machines left or returned
+    tabulate_machines          tables of the machines, their waits for neighbours, and the events
+    describe_distinct_graphs   an animation of the gossip graph, with a frame for each change
+"""
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 import numpy as np
 
 from offbeat.runtime.api.scenes import Frame, GraphScene
 from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.report.recorded import RecordedRun, read_evaluations
-from offbeat.runtime.run.loop_folder import ACTIVITIES, Event, Machine, read_events, read_machines
+from offbeat.runtime.run.loop_folder import (
+    ACTIVITIES,
+    Activity,
+    Event,
+    Machine,
+    read_events,
+    read_machines,
+)
 from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
 from offbeat.runtime.studies.table import Row
 
 MAX_MARKS = 20  # in one picture; the table of events has the others
-MAX_FRAMES = 200  # of a graph that heals
+MAX_FRAMES = 200  # in the animation of a graph
 MAX_NEIGHBOURS = 3  # of one machine in the table of waits
-MAX_NAMED = 2  # machines in one label
+MAX_NAMED = 2  # machines in the label of a mark; more are only counted
+TEXT = 0  # the kinds of a table's columns
+NUMBER = 1
 
 
 class MachineTable(TypedDict):
-    """A table whose text columns come first."""
+    """A table of the report. Its text columns come first."""
 
     title: str
-    columns: list[tuple[str, int]]  # the heading, and 1 if the column is numeric
+    columns: list[tuple[str, int]]  # the heading, and TEXT or NUMBER
     rows: list[list[str | float]]
 
 
 class MachineMark(TypedDict):
-    """Where machines have left a run or returned to it."""
+    """A mark on a curve, where machines have left the run or returned to it."""
 
     label: str
     has_left: bool
     at: dict[str, float]  # by the key of an x axis, in its unit
 
 
+class MembershipChange(NamedTuple):
+    """The ``machines`` that left or returned at one step, and the first record of that."""
+
+    folder: Path
+    event: Event
+    machines: set[str]
+
+
+# -- Marks ---------------------------------------------------------------------------------------
+
+
 def list_marks(folders: Sequence[Path]) -> list[MachineMark]:
-    """Return the first departures and returns in these runs. Machines record the same events."""
+    """Return marks for the first departures and returns in the folders of one run's machines."""
+    changes = _find_membership_changes(folders)[:MAX_MARKS]
+    evaluations = {folder: read_evaluations(folder) for folder in {c.folder for c in changes}}
+    return [_make_mark(change, evaluations[change.folder]) for change in changes]
+
+
+def _find_membership_changes(folders: Sequence[Path]) -> list[MembershipChange]:
+    """Return each departure and return once, although every machine records it."""
     events = {folder: read_events(folder) for folder in folders}
+
+    def count_departures(folder: Path) -> int:
+        return sum(event.event == "left" for event in events[folder])
+
     # A machine that was killed has not seen itself leave, and its clock stood still meanwhile.
-    witnesses = sorted(events, key=lambda key: -sum(one.event == "left" for one in events[key]))
-    found: dict[tuple[int, bool], tuple[Path, Event, list[str]]] = {}
-    for folder in witnesses:
-        known: set[str] = set()
-        for one in events[folder]:
-            has_left = one.event == "left"
-            if has_left or (one.event == "joined" and one.machine in known):
-                found.setdefault((one.step, has_left), (folder, one, []))[2].append(one.machine)
-            known.add(one.machine)
-    places = list(found.values())[:MAX_MARKS]
-    rows = {folder: read_evaluations(folder) for folder in {place[0] for place in places}}
-    return [_make_mark(event, machines, rows[folder]) for folder, event, machines in places]
+    # So prefer the records of the machine that has seen the most departures.
+    changes: dict[tuple[int, bool], MembershipChange] = {}
+    for folder in sorted(events, key=count_departures, reverse=True):
+        known_machines: set[str] = set()
+        for event in events[folder]:
+            has_left = event.event == "left"
+            has_returned = event.event == "joined" and event.machine in known_machines
+            if has_left or has_returned:
+                new_change = MembershipChange(folder, event, set())
+                changes.setdefault((event.step, has_left), new_change).machines.add(event.machine)
+            known_machines.add(event.machine)
+    return list(changes.values())
 
 
-def _make_mark(event: Event, machines: list[str], rows: list[Row]) -> MachineMark:
-    names, has_left = sorted(set(machines)), event.event == "left"
+def _make_mark(change: MembershipChange, evaluations: list[Row]) -> MachineMark:
+    event = change.event
+    position = {"step": event.step, "time_s": event.time_s}
+    if evaluations:  # an event does not record the other x axes, so interpolate them
+        steps = [row["step"] for row in evaluations]
+        for axis in ("gradients", "bytes"):
+            position[axis] = float(np.interp(event.step, steps, [row[axis] for row in evaluations]))
+
+    names = sorted(change.machines)
     subject = ", ".join(names) if len(names) <= MAX_NAMED else f"{len(names)} machines"
-    at = {"step": event.step, "time_s": event.time_s}
-    if rows:
-        steps = [row["step"] for row in rows]
-        for key in ("gradients", "bytes"):
-            at[key] = float(np.interp(event.step, steps, [row[key] for row in rows]))
-    at = {key: value / METRICS[key].unit for key, value in at.items()}
-    label = f"{subject} {'left' if has_left else 'returned'}"
-    return MachineMark(label=label, has_left=has_left, at=at)
+    has_left = event.event == "left"
+    return MachineMark(
+        label=f"{subject} {'left' if has_left else 'returned'}",
+        has_left=has_left,
+        at={axis: value / METRICS[axis].unit for axis, value in position.items()},
+    )
+
+
+# -- Tables --------------------------------------------------------------------------------------
 
 
 def tabulate_machines(folder: Path, max_events: int, run: str = "") -> list[MachineTable]:
-    """Return those of the three tables for which a run folder has rows. ``run`` is its name."""
+    """Return the tables of a run's machines, waits and events, without those that have no rows.
+
+    Args:
+        folder: The run folder.
+        max_events: How many of the last events to list.
+        run: The run's name in the titles; by default the folder's.
+    """
     run = run or folder.resolve().name
-    by_name = read_machines(folder)
-    machines = MachineTable(
-        title=f"Machines of {run}",
-        columns=[("machine", 0), ("state", 0), ("steps", 1), ("waited s", 1), ("MB sent", 1)],
-        rows=[
-            [name, one.state, one.steps, round(one.seconds_waited, 1), round(one.bytes / 1e6, 2)]
-            for name, one in by_name.items()
-        ],
-    )
-    if batches := sum(one.batches for one in by_name.values()):
-        machines["columns"].append(("share of batches %", 1))
-        for row, one in zip(machines["rows"], by_name.values(), strict=True):
-            row.append(round(100 * one.batches / batches, 1))
-    if updates := sum(one.updates for one in by_name.values()):
-        machines["columns"] += [("share of updates %", 1), ("mean staleness", 1)]
-        for row, one in zip(machines["rows"], by_name.values(), strict=True):
-            row.append(round(100 * one.updates / updates, 1))
-            row.append(round(one.staleness / max(one.updates, 1), 1))
-    if any(one.times_s for one in by_name.values()):
-        machines["columns"][3:4] = [(f"{activity} s", 1) for activity in ACTIVITIES]
-        for row, one in zip(machines["rows"], by_name.values(), strict=True):
-            row[3:4] = [round((one.times_s or {}).get(activity, 0.0), 2) for activity in ACTIVITIES]
-    events = [one for one in read_events(folder) if one.event != GRAPH]
-    part = f" (the last {max_events:,} of {len(events):,})" if len(events) > max_events else ""
-    changes = MachineTable(
-        title=f"Events of {run}{part}",
-        columns=[("machine", 0), ("event", 0), ("why", 0), ("seconds", 1), ("step", 1)],
-        rows=[
-            [one.machine, one.event, one.why, round(one.time_s, 1), one.step]
-            for one in events[-max_events:]
-        ],
-    )
-    tables = machines, _tabulate_waits(run, by_name), changes
+    machines = read_machines(folder)
+    tables = [
+        _tabulate_totals(run, machines),
+        _tabulate_waits(run, machines),
+        _tabulate_events(run, read_events(folder), max_events),
+    ]
     return [table for table in tables if table["rows"]]
+
+
+def _tabulate_totals(run: str, machines: Mapping[str, Machine]) -> MachineTable:
+    """Return a row for each machine. Some columns appear only if the run has recorded them."""
+    table = MachineTable(
+        title=f"Machines of {run}",
+        columns=[("machine", TEXT), ("state", TEXT)],
+        rows=[[name, machine.state] for name, machine in machines.items()],
+    )
+
+    def add_column(heading: str, compute_cell: Callable[[Machine], float]) -> None:
+        table["columns"].append((heading, NUMBER))
+        for row, machine in zip(table["rows"], machines.values(), strict=True):
+            row.append(compute_cell(machine))
+
+    add_column("steps", lambda machine: machine.steps)
+    if any(machine.times_s for machine in machines.values()):
+        for activity in ACTIVITIES:
+            add_column(f"{activity} s", partial(_get_activity_s, activity))
+    else:
+        add_column("waited s", lambda machine: round(machine.seconds_waited, 1))
+    add_column("MB sent", lambda machine: round(machine.bytes / 1e6, 2))
+    if batches := sum(machine.batches for machine in machines.values()):
+        add_column("share of batches %", lambda machine: round(100 * machine.batches / batches, 1))
+    if updates := sum(machine.updates for machine in machines.values()):
+        add_column("share of updates %", lambda machine: round(100 * machine.updates / updates, 1))
+        add_column("mean staleness", _compute_mean_staleness)
+    return table
+
+
+def _get_activity_s(activity: Activity, machine: Machine) -> float:
+    return round((machine.times_s or {}).get(activity, 0.0), 2)
+
+
+def _compute_mean_staleness(machine: Machine) -> float:
+    return round(machine.staleness / max(machine.updates, 1), 1)
 
 
 def _tabulate_waits(run: str, machines: Mapping[str, Machine]) -> MachineTable:
@@ -119,47 +182,95 @@ def _tabulate_waits(run: str, machines: Mapping[str, Machine]) -> MachineTable:
         ]
     return MachineTable(
         title=f"Waits for neighbours in {run}",
-        columns=[("machine", 0), ("waited for", 0), ("seconds", 1), ("share of its waits %", 1)],
+        columns=[
+            ("machine", TEXT),
+            ("waited for", TEXT),
+            ("seconds", NUMBER),
+            ("share of its waits %", NUMBER),
+        ],
         rows=rows,
     )
 
 
+def _tabulate_events(run: str, events: list[Event], max_events: int) -> MachineTable:
+    """Return the last events, apart from new graphs, which the animation shows."""
+    events = [event for event in events if event.event != GRAPH]
+    title = f"Events of {run}"
+    if len(events) > max_events:
+        title += f" (the last {max_events:,} of {len(events):,})"
+    return MachineTable(
+        title=title,
+        columns=[
+            ("machine", TEXT),
+            ("event", TEXT),
+            ("why", TEXT),
+            ("seconds", NUMBER),
+            ("step", NUMBER),
+        ],
+        rows=[
+            [event.machine, event.event, event.why, round(event.time_s, 1), event.step]
+            for event in events[-max_events:]
+        ],
+    )
+
+
+# -- Graphs --------------------------------------------------------------------------------------
+
+
 def describe_healing(folder: Path, run: str = "") -> GraphScene | None:
-    """Return the graphs on which the machines have gossiped, one frame each; None without any."""
-    events = [one for one in read_events(folder) if one.event == GRAPH][:MAX_FRAMES]
-    if not (graphs := [read_graph(one.why) for one in events]):
+    """Return an animation of the gossip graph, which changes when machines leave or return.
+
+    Returns:
+        A scene with one frame for each graph; None if the run did not gossip.
+    """
+    events = [event for event in read_events(folder) if event.event == GRAPH][:MAX_FRAMES]
+    if not events:
         return None
-    names = list(dict.fromkeys([*read_machines(folder), *(name for one in graphs for name in one)]))
-    rounds = [
-        [[names.index(name), names.index(other)] for name in graph for other in graph[name]]
-        for graph in graphs
-    ]
+    graphs = [read_graph(event.why) for event in events]  # each has the receivers of each member
+    members = [name for graph in graphs for name in graph]
+    names = list(dict.fromkeys([*read_machines(folder), *members]))
+
+    edges_by_frame = []
     frames = []
     for index, (event, graph) in enumerate(zip(events, graphs, strict=True)):
-        absent = ", ".join(name for name in names if name not in graph)
-        caption = f"from step {event.step:,} on" + (absent and f", without {absent}")
+        edges = [[names.index(src), names.index(dst)] for src in graph for dst in graph[src]]
+        edges_by_frame.append(edges)
+        caption = f"from step {event.step:,} on"
+        if absent := [name for name in names if name not in graph]:
+            caption += f", without {', '.join(absent)}"
         frames.append(Frame(edges=index, caption=caption, active=list(map(names.index, graph))))
-    angles = np.linspace(0, 2 * np.pi, len(names), endpoint=False)
     return GraphScene(
         name=f"Graph of {run or folder.resolve().name}",
         n=len(names),
         names=names,
-        positions=((1 + np.stack([np.sin(angles), -np.cos(angles)], 1)) / 2).round(3).tolist(),
-        directed=any(
-            name not in one[other] for one in graphs for name in one for other in one[name]
-        ),
-        rounds=rounds,
+        positions=_place_on_circle(len(names)),
+        directed=any(map(_has_one_way_edge, graphs)),
+        rounds=edges_by_frame,
         frames=frames,
         caption=f"{len(names)} machines, with the edges of all rounds",
     )
 
 
+def _place_on_circle(count: int) -> list[list[float]]:
+    """Return points in the unit square, clockwise from the top."""
+    angles = np.linspace(0, 2 * np.pi, count, endpoint=False)
+    points = (1 + np.stack([np.sin(angles), -np.cos(angles)], 1)) / 2
+    positions: list[list[float]] = points.round(3).tolist()
+    return positions
+
+
+def _has_one_way_edge(graph: Mapping[str, list[str]]) -> bool:
+    return any(src not in graph[dst] for src in graph for dst in graph[src])
+
+
 def describe_distinct_graphs(
     runs: Iterable[tuple[RecordedRun, str]], colours: Mapping[str, int]
 ) -> list[GraphScene]:
-    """Return the graphs of these named runs of scripts. Runs with the same graph share a scene.
+    """Return the animated graphs of scripts' runs. Runs with the same graphs share one scene.
 
-    A scene has the colour of its runs' names, if they all have the same one.
+    Args:
+        runs: Each run, and its name.
+        colours: The colour of each name. A scene gets a colour if all its runs have the same.
     """
     groups: dict[str, list[GraphScene]] = {}
     for run, name in runs:
