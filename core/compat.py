@@ -24,6 +24,7 @@ NAMES = {
     "deploy.manifests:kubernetes": "runtime.compat.deploy:kubernetes",
     "deploy.manifests:listening": "runtime.compat.deploy:listening",
     "deploy.plan:Plan": "deploy.plan:Deployment",
+    "deploy.remote.launcher:State": "deploy.remote.launcher:NodeState",
     "runtime.compute.flat:FlatParameters": "runtime.compute.flat:JobExchange",
     "runtime.crew:Answer": "runtime.compat.engines:Answer",
     "runtime.experiment.engines:Engine": "runtime.engines.contract:Engine",

@@ -28,13 +28,16 @@ from offbeat.deploy.plan import Deployment
 from offbeat.deploy.remote.following import RECIPE, RunFollower, show_line
 from offbeat.deploy.remote.host_lists import read_host_list
 from offbeat.deploy.remote.launcher import (
+    ALIVE,
     CLOSED,
     MISSING,
     RUNNING,
+    SUCCEEDED,
     UNREACHABLE,
+    ExitCode,
     HostError,
     Launcher,
-    State,
+    NodeState,
     map_nodes,
 )
 from offbeat.deploy.remote.placement import list_logins, propose_host_files, share_hosts
@@ -183,8 +186,8 @@ class HostsDriver:
                     "files have changed here, but the run has those that it was started with. To "
                     "apply the changes, run the command again after Ctrl-C or the run's end."
                 )
-            stopped = [node for node, state in states.items() if isinstance(state, int)]
-            to_start = [] if 0 in states.values() or CLOSED in states.values() else stopped
+            stopped = [node for node, state in states.items() if isinstance(state, ExitCode)]
+            to_start = [] if SUCCEEDED in states.values() or CLOSED in states.values() else stopped
         else:
             self._prepare_hosts(states)
             states, to_start = dict.fromkeys(record.nodes, RUNNING), record.nodes
@@ -210,15 +213,15 @@ class HostsDriver:
             return self._listed.toml()
         return ",".join(f"{host} slots={count}" for host, count in self._listed.items())
 
-    def _should_attach(self, states: Mapping[str, State]) -> bool:
+    def _should_attach(self, states: Mapping[str, NodeState]) -> bool:
         """Return whether to follow the last start, or raise ConfigError if it is in the way."""
         record = self._record
-        running = [node for node, state in states.items() if state in (RUNNING, CLOSED)]
+        running = [node for node, state in states.items() if state in ALIVE]
         has_same_hosts = record.hosts == self._describe_hosts()
         if has_same_hosts and record.words == self._request.list_launch_words(
             workdir=self._project.workdir
         ):
-            return bool(running) or (record.is_open and 0 in states.values())
+            return bool(running) or (record.is_open and SUCCEEDED in states.values())
         if running:
             other = shlex.join(record.words) if has_same_hosts else "other --hosts"
             raise ConfigError(
@@ -260,7 +263,7 @@ class HostsDriver:
 
     # -- Before a start ----------------------------------------------------------------------------
 
-    def _prepare_hosts(self, states: Mapping[str, State]) -> PreparedHosts:
+    def _prepare_hosts(self, states: Mapping[str, NodeState]) -> PreparedHosts:
         """Check the hosts, and give them the files and new keys. No node is running."""
         request, record = self._request, self._record
         show_line(f"checking {', '.join(self._logins)}.")
@@ -296,7 +299,7 @@ class HostsDriver:
         self._write_record()
         return PreparedHosts(hosts, facts, checks)
 
-    def _check_can_continue(self, nodes: list[str], states: Mapping[str, State]) -> None:
+    def _check_can_continue(self, nodes: list[str], states: Mapping[str, NodeState]) -> None:
         """Raise ConfigError if the run would silently begin at step 0, or start twice."""
         unknown = [node for node in nodes if states.get(node) == UNREACHABLE]
         if unknown and self._record.is_open and self._record.hosts == self._describe_hosts():

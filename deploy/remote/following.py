@@ -19,15 +19,18 @@ from offbeat.core.errors import OffbeatError, StorageError
 from offbeat.core.logs import log
 from offbeat.deploy.remote.last_weights import WEIGHTS, fetch_weights
 from offbeat.deploy.remote.launcher import (
+    ALIVE,
     CLOSED,
     DEAD,
     MISSING,
     RUNNING,
+    SUCCEEDED,
     UNREACHABLE,
+    ExitCode,
     HostError,
     Launcher,
     LogPart,
-    State,
+    NodeState,
     map_nodes,
 )
 from offbeat.runtime.launch.fleet.folder import LOGS, SUMMARY
@@ -71,7 +74,7 @@ class RunFollower:
         self,
         launcher: Launcher,
         out: Path,
-        states: Mapping[str, State],
+        states: Mapping[str, NodeState],
         min_replicas: int,
         workdir: str = "",
     ) -> None:
@@ -80,9 +83,9 @@ class RunFollower:
         self._launcher = launcher
         self._out = out
         self._min_replicas = min_replicas
-        self._states: dict[str, State] = dict.fromkeys(states, RUNNING)  # until a node reports
-        self._is_training_over = 0 in states.values() or CLOSED in states.values()
-        self._shown = next((node for node in states if states[node] in (RUNNING, CLOSED, 0)), "")
+        self._states: dict[str, NodeState] = dict.fromkeys(states, RUNNING)  # until a node reports
+        self._is_training_over = SUCCEEDED in states.values() or CLOSED in states.values()
+        self._shown = next((node for node in states if states[node] in (*ALIVE, SUCCEEDED)), "")
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._parts: queue.Queue[tuple[str, LogPart]] = queue.Queue(MAX_QUEUED_PARTS)
         self._restarts = dict.fromkeys(states, 0)
@@ -132,7 +135,7 @@ class RunFollower:
         except HostError as error:  # the node's state then shows what has become of it
             show_line(f"{error}.")
 
-    def _list_nodes(self, *states: State) -> list[str]:
+    def _list_nodes(self, *states: NodeState) -> list[str]:
         return [node for node, state in self._states.items() if state in states]
 
     # -- Logs and states ---------------------------------------------------------------------------
@@ -148,12 +151,12 @@ class RunFollower:
     def _read_log(self, node: str, offset: int) -> None:
         """Queue the parts of a node's log until the node ends, and reconnect as often as needed."""
         while not self._ended.is_set():
-            state: State = RUNNING
+            state: NodeState = RUNNING
             with suppress(HostError):  # reported as UNREACHABLE
                 for part in self._launcher.follow(node, offset):
                     state, offset = part.state, part.offset + len(part.data)
                     self._parts.put((node, part))
-            if state not in (RUNNING, CLOSED):
+            if state not in ALIVE:
                 return
             self._parts.put((node, LogPart(UNREACHABLE)))
             self._ended.wait(RECONNECT_S)
@@ -167,7 +170,7 @@ class RunFollower:
         (self._out / SUMMARY).unlink(missing_ok=True)
         pause_s = RECORDS_S
         while not self._ended.wait(pause_s):
-            if self._states.get(node := self._shown) not in (RUNNING, CLOSED):
+            if self._states.get(node := self._shown) not in ALIVE:
                 continue
             began_s = time.monotonic()
             try:
@@ -191,7 +194,7 @@ class RunFollower:
         if part.state != before and not self._stopping:
             self._note_change(node, before, part.state)
 
-    def _note_change(self, node: str, before: State, state: State) -> None:
+    def _note_change(self, node: str, before: NodeState, state: NodeState) -> None:
         has_run_to_join = not (self._is_training_over or before == CLOSED)
         if before == UNREACHABLE:
             show_line(f"{node} can be reached again.")
@@ -199,7 +202,7 @@ class RunFollower:
             show_line(f"{node} cannot be reached by ssh. It may still be training; trying again.")
         elif state == MISSING:
             show_line(f"{node} has lost the run's folder. It rejoins after Ctrl-C and a new start.")
-        elif state == 0:
+        elif state == SUCCEEDED:
             self._is_training_over = True
             self._note_absent_nodes(node)
         elif state == DEAD and has_run_to_join and self._restarts[node] < MAX_RESTARTS:
@@ -210,10 +213,10 @@ class RunFollower:
             self._start_reader(node)
         elif state in STOPPED:
             show_line(f"{node} was stopped on its host.")
-        elif state not in (RUNNING, CLOSED):
+        elif state not in ALIVE:
             self._show_failure(node)
-        running = self._list_nodes(RUNNING, CLOSED)
-        if running and self._shown not in (*running, *self._list_nodes(0)):
+        running = self._list_nodes(*ALIVE)
+        if running and self._shown not in (*running, *self._list_nodes(SUCCEEDED)):
             self._shown = running[0]
             show_line(f"the output of {self._shown} follows.")
 
@@ -250,11 +253,11 @@ class RunFollower:
 
     def _stop_nodes(self) -> None:
         """Send all nodes SIGTERM at once, and follow them while they save."""
-        self._stopping = set(self._list_nodes(RUNNING, CLOSED))
+        self._stopping = set(self._list_nodes(*ALIVE))
         if self._stopping:
             show_line(f"stopping {', '.join(sorted(self._stopping))}; each saves its state first.")
         calls: dict[str, threading.Thread] = {}
-        while running := self._list_nodes(RUNNING, CLOSED):
+        while running := self._list_nodes(*ALIVE):
             for node in running:  # again, if a login has failed
                 if node not in calls or not calls[node].is_alive():
                     calls[node] = threading.Thread(target=self._stop_node, args=[node], daemon=True)
@@ -298,7 +301,7 @@ class RunFollower:
         def measure_coverage(node: str) -> tuple[bool, float, int]:
             path = self._get_records(node) / METRICS
             rows = read_lines(path) if path.exists() else []
-            return self._states[node] == 0, rows[-1]["step"] if rows else 0, len(rows)
+            return self._states[node] == SUCCEEDED, rows[-1]["step"] if rows else 0, len(rows)
 
         best = max(nodes, key=measure_coverage, default="")
         if not best or not (step := measure_coverage(best)[1]):
@@ -310,7 +313,7 @@ class RunFollower:
 
     def _secure_model(self) -> bool:
         """Fetch the weights if the run has ended without rank 0. Return False if that fails."""
-        first, finished = next(iter(self._states)), self._list_nodes(0)
+        first, finished = next(iter(self._states)), self._list_nodes(SUCCEEDED)
         if not finished or first in finished:
             return True
         show_line(
@@ -344,25 +347,25 @@ class RunFollower:
             )
         has_model = self._secure_model()
         members = [node for node in self._states if node not in self._absent]
-        if absent := sorted(self._absent.difference(self._list_nodes(0))):
+        if absent := sorted(self._absent.difference(self._list_nodes(SUCCEEDED))):
             show_line(f"the run has ended without {', '.join(absent)}.")
         for node in sorted(self._stopping.intersection(members)):
             if self._states[node] == KILLED:
                 show_line(f"{node} was killed before it had saved and ended. Raise --grace-s.")
                 self._states[node] = StorageError.exit_code
-            elif self._states[node] not in (0, *STOPPED, UNREACHABLE):
+            elif self._states[node] not in (SUCCEEDED, *STOPPED, UNREACHABLE):
                 self._show_failure(node)
-        first = next(iter(self._states))
-        has_crashed = isinstance(self._states[first], int) and self._states[first] not in STOPPED
-        if (
-            has_crashed and first not in self._stopping and not (self._out / FILES).exists()
-        ):  # nobody has saved in its place
-            members.append(first)
+        first = next(iter(self._states))  # it has rank 0
+        has_exited = isinstance(self._states[first], ExitCode)
+        was_stopped = self._states[first] in STOPPED or first in self._stopping
+        if has_exited and not was_stopped and not (self._out / FILES).exists():
+            members.append(first)  # even if it was absent, since nobody has saved in its place
         states = [self._states[node] for node in members]
-        if failures := [one for one in states if isinstance(one, int) and one not in (0, *STOPPED)]:
+        exit_codes = [state for state in states if isinstance(state, ExitCode)]
+        if failures := [code for code in exit_codes if code not in (SUCCEEDED, *STOPPED)]:
             return failures[0]
         if any(state in STOPPED for state in states):
             show_line("the run is stopped. The same command continues it.")
             return INTERRUPTED
-        is_complete = all(self._states[node] == 0 and has_arrived[node] for node in members)
+        is_complete = all(self._states[node] == SUCCEEDED and has_arrived[node] for node in members)
         return 0 if is_complete and has_model else OffbeatError.exit_code

@@ -1,4 +1,8 @@
-"""Calls the ssh recipe's launch.sh, and reads its replies."""
+"""Calls the ssh recipe's launch.sh, and reads its replies.
+
+A reply about a node begins with the line "offbeat-state STATE OFFSET COUNT", which COUNT bytes of
+the node's log follow. STATE is the node's exit code if it has one, and otherwise a ``NodeStatus``.
+"""
 
 import io
 import os
@@ -10,9 +14,10 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, NamedTuple, TypeVar
+from typing import IO, Final, Literal, NamedTuple, TypeVar, cast
 
 from offbeat.core import system
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import OffbeatError, StorageError
 from offbeat.deploy.logins import MAX_LOGINS, is_dropped, iterate_tries
 from offbeat.deploy.remote.connections import SharedConnections
@@ -22,13 +27,20 @@ __all__: list[str] = []
 
 T = TypeVar("T")
 
-# A node's state is its exit code, or one of these.
-RUNNING = "running"
-CLOSED = "closed"  # its script still runs, but has finished its training
-DEAD = "dead"  # it has ended without an exit code, as after a power cut
-MISSING = "missing"  # its host has lost the run's folder
-UNREACHABLE = "unreachable"
-State = int | str
+NodeStatus = Literal["running", "closed", "dead", "missing", "unreachable"]
+RUNNING: Final = "running"
+CLOSED: Final = "closed"  # its script still runs, but has finished its training
+DEAD: Final = "dead"  # it has ended without an exit code, as after a power cut
+MISSING: Final = "missing"  # its host has lost the run's folder
+UNREACHABLE: Final = "unreachable"  # ssh has failed, so the node may be in any state
+ALIVE: Final[tuple[NodeStatus, ...]] = (RUNNING, CLOSED)
+
+ExitCode = int
+SUCCEEDED: Final = 0
+
+NodeState = NodeStatus | ExitCode
+"""The exit code of a node that has ended with one, and otherwise its status."""
+
 CHUNK_BYTES = 2**20
 
 
@@ -43,7 +55,7 @@ class DroppedLogin(HostError):
 class LogPart(NamedTuple):
     """A node's state, and the bytes of its log from ``offset`` on."""
 
-    state: State
+    state: NodeState
     offset: int = 0
     data: bytes = b""
 
@@ -120,7 +132,7 @@ class Launcher:
             raise HostError(f"{node} has lost the run's folder")
         return parse_listing(data)
 
-    def read_state(self, node: str) -> State:
+    def read_state(self, node: str) -> NodeState:
         """Return the state of a node."""
         try:
             output = io.BytesIO(self.call("state", node))
@@ -172,7 +184,11 @@ def _read_log_parts(output: IO[bytes]) -> Iterator[LogPart]:
             yield LogPart(RUNNING, offset, data)
             offset += len(data)
         data = output.read(min(end - offset, CHUNK_BYTES))
-        yield LogPart(int(state) if state.isdecimal() else state, offset, data)
+        yield LogPart(_parse_state(state), offset, data)
+
+
+def _parse_state(word: str) -> NodeState:
+    return ExitCode(word) if word.isdecimal() else cast(NodeStatus, word)
 
 
 def _unpack_archive(stream: IO[bytes], folder: Path, rename: Callable[[Path], Path]) -> None:
@@ -194,3 +210,6 @@ def _unpack_archive(stream: IO[bytes], folder: Path, rename: Callable[[Path], Pa
                 system.replace_file(partial, target)
             finally:
                 partial.unlink(missing_ok=True)
+
+
+__getattr__ = old_names(__name__)

@@ -22,7 +22,14 @@ from offbeat.core.errors import ComputeError, ConfigError, StorageError
 from offbeat.deploy.bandwidth import MeasuredLink, choose_targets
 from offbeat.deploy.remote.driver import HostsDriver, PreparedHosts
 from offbeat.deploy.remote.following import ERROR_BYTES, show_line
-from offbeat.deploy.remote.launcher import CLOSED, RUNNING, HostError, State, map_nodes
+from offbeat.deploy.remote.launcher import (
+    ALIVE,
+    SUCCEEDED,
+    ExitCode,
+    HostError,
+    NodeState,
+    map_nodes,
+)
 from offbeat.deploy.remote.probing import HostFacts
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.remote.variables import write_wrapper_call
@@ -146,24 +153,24 @@ class MeasuringDriver(HostsDriver):
     def _await_machine(self, node: str) -> MachineTimes:
         state, output = self._follow_to_end(node)
         folder = self._recipe / "records" / node
-        if isinstance(state, int):
+        if isinstance(state, ExitCode):
             self.launcher.fetch("records", node, folder)
         entries = read_entries(folder)
-        if state != 0 and not any(isinstance(entry, ScriptEnded) for entry in entries):
+        if state != SUCCEEDED and not any(isinstance(entry, ScriptEnded) for entry in entries):
             raise ComputeError(
                 f"--script: it has failed on {node}, where it ran alone with local steps. Its "
                 f"output ends:\n{output}"
             )
         return summarize_machine(node, entries)
 
-    def _follow_to_end(self, node: str) -> tuple[State, str]:
+    def _follow_to_end(self, node: str) -> tuple[NodeState, str]:
         """Return a node's last state, and the end of its output."""
         tail, offset, problem = b"", 0, "connection lost"
         for _ in range(1 + MAX_RECONNECTS):
             try:
                 for part in self.launcher.follow(node, offset):
                     tail, offset = (tail + part.data)[-ERROR_BYTES:], part.offset + len(part.data)
-                    if part.state not in (RUNNING, CLOSED):
+                    if part.state not in ALIVE:
                         return part.state, tail.decode(errors="replace").strip()
             except HostError as error:
                 problem = str(error)
