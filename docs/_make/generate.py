@@ -51,6 +51,7 @@ def quote_diff(before: str, after: str) -> str:
     """Return the changes from one file to another as a code block."""
     old, new = ((ROOT / path).read_text().splitlines() for path in (before, after))
     lines = list(difflib.unified_diff(old, new, before, after, n=1, lineterm=""))
+    lines = ["@@" if line.startswith("@@") else line for line in lines]  # without line numbers
     return "\n".join(["```diff", *(line.rstrip() for line in lines), "```"])
 
 

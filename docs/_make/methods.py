@@ -165,7 +165,8 @@ def describe_option(text: str, annotation: Any) -> str:
     names_choices = bool(choices) and all(choice in text for choice in choices)
     text = to_markdown(text)
     is_obvious = allowed in ("", ">0", "≥0", "≥1")
-    return text if is_obvious or names_choices else f"{text} ({allowed})"
+    names_range = re.search(r"\bin [\[(]0, 1[\])]", text)
+    return text if is_obvious or names_choices or names_range else f"{text} ({allowed})"
 
 
 def list_options(name: str) -> list[Option]:

@@ -1,6 +1,7 @@
 """Reference tables that are generated from the code."""
 
 import inspect
+import textwrap
 from collections import Counter
 from collections.abc import Iterable
 from importlib import import_module
@@ -125,9 +126,15 @@ def exports(module_name: str, *main_names: str) -> str:
     return "\n".join(lines)
 
 
-def quote_starter_script() -> str:
-    """Return the script that ``offbeat new script`` writes, as a code block."""
-    return f"<!-- not run: offbeat new script has written it -->\n```python\n{new.SCRIPT}```"
+def quote_starter_loop() -> str:
+    """Return the training loop of the script that ``offbeat new script`` writes, as a block."""
+
+    def quote(start: str, end: str) -> str:
+        return textwrap.dedent(new.SCRIPT[new.SCRIPT.index(start) : new.SCRIPT.index(end)])
+
+    setup = quote("    optimizer = torch.optim", "    @torch.no_grad()")
+    code = setup + quote("    for step in range", "    if optimizer.is_main")
+    return f"<!-- not run: offbeat new script has written it -->\n```python\n{code}```"
 
 
 def list_demo_parts() -> str:
