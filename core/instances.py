@@ -24,12 +24,13 @@ def copy_instance(template: T, shared: Iterable[object] = ()) -> T:
     memo: dict[int, object] = {id(value): value for value in shared}
     memo[id(template)] = instance
     for name, value in getattr(template, "__dict__", {}).items():
-        attempt = dict(memo)  # a copy that fails must not leave half-made objects in the memo
+        # One memo serves all, since ``deepcopy`` stores its id in it, which a later object may get.
+        known = set(memo)
         try:
-            vars(instance)[name] = value if name == "spec" else deepcopy(value, attempt)
+            vars(instance)[name] = value if name == "spec" else deepcopy(value, memo)
         except NOT_COPYABLE:
-            continue
-        memo = attempt
+            for key in memo.keys() - known:  # those of half-made objects
+                del memo[key]
     return instance
 
 
