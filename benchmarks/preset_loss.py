@@ -25,7 +25,8 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import offbeat
-from offbeat.runtime.experiment.training import ASGRAD_METHODS
+from offbeat.algorithms.base import ALGORITHMS
+from offbeat.runtime.experiment.training import is_asgrad
 
 DDP, BALANCE = "allreduce", ", balance"
 ASGRAD, NESTEROV = "asgrad(compressor=int4)", "delayed-nesterov-auto(compressor=int4)"
@@ -108,7 +109,7 @@ def train(
     slow = nodes // 4 if has_stragglers else 0
     end = {"seconds": case.steps * SLOWDOWN} if slow else {"gradients": case.steps * nodes}
     warmup = problem.warmup_share * case.steps * (FULL_SPEED if slow and name != DDP else 1)
-    warmup *= nodes if method.startswith(ASGRAD_METHODS) else 1  # a server counts each gradient
+    warmup *= nodes if is_asgrad(ALGORITHMS.parse(method)) else 1  # it counts each gradient
     speeds = [1] * (nodes - slow) + [SLOWDOWN] * slow
     try:
         result = offbeat.run(

@@ -10,6 +10,8 @@ from offbeat.extend import ALGORITHMS, Algorithm, Positive
 class Patient(Algorithm):
     """Asynchronous SGD whose step is divided by 1 + staleness."""
 
+    optimizer_use = "server"  # given an optimiser, lr is 1, and that steps on what apply gets
+
     def __init__(self, lr):
         self.lr = lr
 
@@ -19,7 +21,7 @@ class Patient(Algorithm):
 
     def arrive(self, server, update):
         staleness = server.step - update.step
-        server.apply(self.lr / (1 + staleness) * update.payload)
+        server.apply(update.payload, lr_factor=self.lr / (1 + staleness))
         server.assign(update.worker)
 
 
@@ -35,6 +37,8 @@ from offbeat.extend import Channel, Gossip  # noqa: E402 - the manual quotes eac
 
 class Averaging(Gossip):
     """D-SGD: average with the neighbours, then a gradient step."""
+
+    optimizer_use = "step"  # given an optimiser, lr is 1, and tell gets that optimiser's step
 
     def __init__(self, lr):
         super().__init__({"x": Channel()})  # published in every round

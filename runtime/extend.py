@@ -20,7 +20,7 @@
 """
 
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message
-from offbeat.algorithms.gossip.contract import Channel, Gossip, NeighbourChannel, Node
+from offbeat.algorithms.gossip.contract import Channel, Gossip, NeighbourChannel, Node, PairChannel
 from offbeat.algorithms.server import ALGORITHMS, Algorithm, Server, Update
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core.capabilities import Capabilities
@@ -115,6 +115,7 @@ __all__ = [
     "NonNegative",
     "NonNegativeInt",
     "Notify",
+    "PairChannel",
     "Positive",
     "PositiveInt",
     "Probe",

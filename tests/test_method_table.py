@@ -23,6 +23,7 @@ ROWS = {
     for methods, cells in re.findall(r"(?m)^\| (.*?) ((?:\| (?:yes|no) ){4})", PAGE.read_text())
 }
 NAMED = {name: cells for text, cells in ROWS.items() for name in re.findall("`(.*?)`", text)}
+IN_SCRIPTS = re.findall("`(.*?)`", PAGE.read_text().split("| A job is")[1].split("<!--")[0])
 NODES = 4
 WITH_CONSTANTS = {"adom-plus": "adom-plus(smooth=1.0, mu=0.1)"}  # which a script cannot derive
 TASKS = ("quadratic", "logistic:iris", "mlp:iris", "paths('lm', [2, 2])")
@@ -30,7 +31,7 @@ TASKS = ("quadratic", "logistic:iris", "mlp:iris", "paths('lm', [2, 2])")
 
 def find_row(name):
     method = ALGORITHMS.parse(name)
-    kind = "other server"
+    kind = "server methods of" if name in IN_SCRIPTS else "other server"
     if isinstance(method, Gossip):
         kind = "other synchronous" if method.synchronous else "asynchronous"
     return NAMED.get(name) or next(cells for text, cells in ROWS.items() if text.startswith(kind))

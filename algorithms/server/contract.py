@@ -125,8 +125,12 @@ class Server(Protocol):
         """Number of jobs that are assigned and have not yet returned."""
         ...
 
-    def apply(self, delta: NDArray) -> None:
-        """Take one server step: x <- x - delta."""
+    def apply(self, delta: NDArray, lr_factor: float = 1.0) -> None:
+        """Take one server step: x <- x - lr_factor delta.
+
+        With ``optimizer_use = "server"``, a run's optimiser steps on ``delta`` instead, and its
+        learning rate is multiplied by ``lr_factor``. Adam would undo a factor on ``delta``.
+        """
         ...
 
     def assign(

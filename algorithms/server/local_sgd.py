@@ -511,6 +511,8 @@ def async_local_sgd(
 class Delayed(Method):
     """The Delayed Nesterov method. It validates c <= 1 / N once the worker count is known."""
 
+    _family = "delayed nesterov"
+
     def __init__(self, plan: Plan, rule: DelayedNesterov, lr: float) -> None:
         super().__init__(plan, [rule, StepSize(lr)])
 

@@ -408,7 +408,8 @@ class BarrierMean(Rule):
             self.total = g if self.total is None else self.total + g
         self.count += 1
         # Keep the update, because the round may end with a lost job instead of a result.
-        self.last = SimpleNamespace(**{name: getattr(update, name) for name in UPDATE_FIELDS})
+        fields = {name: getattr(update, name, None) for name in UPDATE_FIELDS}  # a script has fewer
+        self.last = SimpleNamespace(**fields)
         return None if server.outstanding else self.mean(server)
 
     def mean(self, server: Server) -> NDArray:

@@ -17,6 +17,7 @@ from offbeat.deploy.remote.project_files import (
 )
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.script_files import ScriptFiles, list_relative_paths, name_entries
+from offbeat.runtime.launch.method_options import list_method_files
 
 __all__: list[str] = []
 
@@ -110,6 +111,12 @@ class Project:
             found = ScriptFiles(self.script, folder, words, with_data=True)
             files.add_needed(found.paths)
             outside = found.list_outside_paths()  # only those from the working directory count
+        for path in map(Path.resolve, list_method_files(request.forwarded)):
+            files.add_needed(ScriptFiles(path, path.parent, (), with_data=True).paths)
+            if path not in files.listing:
+                raise ConfigError(
+                    f"--exclude: it leaves out the method {path}. Use another pattern."
+                )
         inner = self.root, self.script.parent
         return [path for path in outside if not any(map(path.is_relative_to, inner))]
 

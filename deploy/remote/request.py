@@ -1,14 +1,17 @@
 """What ``offbeat launch --hosts`` was asked to run, and the command of each machine."""
 
 import os
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from offbeat.core import defaults
+from offbeat.core.registry import FILE_REFERENCE
 from offbeat.deploy.remote.placement import NodeShare
 from offbeat.deploy.remote.variables import write_wrapper_call
+from offbeat.runtime.launch.method_options import METHOD_OPTIONS
 from offbeat.runtime.launch.modules import name_script
 
 __all__: list[str] = []
@@ -53,10 +56,17 @@ class HostsRequest:
 
     def list_launch_words(self, without: str = "", workdir: Path | None = None) -> list[str]:
         """Return the arguments of ``offbeat launch`` that are the same on all machines."""
+
+        def name_in_copy(found: re.Match[str]) -> str:
+            path = Path(found[1].strip()).expanduser().resolve()
+            return f"{os.path.relpath(path, workdir or self.root)}:{found[2]}"
+
         words = [] if self.processes == 1 else [f"--nproc-per-node={self.processes}"]
         for key, value in self.forwarded.items():
             if value is not None and value is not False and key != without:
                 option = f"--{key.replace('_', '-')}"
+                if key in METHOD_OPTIONS:
+                    value = FILE_REFERENCE.sub(name_in_copy, str(value))
                 words.append(option if value is True else f"{option}={value}")
         if self.module:
             words += name_script(self.script, self.module)

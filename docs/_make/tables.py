@@ -10,10 +10,13 @@ from typing import Any
 import typer
 
 from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import OffbeatError
 from offbeat.runtime.cli import demo, demo_script, new
 from offbeat.runtime.cli.commands import LISTS, app
 from offbeat.runtime.experiment.memory import estimate_memory
+from offbeat.runtime.experiment.script_methods import find_script_obstacle
+from offbeat.runtime.experiment.training import find_optimizer_use, has_local_jobs_in_script
 
 
 def escape(text: str) -> str:
@@ -41,6 +44,23 @@ def named() -> str:
             lines += ["", f"These are the worker sides of methods, which select them: {names}."]
         lines.append("")
     return "\n".join(lines)
+
+
+def script_servers() -> str:
+    """Return which built-in server methods a script can run, as its own check decides."""
+    groups: dict[str, list[str]] = {}
+    for name in ALGORITHMS:
+        if isinstance(method := ALGORITHMS.parse(name), Gossip) or find_script_obstacle(method, 8):
+            continue
+        if has_local_jobs_in_script(method):
+            kind = "local steps of the script's optimiser"
+        elif find_optimizer_use(method) == "server":
+            kind = "one gradient"
+        else:
+            kind = "one gradient, with `optimizer=None`"
+        groups.setdefault(kind, []).append(f"`{name}`")
+    rows = [f"| {kind} | {', '.join(names)} |" for kind, names in groups.items()]
+    return "\n".join(["| A job is | Server methods that a script runs |", "|---|---|", *rows])
 
 
 def exits() -> str:

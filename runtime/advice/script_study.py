@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.registry import FILE_REFERENCE
 from offbeat.runtime.advice.candidates import MAX_LOCAL_STEPS, MIN_LOCAL_STEPS, MIN_ROUNDS
 from offbeat.runtime.advice.cluster import DEVICES, has_unequal_workers
 from offbeat.runtime.advice.script_arguments import parse_candidates, parse_length, write_command
@@ -21,6 +22,8 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.fitting import get_own_topology
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.experiment.memory import count_neighbours
+from offbeat.runtime.experiment.script_methods import find_script_obstacle
+from offbeat.runtime.experiment.training import can_divide_steps, has_gradient_jobs
 from offbeat.runtime.studies import race, script_metrics
 from offbeat.runtime.studies.lines import Line, Table, get_curve
 from offbeat.runtime.studies.plan import format_gigabytes
@@ -57,6 +60,7 @@ class Request(NamedTuple):
         fleet: The fleet's text, with its rates and its device.
         length: The value of ``{length}`` for DDP, if there is one.
         candidates: The values to try for each other placeholder.
+        further: The spec strings of the user's own entrants.
     """
 
     script: Path
@@ -64,6 +68,7 @@ class Request(NamedTuple):
     fleet: str
     length: float | None
     candidates: Grid
+    further: Sequence[str] = ()
 
 
 def make_request(
@@ -73,13 +78,20 @@ def make_request(
     device: str | None = None,
     length: str | None = None,
     tune: Sequence[str] = (),
+    also: Sequence[str] = (),
 ) -> Request:
     """Return the request of these options, or raise ConfigError."""
     first_length = None if length is None else parse_length(length)
     candidates = parse_candidates(tune)
     names = [*([] if length is None else [race.LENGTH]), *candidates]
     command = write_command([str(script), *arguments], names)
-    return Request(script, command, complete_fleet_text(fleet, device), first_length, candidates)
+    fleet = complete_fleet_text(fleet, device)
+    for text in also:
+        if obstacle := find_script_obstacle(
+            make_part(ALGORITHMS, text), parse_fleet(fleet).workers
+        ):
+            raise ConfigError(f"--also: {obstacle}")
+    return Request(script, command, fleet, first_length, candidates, also)
 
 
 def complete_fleet_text(text: str, device: str | None) -> str:
@@ -184,7 +196,9 @@ def choose_metric(line: Line, given: str | None) -> str:
     return metric
 
 
-def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
+def choose_methods(
+    fleet: Fleet, ddp_folder: Path, further: Sequence[str] = ()
+) -> dict[str, Choice]:
     """Return the methods by their labels, each with the settings that suit the run of ``ddp``."""
     summary = json.loads((ddp_folder / "summary.json").read_bytes())
     workers = summary["workers"]
@@ -211,6 +225,14 @@ def choose_methods(fleet: Fleet, ddp_folder: Path) -> dict[str, Choice]:
     if summary["has_own_data"]:  # which may or may not be alike
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
         choices["corrected Nesterov"] = Choice(corrected, balances)
+    for text in further:
+        method = make_part(ALGORITHMS, text)
+        can_balance = can_divide_steps(method) or has_gradient_jobs(method)
+        label = FILE_REFERENCE.sub(r"\2", text)
+        label = text if label in choices else label
+        choices[f"{label} as given" if label in choices else label] = Choice(
+            text, balances and can_balance
+        )
     return choices | (HOOKS if has_slow_links else {})
 
 
@@ -244,7 +266,7 @@ def _choose_local_steps(summary: Table, is_quantised: bool) -> int:
 
 def describe_memory(algorithm: str, fleet: Fleet) -> list[str]:
     """Return what a method adds on the GPU and on the host, in float32 copies of the model."""
-    method, neighbours = ALGORITHMS.parse(algorithm), 0
+    method, neighbours = make_part(ALGORITHMS, algorithm), 0
     if graph := get_own_topology(method):
         neighbours = count_neighbours(make_part(TOPOLOGIES, graph, n=fleet.workers))
     cells = []

@@ -77,6 +77,14 @@ def advise(
             "try. Repeat it for several names.",
         ),
     ] = None,
+    also: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="METHOD",
+            help='With --script, a further method to race, such as "rule.py:MyRule". It may be '
+            "repeated.",
+        ),
+    ] = None,
     arguments: Annotated[
         list[str] | None,
         typer.Argument(
@@ -105,13 +113,19 @@ def advise(
         # Without a task, the parser takes the fleet for it, and the first argument for the fleet.
         words = [] if fleet is None else [fleet, *(arguments or ())]
         folder = None if out == Path(advising.FOLDER) else out
-        request = make_request(script.expanduser(), words, task, device, length, tune or [])
+        request = make_request(
+            script.expanduser(), words, task, device, length, tune or [], also or []
+        )
         advise_script(request, folder, overrides or [])
         return
     if length is not None or tune:
         raise ConfigError(
             f"{'--tune' if tune else '--length'} is for --script. For a model, pass --steps and "
             "--optimizer; advise tunes the other methods itself."
+        )
+    if also:
+        raise ConfigError(
+            "--also is for --script. For a model, compare methods with offbeat study."
         )
     if arguments:
         raise ConfigError(

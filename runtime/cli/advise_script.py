@@ -42,7 +42,7 @@ def advise_script(request: Request, out: Path | None, overrides: Sequence[str]) 
         assert first.race_options is not None
         metric = script_study.choose_metric(line, first.race_options.metric)
         fleet = parse_fleet(cell.table["fleet"])
-        choices = script_study.choose_methods(fleet, folder / FOLDERS / cell.key)
+        choices = script_study.choose_methods(fleet, folder / FOLDERS / cell.key, request.further)
         study = make_study(choices, metric)
         write_atomically(folder / STUDY_FILE, tomli_w.dumps(study.source).encode())
         print_plain(f"That took {line['wall_s']:.0f} s. {len(choices) - 1} other methods follow.")

@@ -119,6 +119,8 @@ from offbeat.extend import Algorithm, Positive
 class {name}(Algorithm):
     """x <- x - lr g with each gradient that arrives, whose worker gets the next job."""
 
+    optimizer_use = "server"  # given an optimiser, lr is 1, and that steps on what apply gets
+
     def __init__(self, lr: Positive = 0.1):
         self.lr = lr
 
@@ -133,6 +135,8 @@ from offbeat.extend import Channel, Gossip, Positive
 
 class {name}(Gossip):
     """x <- sum_j w_ij (x_j - lr g_j): a step, then the average with the neighbours."""
+
+    optimizer_use = "step"  # given an optimiser, lr is 1, and g is that optimiser's step
 
     def __init__(self, lr: Positive = 0.1):
         super().__init__({{"x": Channel()}})
@@ -255,6 +259,10 @@ def new(
         arguments
     )
     typer.echo(f"{path}: run it with: offbeat run {rest}")
+    typer.echo(
+        f'{path}: race it on a script with: offbeat advise "4 20ms stragglers=1x4" '
+        f'--script train.py --also "{path}:{class_name}"'
+    )
     typer.echo(f"{test}: test it with: pytest {test}")
 
 

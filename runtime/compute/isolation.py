@@ -48,8 +48,8 @@ class IsolatedServer:
             "Call server.apply(delta) to take the step x - delta."
         )
 
-    def apply(self, delta: ArrayLike) -> None:
-        """Take the step ``x - delta``, in the model's precision."""
+    def apply(self, delta: ArrayLike, lr_factor: float = 1.0) -> None:
+        """Take the step ``x - lr_factor * delta``, in the model's precision."""
         x = self._server.x
         step = np.asarray(delta, x.dtype)
         if step.shape != x.shape:
@@ -57,7 +57,7 @@ class IsolatedServer:
                 f"the method applied a step of shape {list(step.shape)}, but the model has shape "
                 f"{list(x.shape)}"
             )
-        self._server.apply(step)
+        self._server.apply(step, float(lr_factor))
 
     def assign(
         self,

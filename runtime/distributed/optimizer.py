@@ -14,6 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.server import Algorithm
 from offbeat.core.errors import ConfigError
 from offbeat.core.system import is_in_signal_handler, retain_freed_memory
 from offbeat.runtime.distributed import checkpoints
@@ -24,6 +25,7 @@ from offbeat.runtime.distributed.loop.schedule import Schedule, Scheduler
 from offbeat.runtime.distributed.place import before_wrapping
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.reporting.records import RunStats
+from offbeat.runtime.distributed.server_settings import find_own_rate
 from offbeat.runtime.distributed.settings import (
     DEFAULT_LOCAL_STEPS,
     Options,
@@ -73,7 +75,7 @@ class DistributedOptimizer(Optimizer):
     With "allreduce", gradients are averaged during the backward pass, exactly as with
     DistributedDataParallel. With other methods they stay local, and ``step`` communicates. With
     "async-allreduce" it applies every mean gradient that has arrived: on a slow rank, several.
-    With AsGrad and delayed Nesterov, every rank holds the server's state, so none is special.
+    With a server method, every rank holds the server's state, so none is special.
 
     A new wrapper takes the model over from earlier ones, starting from the ranks' mean. Wrap each
     of a model's optimisers with the same settings, and they share their communication.
@@ -83,10 +85,10 @@ class DistributedOptimizer(Optimizer):
             subgroup, the ranks of that subgroup are one node.
         optimizer: Takes the local steps; with "motef", on the tracked gradient and without its own
             momentum. None leaves the step to the method.
-        algorithm: AsGrad ("asgrad", "shuffled-auto", "shuffled", "pure", "random"), delayed
-            Nesterov ("delayed-nesterov-auto", "delayed-nesterov", "dylu"), "async-allreduce",
-            "async-diloco", or a synchronous gossip or all-reduce method such as "motef-auto". It is
-            a spec string or a ``Gossip``.
+        algorithm: A server method whose job is one gradient, such as "asgrad", "ringleader" or
+            your own; delayed Nesterov ("delayed-nesterov-auto", "delayed-nesterov", "dylu");
+            "async-allreduce"; "async-diloco"; or a synchronous gossip or all-reduce method such as
+            "motef-auto". It is a spec string, such as "rule.py:MyRule", or an object.
         topology: The graph, in any form that ``offbeat.run`` takes. Methods that only all-reduce
             need none.
         local_steps: The number of steps between two rounds of communication; with "async-diloco"
@@ -122,7 +124,7 @@ class DistributedOptimizer(Optimizer):
         self,
         model: nn.Module,
         optimizer: Optimizer | None,
-        algorithm: Gossip | str | Mapping[str, Any],
+        algorithm: Algorithm | Gossip | str | Mapping[str, Any],
         topology: TopologyLike | str | Mapping[str, Any] | None = None,
         *,
         local_steps: int = DEFAULT_LOCAL_STEPS,
@@ -144,9 +146,12 @@ class DistributedOptimizer(Optimizer):
         self._settings = replica.setup.settings
         method = replica.setup.method
         self.optimizer = optimizer
-        if optimizer is None:  # a plain one holds the method's learning rate, for schedulers
-            rate = {"lr": method.lr} if method.schedulable and hasattr(method, "lr") else {}
-            self._inner = Optimizer(list(replica.parameters.trainable.values()), rate)
+        if optimizer is None and (server_method := replica.setup.server_method) is not None:
+            rate = find_own_rate(server_method)  # by which the stepper divides again
+            self._inner: Optimizer = torch.optim.SGD(replica.parameters.parameters(), rate)
+        elif optimizer is None:  # a plain one holds the method's learning rate, for schedulers
+            rates = {"lr": method.lr} if method.schedulable and hasattr(method, "lr") else {}
+            self._inner = Optimizer(list(replica.parameters.trainable.values()), rates)
         else:
             self._inner = optimizer
         super().__setstate__({})  # unlike __init__, it sets up the hooks but adds no groups

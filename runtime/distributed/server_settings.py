@@ -1,7 +1,6 @@
 """Checks the server methods that ``DistributedOptimizer`` runs, and finds the rounds for each."""
 
 import math
-from copy import deepcopy
 from typing import TYPE_CHECKING, TypeGuard, cast
 
 from torch.optim import LBFGS, Optimizer, SparseAdam
@@ -9,18 +8,27 @@ from torch.optim import LBFGS, Optimizer, SparseAdam
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.server.method import Method
+from offbeat.algorithms.server import Algorithm
+from offbeat.algorithms.server.method import StepSize
 from offbeat.core.errors import ConfigError
-from offbeat.core.state import hash_state
+from offbeat.core.instances import copy_instance, find_changes
+from offbeat.core.registry import Spec
+from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.experiment.momentum import (
     derives_outer_momentum,
     fit_momentum,
     fit_outer_momentum,
 )
+from offbeat.runtime.experiment.script_methods import try_method
+from offbeat.runtime.experiment.script_server import MethodNeeds
 from offbeat.runtime.experiment.training import (
-    ASGRAD_METHODS,
     DRIFT_NEEDS_GRADIENT,
     adapt_to_optimizer,
+    corrects_drift,
+    describe_declaration,
+    find_optimizer_use,
+    has_gradient_jobs,
+    is_asgrad,
 )
 
 if TYPE_CHECKING:
@@ -32,47 +40,89 @@ def has_windows(plan: object) -> TypeGuard["Windows"]:
     return hasattr(plan, "grace_s")
 
 
-def has_dylu(method: Method | None) -> bool:
+def has_dylu(method: Algorithm | None) -> bool:
     """Return whether the method gives slow ranks fewer local steps."""
-    plan = method and method.schedule
+    plan = getattr(method, "schedule", None)
     return has_windows(plan) and plan.local is not None
 
 
 def fit_server_method(
-    given: Method, optimizer: Optimizer | None, local_steps: int, replicas: int
-) -> tuple[Method, list[str]]:
+    given: Algorithm, optimizer: Optimizer | None, local_steps: int, replicas: int
+) -> tuple[Algorithm, list[str]]:
     """Return a copy of the method as it runs with ``optimizer``, and the notes on its settings.
 
     Raises:
         ConfigError: It does not fit the other arguments, or has an option only for simulations.
     """
-    name, spec = get_method_name(given), given.spec
-    if spec is None or hash_state(given) != hash_state(ALGORITHMS[name](**spec.options)):
+    name, spec, sends_gradients = get_method_name(given), given.spec, has_gradient_jobs(given)
+    is_rebuilt = not sends_gradients or (spec is not None and optimizer is not None)
+    if is_rebuilt and (spec is None or _is_modified(given, spec)):
         raise ConfigError(
             f"algorithm: this {name} was modified after it was created, and the change would be "
             "lost. Pass an unmodified one."
         )
-    is_asgrad = name in ASGRAD_METHODS
-    if not isinstance(optimizer, Optimizer) or (is_asgrad and isinstance(optimizer, LBFGS)):
-        raise ConfigError(
-            f"optimizer: {name} needs a torch optimiser that steps on one gradient. Pass one, "
-            "such as AdamW."
-        )
-    if given.corrects_drift and isinstance(optimizer, LBFGS | SparseAdam):
-        raise ConfigError(DRIFT_NEEDS_GRADIENT)
-    if is_asgrad and local_steps > 1:
+    if sends_gradients and local_steps > 1:
         raise ConfigError(
             f"local_steps: {name} sends every gradient. Leave local_steps out, or use "
             '"delayed-nesterov-auto".'
         )
-    if has_windows(given.schedule):
-        _check_windows(name, given.schedule)
-    method, note = adapt_to_optimizer(deepcopy(given))
-    method.check(replicas)
+    given.check(replicas)
+    if sends_gradients and optimizer is None:
+        return copy_instance(given), []
+    if not isinstance(optimizer, Optimizer) or (sends_gradients and isinstance(optimizer, LBFGS)):
+        raise ConfigError(
+            f"optimizer: {name} needs a torch optimiser that steps on one gradient. Pass one, "
+            "such as AdamW."
+        )
+    if sends_gradients and find_optimizer_use(given) != "server":
+        raise ConfigError(
+            f"optimizer: in a script, {name} makes its own step. Pass optimizer=None, and set the "
+            f"learning rate of the method.{describe_declaration(given)}"
+        )
+    if corrects_drift(given) and isinstance(optimizer, LBFGS | SparseAdam):
+        raise ConfigError(DRIFT_NEEDS_GRADIENT)
+    if has_windows(plan := getattr(given, "schedule", None)):
+        _check_windows(name, plan)
+    method, note = adapt_to_optimizer(copy_instance(given))
     notes = [note, *fit_momentum(method, optimizer, replicas)]
     if derives_outer_momentum(method):
         notes.append(fit_outer_momentum(method, type(optimizer).__name__, replicas, local_steps))
     return method, notes
+
+
+def _is_modified(method: Algorithm, spec: Spec) -> bool:
+    return bool(
+        set(find_changes(method, ALGORITHMS[spec.name](**spec.options))) - {"optimizer_use"}
+    )
+
+
+def find_method_needs(
+    method: Algorithm, parameters: LoopParameters, replicas: int, has_optimizer: bool
+) -> MethodNeeds | None:
+    """Return what the method's hooks need; None if a stepper takes its steps without them.
+
+    Raises:
+        ConfigError: A script cannot run them with this model.
+    """
+    is_plain = is_asgrad(method) and has_optimizer and method.rules == [StepSize(1.0)]
+    if is_plain or not has_gradient_jobs(method):
+        return None
+    name = get_method_name(method)
+    if any(hasattr(p, "to_local") for p in parameters.parameters()):
+        raise ConfigError(
+            f"model: {name} computes with whole gradients, and this model is sharded. Use "
+            'DistributedDataParallel within a machine, or "asgrad" with an optimiser.'
+        )
+    try:
+        return try_method(method, replicas, has_optimizer)
+    except ConfigError as error:
+        raise ConfigError(f"algorithm: {name} {error}") from None
+
+
+def find_own_rate(method: Algorithm) -> float:
+    """Return the rate that schedulers see if the method makes its own step; 1 if it has none."""
+    rate = getattr(method, "lr", method.spec.options.get("lr") if method.spec else None)
+    return float(rate) if isinstance(rate, int | float) and rate > 0 else 1.0
 
 
 def _check_windows(name: str, plan: "Windows") -> None:
@@ -90,15 +140,16 @@ def _check_windows(name: str, plan: "Windows") -> None:
         )
 
 
-def make_carrier(method: Method) -> Gossip:
+def make_carrier(method: Algorithm) -> Gossip:
     """Return the all-reduce whose kind of loop, messages and checkpoints a server method has."""
     from offbeat.algorithms.compression.partition import can_partition
 
-    name, compressor = get_method_name(method), method.update_compressor or "identity"
+    name = get_method_name(method)
+    compressor = getattr(method, "update_compressor", None) or "identity"
     if not can_partition(made(compressor)):
         raise ConfigError(
             f'compressor: in a script, {name} cannot use "{compressor}". Use "int8", "int4" or '
             '"bf16".'
         )
-    carrier = "async-allreduce" if name in ASGRAD_METHODS else "async-diloco"
+    carrier = "async-allreduce" if has_gradient_jobs(method) else "async-diloco"
     return cast(Gossip, ALGORITHMS[carrier](compressor=compressor))

@@ -16,7 +16,8 @@ from torch.optim import LBFGS, SGD, Optimizer, SparseAdam
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.algorithms.gossip.ddp_hooks import DDPHook, find_hook
-from offbeat.algorithms.server.method import Method
+from offbeat.algorithms.server import Algorithm
+from offbeat.algorithms.server.method import Permuted, Uniform
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
 from offbeat.core.state import hash_state, is_offbeat_class
@@ -25,7 +26,12 @@ from offbeat.runtime.distributed.comm.ranks import find_island
 from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import divide_model
 from offbeat.runtime.distributed.model.parameters import LoopModel, LoopParameters
-from offbeat.runtime.distributed.server_settings import fit_server_method, has_dylu, make_carrier
+from offbeat.runtime.distributed.server_settings import (
+    find_method_needs,
+    fit_server_method,
+    has_dylu,
+    make_carrier,
+)
 from offbeat.runtime.experiment import checks
 from offbeat.runtime.experiment.components import complete_topology, make_part
 from offbeat.runtime.experiment.momentum import (
@@ -33,13 +39,14 @@ from offbeat.runtime.experiment.momentum import (
     fit_momentum,
     replaces_momentum,
 )
+from offbeat.runtime.experiment.script_methods import find_script_obstacle
+from offbeat.runtime.experiment.script_server import MethodNeeds
 from offbeat.runtime.experiment.training import (
-    ASGRAD_METHODS,
-    NESTEROV_METHODS,
     STEPPED_BY_METHOD,
     adapt_to_optimizer,
     corrects_drift,
     count_warmup_rounds,
+    describe_declaration,
     find_optimizer_use,
     has_gradient_rounds,
     has_outer_rounds,
@@ -60,7 +67,6 @@ class _Default(int):
 
 
 DEFAULT_LOCAL_STEPS: int = _Default(1)
-ALL_REDUCE_FORMS = "diloco", "local-sgd"  # server methods that also run without a server
 
 
 class Options(NamedTuple):
@@ -77,7 +83,7 @@ class Options(NamedTuple):
 class MethodArguments(NamedTuple):
     """The arguments of ``DistributedOptimizer`` that describe the method."""
 
-    algorithm: Gossip | str | Mapping[str, object]
+    algorithm: Algorithm | Gossip | str | Mapping[str, object]
     topology: TopologyLike | str | Mapping[str, object] | None
     options: Options
 
@@ -94,7 +100,8 @@ class Setup(NamedTuple):
         is_balanced: Whether a step's micro-batches are divided among the ranks by their speeds.
         is_adaptive: Whether an optimiser may give small gradients steps as large as the others'.
         offloads_gradients: Whether "async-allreduce" moves each gradient to the host at once.
-        server_method: AsGrad or delayed Nesterov. ``method`` is then that of ``make_carrier``.
+        server_method: A method with a server. ``method`` is then that of ``make_carrier``.
+        method_needs: What its hooks need, unless the stepper runs only its plan.
         method_notes: What the method has derived from the optimiser.
         is_ddp: Whether the script has asked for "ddp", without options that PyTorch's lacks.
         hook: The communication hook of PyTorch that "ddp" emulates, if any.
@@ -109,7 +116,8 @@ class Setup(NamedTuple):
     is_balanced: bool = False
     is_adaptive: bool = False
     offloads_gradients: bool = False
-    server_method: Method | None = None
+    server_method: Algorithm | None = None
+    method_needs: MethodNeeds | None = None
     method_notes: Sequence[str] = ()
     is_ddp: bool = False
     hook: DDPHook | None = None
@@ -128,7 +136,7 @@ class Setup(NamedTuple):
 
     @property
     def has_job_queues(self) -> bool:
-        """Whether the method is of AsGrad, whose ranks may have several jobs or none."""
+        """Whether a server assigns single gradients, so that a rank may have several or none."""
         return self.server_method is not None and self.has_late_gradients
 
     @property
@@ -139,7 +147,8 @@ class Setup(NamedTuple):
     @property
     def shuffles_jobs(self) -> bool:
         """Whether it gives slow ranks as many jobs as fast ones."""
-        return self.has_job_queues and self.name != "pure"
+        order = getattr(getattr(self.server_method, "schedule", None), "order", None)
+        return isinstance(order, Permuted | Uniform)
 
     @property
     def seed(self) -> int:
@@ -176,13 +185,13 @@ class Setup(NamedTuple):
 
     @property
     def has_late_gradients(self) -> bool:
-        """Whether the method is "async-allreduce", or of AsGrad."""
+        """Whether the method is "async-allreduce", or has job queues."""
         return has_gradient_rounds(self.method)
 
     @property
     def holds_one_model(self) -> bool:
         """Whether the user's optimiser takes the same steps on all ranks."""
-        return self.has_optimizer and (self.averages_gradients or self.has_late_gradients)
+        return self.has_late_gradients or (self.has_optimizer and self.averages_gradients)
 
     @property
     def has_optimizer(self) -> bool:
@@ -239,7 +248,7 @@ class Setup(NamedTuple):
 def make_setup(
     model: nn.Module,
     optimizer: Optimizer | None,
-    algorithm: Gossip | str | Mapping[str, object],
+    algorithm: Algorithm | Gossip | str | Mapping[str, object],
     topology: TopologyLike | str | Mapping[str, object] | None,
     options: Options,
     nodes: int,
@@ -258,7 +267,9 @@ def make_setup(
             f"balance: ddp(hook={hook.name}) stands in for PyTorch's DDP, which "
             'cannot divide a step. Leave balance out, or use "allreduce(compressor=int4)".'
         )
-    if name in (*ASGRAD_METHODS, *NESTEROV_METHODS) and isinstance(given, Method):
+    if obstacle := find_script_obstacle(given, run_nodes or nodes):
+        raise ConfigError(f"algorithm: {obstacle}")
+    if not isinstance(given, Gossip):
         server_method, notes = fit_server_method(given, optimizer, local_steps, run_nodes or nodes)
         given = make_carrier(server_method)
         if topology is not None:
@@ -269,7 +280,9 @@ def make_setup(
         elif options.balance == "micro-batches" and has_dylu(server_method):
             notes.append(f"balance: {name} gives slow ranks fewer local steps, with whole batches.")
             options = options._replace(balance=None)
-    method, note = make_method(given, optimizer, local_steps)
+    method, note = given, ""
+    if server_method is None or optimizer is not None:
+        method, note = make_method(given, optimizer, local_steps)
     if method._family is None:
         nodes = run_nodes or nodes
     parameters = LoopParameters(model)
@@ -284,8 +297,11 @@ def make_setup(
         for text in filter(None, [*notes, *graph_notes, *method.list_mode_warnings(False)]):
             log.warning("%s", text)
     settings = describe_settings(network, parameters, optimizer, local_steps)
+    needs = None
     if server_method is not None:
-        settings["algorithm"] = str(server_method.spec)
+        settings["algorithm"] = str(server_method.spec or _describe_object(server_method))
+        has_optimizer = optimizer is not None
+        needs = find_method_needs(server_method, parameters, run_nodes or nodes, has_optimizer)
     setup = Setup(
         parameters,
         network,
@@ -295,6 +311,7 @@ def make_setup(
         and (bool(options.offload) or not may_share_device(parameters.device)),
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
         server_method=server_method,
+        method_needs=needs,
         method_notes=[text for text in notes if text and text.startswith(name)],
         is_ddp=(is_named_ddp(algorithm) or bool(hook)) and method.exact and not options.balance,
         hook=hook,
@@ -329,7 +346,7 @@ def find_max_grad_norm(method: object, options: Options) -> float | None:
     return float(given)
 
 
-def _choose_local_steps(method: Method | Gossip, given: int) -> int:
+def _choose_local_steps(method: Algorithm | Gossip, given: int) -> int:
     if isinstance(given, _Default):
         return method.default_local_steps if derives_outer_momentum(method) else int(given)
     if type(given) is not int or given < 1:
@@ -423,31 +440,14 @@ def place_rounds(setup: Setup, offload: bool | None, uses_gloo: bool, has_group:
 
 
 def make_method(
-    method: Gossip | Method, optimizer: Optimizer | None, local_steps: int
+    method: Gossip, optimizer: Optimizer | None, local_steps: int
 ) -> tuple[Gossip, str]:
     """Return the method as it runs with ``optimizer``, and a note if an option is ignored.
 
     Raises:
-        ConfigError: It is no synchronous gossip method, or does not fit the other arguments.
+        ConfigError: It does not fit the other arguments.
     """
     name = get_method_name(method)
-    if not isinstance(method, Gossip) or not method.synchronous:
-        if name in ALL_REDUCE_FORMS:
-            raise ConfigError(
-                f"algorithm: by default {name} has a parameter server, which a script does not. "
-                f'Use "{name}(allreduce=ring)" with local_steps, or "async-diloco".'
-            )
-        kind = "is asynchronous" if isinstance(method, Gossip) else "needs a parameter server"
-        raise ConfigError(
-            f"algorithm: {name} {kind}, and DistributedOptimizer runs only AsGrad, delayed "
-            'Nesterov, all-reduce and synchronous gossip. Use a method such as "asgrad", '
-            '"delayed-nesterov-auto", "motef-auto" or "async-allreduce".'
-        )
-    if method.compatible_work and "local-steps" not in method.compatible_work:
-        raise ConfigError(
-            f"algorithm: {name} needs {' or '.join(method.compatible_work)} instead of the "
-            "gradients of a training loop. Use offbeat.run for it."
-        )
     if has_gradient_rounds(method) and (optimizer is None or isinstance(optimizer, LBFGS)):
         raise ConfigError(
             f"optimizer: {name} needs a torch optimiser that steps on one gradient, such as AdamW. "
@@ -464,10 +464,9 @@ def make_method(
         raise ConfigError(f"optimizer must be a torch optimiser or None, not {optimizer!r}.")
     use = find_optimizer_use(method)
     if use is None:
-        declare = "" if method.spec else ' If it can apply one, declare optimizer_use = "step".'
         raise ConfigError(
             f"optimizer: {name} makes its own step. Pass optimizer=None, and set the learning rate "
-            f"of the method.{declare}"
+            f"of the method.{describe_declaration(method)}"
         )
     if use == "mean" and local_steps > 1:
         raise ConfigError(
@@ -592,7 +591,7 @@ def _describe_object(method: object) -> str:
     for name, value in sorted(vars(method).items()):
         try:
             digests[name] = hash_state(value)
-        except ConfigError:  # such as a random generator
+        except (ConfigError, RecursionError):  # such as a random generator
             digests[name] = type(value).__name__
     return f"{type(method).__name__} with settings {_digest(repr(digests).encode())}"
 

@@ -10,6 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip.contract import Gossip
+from offbeat.algorithms.server import Algorithm
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.ownership import find_ownerships
 from offbeat.runtime.distributed.comm.groups import (
@@ -59,7 +60,7 @@ def _check_main_guard() -> None:
 def open_replica(
     model: nn.Module,
     optimizer: Optimizer | None,
-    algorithm: Gossip | str | Mapping[str, object],
+    algorithm: Algorithm | Gossip | str | Mapping[str, object],
     topology: TopologyLike | str | Mapping[str, object] | None,
     group: dist.ProcessGroup | None,
     options: Options,

@@ -39,8 +39,8 @@ from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.runtime.experiment.training import (
-    ASGRAD_METHODS,
     corrects_drift,
+    has_gradient_jobs,
     has_gradient_rounds,
     has_outer_rounds,
 )
@@ -263,7 +263,7 @@ def count_replicated_s(fleet: Fleet, method: Algorithm, deployment: Deployment) 
     from offbeat.algorithms.compression.partition import Partition
 
     compressor = COMPRESSORS.parse(getattr(method, "update_compressor", None) or "identity")
-    is_asgrad = get_method_name(method) in ASGRAD_METHODS
+    is_asgrad = has_gradient_jobs(method)
     paths = PATHS["asgrad in a script" if is_asgrad else "delayed nesterov in a script"]
     path, rates, n = paths[not is_identity(compressor)], fleet.rates or Rates(), fleet.workers
     entries = count_vectors(method) * deployment.parameters

@@ -6,12 +6,11 @@ It counts "models": vectors of the trainable parameters in float32, also if they
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.runtime.experiment.memory import ADAM_STATES, COMPRESSION_MODELS, count_peer_models
 from offbeat.runtime.experiment.training import (
-    ASGRAD_METHODS,
     corrects_drift,
+    has_gradient_jobs,
     has_gradient_rounds,
     has_outer_rounds,
     is_all_reduce_sgd,
@@ -103,7 +102,7 @@ def _count_tracking_models(method: Gossip, neighbours: int, is_fixed: bool) -> f
 def _estimate_replicated_server(method: "Algorithm") -> LoopMemory:
     """Return what AsGrad or delayed Nesterov needs, with a copy of the server on every rank."""
     is_exact = getattr(method, "update_compressor", None) in (None, "identity")
-    if get_method_name(method) in ASGRAD_METHODS:
+    if has_gradient_jobs(method):
         return LoopMemory(ASGRAD_VECTORS + (0 if is_exact else 1 + SLICES), QUEUED_MEANS)
     messages = ROUND_VECTORS + (0 if is_exact else 2 * QUANTISATION_ERRORS + ENCODED)
     if corrects_drift(method):

@@ -6,12 +6,13 @@ from dataclasses import replace
 from inspect import signature
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
-from offbeat.algorithms.base import ALGORITHMS, OptimizerUse, get_method_name
+from offbeat.algorithms.base import ALGORITHMS, OptimizerUse, find_default_work, get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
-from offbeat.algorithms.server.method import BarrierMean, Buffer
+from offbeat.algorithms.server.method import BarrierMean, Buffer, GradientMethod, Schedule, StepSize
 from offbeat.core.errors import ConfigError
-from offbeat.core.state import hash_state, is_offbeat_class
+from offbeat.core.instances import find_changes
+from offbeat.core.state import is_offbeat_class
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Task
@@ -27,9 +28,6 @@ if TYPE_CHECKING:
 
 Rule = TypeVar("Rule", Stop, Evaluate)
 STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
-# The server methods that DistributedOptimizer runs:
-ASGRAD_METHODS = ("asgrad", "shuffled-auto", "shuffled", "pure", "random")
-NESTEROV_METHODS = ("delayed-nesterov-auto", "delayed-nesterov", "dylu")
 DRIFT_NEEDS_GRADIENT = (
     "correct_drift: the optimiser must step on one dense gradient, which LBFGS and SparseAdam do "
     "not. Use another, such as AdamW, or leave correct_drift out."
@@ -48,6 +46,18 @@ def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
     return method.optimizer_use or ("outer" if "local-steps" in method.compatible_work else None)
 
 
+def describe_declaration(method: Algorithm | Gossip) -> str:
+    """Return how a custom method can take an optimiser; "" for a built-in one."""
+    if is_builtin(method) and method.spec:
+        return ""
+    if isinstance(method, Gossip):
+        return ' A custom method can declare optimizer_use = "step".'
+    return (
+        ' For the optimiser to step on what server.apply gets, declare optimizer_use = "server", '
+        'and have no attribute "momentum".'
+    )
+
+
 def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
     """Return the method for a run with an optimiser, and a note if an option of it is ignored.
 
@@ -57,7 +67,7 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
     name = get_method_name(method)
     use = find_optimizer_use(method)
     if use is None:
-        declare = "" if method.spec else ' A custom method can declare optimizer_use = "step".'
+        declare = describe_declaration(method)
         raise ConfigError(
             f"optimizer: {name} is its own optimiser and cannot use another. Remove optimizer, and "
             "set the method's lr and the run's weight_decay and scheduler; or choose a method that "
@@ -78,7 +88,7 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
         adapted = factory(**{**spec.options, "lr": 1.0})
         if method.optimizer_use != adapted.optimizer_use:  # the user has declared it
             adapted.optimizer_use = method.optimizer_use
-        elif use == "server" and hash_state(method) != hash_state(factory(**spec.options)):
+        elif use == "server" and find_changes(method, factory(**spec.options)):
             raise ConfigError(
                 f"optimizer: this {name} was modified after it was created, and the change would "
                 "be lost. Pass an unmodified one, or remove optimizer."
@@ -129,15 +139,34 @@ def corrects_drift(method: object) -> TypeGuard["CorrectedDelayed"]:
     return bool(getattr(method, "corrects_drift", False))
 
 
+def has_gradient_jobs(method: Algorithm | Gossip) -> bool:
+    """Return whether it is a server method whose job is one gradient."""
+    return not isinstance(method, Gossip) and find_default_work(method) == "gradient"
+
+
+def has_local_jobs_in_script(method: Algorithm | Gossip) -> bool:
+    """Return whether it is a form of delayed Nesterov, for whose local steps scripts have code."""
+    return getattr(method, "_family", None) == "delayed nesterov" and is_builtin(method)
+
+
+def is_asgrad(method: Algorithm | Gossip) -> TypeGuard[GradientMethod]:
+    """Return whether the method only assigns jobs, and takes one plain step on each gradient."""
+    if not (isinstance(method, GradientMethod) and is_builtin(method)):
+        return False
+    is_asynchronous = type(method.schedule) is Schedule and not method.schedule.synchronous
+    return is_asynchronous and [type(rule) for rule in method.rules] == [StepSize]
+
+
 def has_replicated_server(method: Algorithm | Gossip) -> bool:
-    """Return whether a script can run the method, with a copy of its server on every rank."""
-    return get_method_name(method) in (*ASGRAD_METHODS, *NESTEROV_METHODS)
+    """Return whether a script can take the method's jobs, with its own copy of the server."""
+    is_in_rounds = find_optimizer_use(method) == "outer"
+    return has_local_jobs_in_script(method) or (has_gradient_jobs(method) and not is_in_rounds)
 
 
 def can_divide_steps(method: Algorithm | Gossip) -> bool:
     """Return whether ``method`` takes balance="micro-batches": its nodes keep one pace."""
     if not (isinstance(method, Gossip) and method.synchronous):
-        return get_method_name(method) in ASGRAD_METHODS or corrects_drift(method)
+        return is_asgrad(method) or corrects_drift(method)
     return bool(method.channels) or method.optimizer_use == "mean"
 
 

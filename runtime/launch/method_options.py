@@ -1,19 +1,32 @@
 """The options of ``offbeat launch`` that replace a script's method and its settings."""
 
 from collections.abc import Mapping
+from pathlib import Path
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import parse_call
+from offbeat.core.registry import FILE_REFERENCE, parse_call
 from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE
 from offbeat.topologies import TOPOLOGIES
 
 METHOD_OPTIONS = ("algorithm", "topology", "balance", "local_steps")
 
 
+def list_method_files(options: Mapping[str, object]) -> list[Path]:
+    """Return the Python files that the options name, as in "rule.py:MyRule"."""
+    texts = (str(options.get(key) or "") for key in METHOD_OPTIONS)
+    names = [name for text in texts for name, _ in FILE_REFERENCE.findall(text)]
+    return [Path(name.strip()).expanduser().absolute() for name in names]
+
+
 def check_method_options(options: Mapping[str, object]) -> None:
     """Raise ConfigError for a misspelt value, before any script has loaded its data."""
     algorithm, topology, balance, steps = (str(options.get(key, "")) for key in METHOD_OPTIONS)
+    for path in list_method_files(options):
+        if not path.is_file():
+            raise ConfigError(
+                f"there is no file {path}, which the method or its graph is to be in."
+            )
     if algorithm and ".py:" not in algorithm:
         ALGORITHMS.parse(algorithm)
     if topology and ".py:" not in topology:

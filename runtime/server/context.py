@@ -93,8 +93,10 @@ class ServerState:
         """The number of jobs that are assigned and have not arrived."""
         return self._scheduler.outstanding
 
-    def apply(self, delta: NDArray) -> None:
-        """Take the step ``x - delta``."""
+    def apply(self, delta: NDArray, lr_factor: float = 1.0) -> None:
+        """Take the step ``x - lr_factor * delta``."""
+        if lr_factor != 1:
+            delta = lr_factor * delta
         if self.on_device:
             x = self.x - delta
         else:
@@ -276,8 +278,8 @@ class ScheduledServerState(ServerState):
     __slots__ = ("lr_factor",)
     lr_factor: Callable[[], float]
 
-    def apply(self, delta: NDArray) -> None:
-        super().apply(self.lr_factor() * delta)
+    def apply(self, delta: NDArray, lr_factor: float = 1.0) -> None:
+        super().apply(self.lr_factor() * delta, lr_factor)
 
     def replace(self, x: NDArray) -> None:
         super().replace(self.x + self.lr_factor() * (x - self.x))

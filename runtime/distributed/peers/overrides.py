@@ -140,8 +140,9 @@ def _list_lost_options(given: object, previous: Method, method: Method) -> list[
 
 
 def _takes_local_steps(method: Method) -> bool:
-    is_asgrad = get_method_name(method) in training.ASGRAD_METHODS
-    return not is_asgrad and training.find_optimizer_use(method) not in ("mean", "tracked", None)
+    if training.has_gradient_jobs(method):
+        return False
+    return training.find_optimizer_use(method) not in ("mean", "tracked", None)
 
 
 def _list_unusable_options(
@@ -154,11 +155,12 @@ def _list_unusable_options(
         is_diloco or training.has_gradient_rounds(method) or training.has_replicated_server(method)
     )
     is_same = name == get_method_name(previous)
+    can_balance = training.can_divide_steps(method) or training.has_gradient_jobs(method)
     is_usable = {
         "local_steps": _takes_local_steps(method),
         "fragments": is_same or is_diloco,
         "offload": is_same or (options.offload and can_offload),
-        "balance": training.can_divide_steps(method) and not is_ddp,
+        "balance": can_balance and not is_ddp,
     }
     given = [key for key in is_usable if getattr(options, key) != Options._field_defaults[key]]
     return [key for key in given if not is_usable[key]]

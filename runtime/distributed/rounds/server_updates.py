@@ -28,8 +28,10 @@ from offbeat.runtime.distributed.rounds.notes import (
     Speed,
 )
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
+from offbeat.runtime.experiment.script_server import Trace
 
 NO_JOB = -1
+REPORT_NUMBERS = 7  # of a ``JobReport``, before its trace
 
 
 class JobReport(NamedTuple):
@@ -43,6 +45,7 @@ class JobReport(NamedTuple):
         processes: The number of the replica's processes, each of which had one batch per step.
         seconds: The job's duration.
         needs_rebase: With ``correct_drift``, whether the mean control variate must be rebuilt.
+        trace: The ``Trace`` of the replica's method, if the server runs its hooks.
     """
 
     job: int
@@ -52,6 +55,7 @@ class JobReport(NamedTuple):
     processes: int = 1
     seconds: float = 0.0
     needs_rebase: bool = False
+    trace: Sequence[float] = ()
 
 
 class JobPayload(NamedTuple):
@@ -100,7 +104,7 @@ class ServerUpdates(Updates[ServerDetail]):
 
     def __init__(self, layout: Layout) -> None:
         self.layouts = [layout]
-        self.report_lengths = {len(JobReport._fields)}
+        self.report_lengths = {REPORT_NUMBERS, REPORT_NUMBERS + len(Trace._fields)}
 
     def count_sendable(self, handovers: Sequence[Handover], number: int) -> int:
         """Allow one update per round."""
@@ -118,7 +122,8 @@ class ServerUpdates(Updates[ServerDetail]):
         if (handover := next((item for item in handovers if item.payload), None)) is None:
             return None
         values, report, note.speed, info = handover.payload
-        note.report, note.frozen = list(map(float, report)), handover.frozen
+        note.report = list(map(float, (*report[:REPORT_NUMBERS], *report.trace)))
+        note.frozen = handover.frozen
         note.infos = [] if info is None else [info]
         return None if values is None else self._wrap_values(values)
 
@@ -143,9 +148,11 @@ class ServerUpdates(Updates[ServerDetail]):
 def _read_note(node: int, note: RoundNote) -> JobResult:
     if not all(map(math.isfinite, note.report)):
         raise PeerError(f"replica {node} has sent a report that is not finite")
-    job, start, run_step, steps, processes = map(round, note.report[:-2])
-    seconds, needs_rebase = note.report[-2:]
-    report = JobReport(job, start, run_step, max(steps, 1), processes, seconds, bool(needs_rebase))
+    job, start, run_step, steps, processes = map(round, note.report[:5])
+    seconds, needs_rebase, *trace = note.report[5:]
+    report = JobReport(
+        job, start, run_step, max(steps, 1), processes, seconds, bool(needs_rebase), trace
+    )
     return JobResult(node, report, note.speed, next(iter(note.infos), None), note.frozen or [])
 
 

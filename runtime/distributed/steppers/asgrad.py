@@ -1,10 +1,12 @@
-"""AsGrad's methods, such as "asgrad" and "pure", with a copy of the server on every replica.
+"""The server methods whose job is one gradient, with a copy of the server on every replica.
 
-A *job* is one gradient that the server has assigned to a replica. The script's optimiser takes one
-step on each gradient. A job is computed at the weights that the server had when it assigned the
-job, so a replica copies these weights before it applies further gradients. With "asgrad", only the
-replica that gets a job extrapolates its weights. Outside a batch, the parameters hold the server's
-model. A replica without a job waits in ``optimizer.batches()``.
+With AsGrad's methods, such as "asgrad" and "pure", the script's optimiser takes one step on each
+gradient. Any other method gets it as an array, and the optimiser steps on what the method applies.
+
+A job is computed at the weights that the server had when it assigned the job, so a replica copies
+these weights before it takes further steps. With "asgrad", only the replica that gets a job
+extrapolates its weights. Outside a batch, the parameters hold the server's model. A replica without
+a job waits in ``optimizer.batches()``.
 
 ``replicated_server.py`` lists the departures from the simulator. In addition, a loop that does not
 draw its batches from the optimiser computes every gradient at the current weights, since nothing
@@ -12,7 +14,8 @@ announces its batches.
 """
 
 import threading
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,6 +24,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
+from offbeat.core import clock
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
@@ -29,12 +33,13 @@ from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import MIN_QUEUE, Handover
-from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, BatchInfo
+from offbeat.runtime.distributed.rounds.notes import OVERFLOW, UNKNOWN_SPEED, BatchInfo
 from offbeat.runtime.distributed.rounds.server_updates import (
     NO_JOB,
     GatherUpdates,
     JobPayload,
     JobReport,
+    JobResult,
     ServerDetail,
 )
 from offbeat.runtime.distributed.state.context import ReplicaContext
@@ -44,9 +49,11 @@ from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 from offbeat.runtime.distributed.steppers.early_encoder import EarlyEncoder
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
+from offbeat.runtime.distributed.steppers.method_model import MethodModel
 from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
 from offbeat.runtime.distributed.steppers.rounded_weights import read_exact_weights
 from offbeat.runtime.experiment.momentum import find_step_changes
+from offbeat.runtime.experiment.script_server import MethodError
 
 
 class JobStart(NamedTuple):
@@ -57,7 +64,7 @@ class JobStart(NamedTuple):
 
 
 class AsGradStepper(LateGradientStepper[ServerDetail]):
-    """Applies each rank's gradient as it arrives, for all of AsGrad's methods."""
+    """Applies each rank's gradient as it arrives, or passes it to the method."""
 
     claims_ahead = False
 
@@ -71,6 +78,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         rounds, dtype = self.rounds, self._processes.dtype
         assert setup.server_method is not None
         changes = find_step_changes(setup.server_method, rounds.replicas)
+        changes = changes if setup.has_optimizer else None
         self._looks_ahead = changes is not None and changes.spreads_momentum
         if changes:
             warns = dist.get_rank() == 0  # all replicas measure the same
@@ -78,7 +86,15 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
                 changes, context.optimizers, setup.parameters, connection.ranks, warns
             )
             self.steps.changed_steps = self.changed_steps
-        self._server = ReplicatedServer(setup, rounds.replicas, rounds.index, connection.board.own)
+        self._model = None if setup.method_needs is None else MethodModel(setup, self._step_model)
+        self._keeps_starts = self._looks_ahead or self._model is not None  # across a meeting
+        self._saved_starts: dict[str, Any] = {}
+        self._job_began_s = clock.read_s()
+        with self._naming_method():
+            status = connection.board.own
+            self._server = ReplicatedServer(
+                setup, rounds.replicas, rounds.index, status, self._model
+            )
         self.arrivals = self._server.arrivals
         layout = setup.describe_gradients(self._processes.shapes, is_compressed=True)
         self._device = layout.device or torch.device("cpu")  # where gradients are quantised
@@ -107,6 +123,8 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._starts: dict[int, JobStart] = {}
         self._batch_start: int | None = None  # the server's step of the current batch's weights
         self._met_sample: Tensor | None = None  # of the weights at a meeting that has kept starts
+        if self._model is not None:  # the script may load weights next
+            self._met_sample = self._sample_all_weights()
 
     def _list_waiting_jobs(self) -> list[int]:
         return [job.number for job in self._server.own_jobs if job.number not in self._sent]
@@ -120,9 +138,10 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
 
     def _list_jobs_without_start(self) -> list[int]:
         """Return the waiting jobs that would start from the current model, and can have another."""
-        if self._loop_thread is None or (self._is_meeting and not self._looks_ahead):
+        if self._loop_thread is None or (self._is_meeting and not self._keeps_starts):
             return []
-        return [number for number in self._list_waiting_jobs() if number not in self._starts]
+        jobs = [number for number in self._list_waiting_jobs() if number not in self._starts]
+        return [number for number in jobs if self._server.get_start(number) is None]
 
     def _copy_start(self) -> None:
         """Before the model changes, copy it for the waiting jobs that start from it."""
@@ -142,6 +161,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         sample, self._met_sample = self._met_sample, None
         if sample is not None and not torch.equal(sample, self._sample_all_weights()):
             self._starts.clear()
+            self._server.drop_starts()
 
     def _sample_all_weights(self) -> Tensor:
         self._parameters.reshard()
@@ -155,7 +175,11 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def _prepare_batch(self) -> None:
         parameters = self._parameters
         self._drop_outdated_starts()
-        start = self._starts.pop(self._find_next_job(), None)
+        self._job_began_s = clock.read_s()
+        job = self._find_next_job()
+        start = self._starts.pop(job, None)
+        if (kept := self._server.get_start(job)) is not None:
+            start = JobStart(kept[0], torch.from_numpy(kept[1]))
         if start is None:
             self._batch_start = self._server.step
             return
@@ -233,7 +257,12 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._warn_of_plain_loop()
         self._starts.pop(job, None)
         speed = UNKNOWN_SPEED if divider is None else divider.own_speed
-        empty = JobPayload(values=None, report=JobReport(job, start, info.run_step), speed=speed)
+        report = JobReport(job, start, info.run_step)
+        if self._model is not None:
+            (seconds,) = self._processes.find_maxima(clock.read_s() - self._job_began_s)
+            report = report._replace(seconds=seconds, trace=self._server.trace)
+            self._warn_of_unassigned_batch(job)
+        empty = JobPayload(values=None, report=report, speed=speed)
         source = UpdateSource(values, list(map(get_local, self._trainable)), replacement=empty)
         payload = empty._replace(values=data, info=info)
         needed = rounds.hand_over(Handover(payload), source)
@@ -244,6 +273,16 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             rounds.wait_for_rounds(needed)
         else:
             self.hurry()
+        self._job_began_s = clock.read_s()
+
+    def _warn_of_unassigned_batch(self, job: int) -> None:
+        if self._loop_thread is None and (job == NO_JOB or self._server.get_start(job)):
+            self._connection.warn_once(
+                "%s: outside optimizer.batches(), every rank computes a gradient at the current "
+                "model, whatever the method has assigned. One without a job is left out. Iterate "
+                "over optimizer.batches(loader).",
+                self._setup.name,
+            )
 
     def _warn_of_plain_loop(self) -> None:
         """Only a loop that announces its batches can be given weights that it must not evaluate."""
@@ -276,18 +315,26 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     # -- The server's steps ----------------------------------------------------------------------
 
     def apply_mean(self, mean: Tensor | None, detail: ServerDetail) -> None:
-        """Take one optimiser step on each gradient of a round.
+        """Take one optimiser step on each gradient of a round, or pass each to the method.
 
         Here ``mean`` is not an average: it holds the encoded gradients, one after another.
         """
         server, size = self._server, self._partition.d
+        self._saved_starts = {}
+        if self._model is not None:
+            self._drop_outdated_starts()
         frames = iter(() if mean is None else mean.split(max(self._partition.nbytes, 1)))
         for result in detail.results:
             if result.info is None:
-                server.add_result(result)
+                with self._naming_method():
+                    server.add_result(result)
+                continue
+            frame = next(frames, torch.empty(0, dtype=torch.uint8))
+            if self._model is not None:
+                self._pass_to_method(result, result.info, frame)
                 continue
             self._copy_start()
-            whole = self._decode(next(frames, torch.empty(0, dtype=torch.uint8)))
+            whole = self._decode(frame.to(self._device))
             gradient = self._processes.scatter_vector(whole, size, to_device=True)
             server.add_result(result)  # first, to know whether the next job is this replica's
             if self._has_momentum and (jobs := self._list_jobs_without_start()):
@@ -295,10 +342,32 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             else:
                 self._step_on(gradient, result.info)
             del whole, gradient
-        server.end_round(detail)
+        with self._naming_method():
+            server.end_round(detail)
         queued = {job.number for job in server.own_jobs}
         self._sent &= queued
         self._starts = {job: start for job, start in self._starts.items() if job in queued}
+
+    def _pass_to_method(self, result: JobResult, info: BatchInfo, frame: Tensor) -> None:
+        """Give the method a gradient on the host, unless GradScaler has rejected it."""
+        assert self._model is not None
+        gradient = self._processes.scatter_vector(self._decode(frame.cpu()), self._partition.d)
+        is_rejected = OVERFLOW in info.layouts.values()
+        self._model.info = self._model.info if is_rejected else info
+        with self._naming_method():
+            self._server.add_result(result, None if is_rejected else gradient.numpy())
+
+    def _step_model(self, gradient: Tensor, info: BatchInfo) -> None:
+        self._copy_start()
+        self._step_on(gradient, info)
+
+    @contextmanager
+    def _naming_method(self) -> Iterator[None]:
+        """Report a mistake that the server finds in the method, on all ranks."""
+        try:
+            yield
+        except MethodError as error:
+            self._connection.board.fail_on_all_ranks(f"algorithm: {self._setup.name} {error}")
 
     @property
     def _has_momentum(self) -> bool:
@@ -327,17 +396,18 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def _decode(self, frame: Tensor) -> Array | None:
         if self._processes.rank:
             return None
-        return self._decoder.decode(view_on_host(frame.to(self._device)))
+        return self._decoder.decode(view_on_host(frame))
 
     # -- Meetings and states -----------------------------------------------------------------------
 
     def finish_meeting(self) -> None:
-        """Keep only the starts of "asgrad", whose momentum would oscillate without them."""
+        """Keep the starts of a method with hooks, and of "asgrad", whose momentum needs them."""
         super().finish_meeting()
         self._drop_outdated_starts()
-        if not self._looks_ahead or self._is_edited():
+        if not self._keeps_starts or self._is_edited():
             self._starts.clear()
-        if self._starts:
+            self._server.drop_starts()
+        if self._starts or self._model is not None:
             self._met_sample = self._sample_all_weights()
 
     def _clear_errors(self) -> None:
@@ -346,31 +416,65 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._encoder.clear_errors()
 
     def state(self) -> Entry:
-        self._starts.clear()  # as in a run that resumes from this state
+        if self._model is None:
+            self._starts.clear()  # as in a run that resumes from this state
         errors = {name: torch.from_numpy(error) for name, error in self._encoder.state().items()}
-        return {"server": {"jobs": self._server.state()}, "errors": errors, **self._read_meters()}
+        return {
+            "server": self._read_server() | self.read_own(),
+            "errors": errors,
+            **self._read_meters(),
+        }
+
+    def _read_server(self) -> dict[str, Any]:
+        state = {"jobs": self._server.state(), **self._server.read_hooks_state()}
+        return state if self._model is None else state | {"settings": self._model.info.settings}
+
+    def _load_server(self, state: dict[str, Any]) -> bool:
+        """Load what ``_read_server`` returned, and return whether its jobs could be kept."""
+        if self._model is not None:
+            self._model.info = BatchInfo(0, state["settings"], {}, counts_samples=False)
+        return self._server.restore(state["jobs"], state.get("hooks"), state.get("code"))
+
+    def read_own(self) -> dict[str, Any]:
+        """Return the starts of this replica's jobs, so that a method's hooks continue exactly."""
+        if self._model is None:
+            return {}
+        self._drop_outdated_starts()
+        starts = [[job, step, model.cpu()] for job, (step, model) in self._starts.items()]
+        return {"starts": starts, "starts of": [self.rounds.index, self._server.state()]}
+
+    def load_own(self, state: dict[str, Any]) -> None:
+        self._saved_starts = {}
+        if state.get("starts of") == [self.rounds.index, self._server.state()]:
+            # They are kept until the first round, since offbeat launch loads a state twice.
+            self._saved_starts = {key: state[key] for key in ("starts", "starts of")}
+            self._starts = {job: JobStart(step, model) for job, step, model in state["starts"]}
 
     def restore(self, state: Entry) -> None:
         super().restore(state)
         self._forget_jobs()
         self._clear_errors()
         self._load_meters(state if "server" in state else None)  # else it is a checkpoint of DDP
-        is_same_size = "server" in state and self._server.restore(state["server"]["jobs"])
+        is_same_size = "server" in state and self._load_server(state["server"])
+        self.load_own(state.get("server", {}))
         if is_same_size and state["index"] == self._connection.transport.index:
             self._encoder.restore(
                 {name: to_numpy(error) for name, error in state["errors"].items()}
             )
 
     def read_shared(self) -> dict[str, Any]:
-        return super().read_shared() | {"jobs": self._server.state()} | self._read_meters()
+        return super().read_shared() | self._read_server() | self._read_meters()
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         super().load_shared(state)
+        if state is None and self._model is not None:
+            self._drop_outdated_starts()
         self._forget_jobs()
         self._clear_errors()
         self._load_meters(state)
         if state is not None:
-            self._server.restore(state["jobs"])
+            self._load_server(state)
+        self.load_own(self._saved_starts)
 
     def close(self) -> None:
         super().close()

@@ -22,7 +22,7 @@ from collections.abc import Collection
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -30,7 +30,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.algorithms.compression.contract import is_identity
-from offbeat.algorithms.server.method import StepSize
+from offbeat.algorithms.server.method import Method, StepSize
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core import clock
 from offbeat.runtime.allreduce.buckets import Layout
@@ -52,9 +52,10 @@ from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper
 from offbeat.runtime.distributed.steppers.drift import DriftCorrection
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
-from offbeat.runtime.distributed.steppers.replicated_server import Job, ReplicatedServer
+from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.step_timer import make_step_timer
+from offbeat.runtime.experiment.script_server import Job
 from offbeat.runtime.experiment.training import corrects_drift
 from offbeat.runtime.gossip.node.formulas import Formula, compute_together, load_program_loop
 
@@ -78,8 +79,7 @@ class OuterModel:
     """
 
     def __init__(self, setup: Setup, replicas: int) -> None:
-        assert setup.server_method is not None
-        rule, step_size = setup.server_method.rules
+        rule, step_size = cast(Method, setup.server_method).rules
         assert isinstance(rule, DelayedNesterov)
         assert isinstance(step_size, StepSize)
         self._rule = replace(rule, n=rule.n or replicas)

@@ -57,8 +57,8 @@ ON_ONE_RANK = {
 }
 ON_ALL_RANKS = {
     "nobody to gossip with": lambda: {"model": DistributedDataParallel(nn.Linear(3, 2))},
-    "is asynchronous, and DistributedOptimizer runs": lambda: {"algorithm": "ad-psgd"},
-    "needs a parameter server": lambda: {"algorithm": "fedbuff"},
+    "is asynchronous gossip": lambda: {"algorithm": "ad-psgd"},
+    "needs a parameter server": lambda: {"algorithm": "fedavg"},
     'Use "diloco(allreduce=ring)"': lambda: {"algorithm": "diloco"},
     "cedas makes its own step": lambda: {"algorithm": "cedas"},
     "motef tracks every gradient": lambda: {"algorithm": "motef", "local_steps": 2},

@@ -418,7 +418,7 @@ REFUSED = {
     "without an end": ({"name": "dylu", "grace_s": np.inf}, {}),
     'Use "int8", "int4"': ("pure(compressor='topk(0.1)')", {}),
     "at most 4": ("pure(wait=5)", {}),
-    "needs a parameter server": ("shuffle-once", {}),
+    "needs a parameter server": ("fedavg", {}),
 }
 
 

@@ -1,0 +1,306 @@
+"""Server methods with hooks of their own in a script, against the simulator."""
+
+import json
+import logging
+import shutil
+from pathlib import Path
+
+import numpy as np
+import own_rules
+import pytest
+import rule_script
+import torch
+from fleets import launch_fleet
+from gossip_ranks import N, save_and_load
+from gossip_script import compute_loss, make_batch, read_weights
+
+import offbeat
+
+WIDE = pytest.mark.wide
+EXAMPLE = Path(__file__).parents[3] / "examples" / "own_method.py"
+
+
+def name_rule(name):
+    return f"{own_rules.__file__}:{name}"
+
+
+PATIENT, TABLE = f"{EXAMPLE}:Patient(lr=0.1)", name_rule("Table")
+CORE = [{"method": method} for method in (PATIENT, "ringleader", TABLE)]
+OWN_STEP = {"has_optimizer": False}
+FURTHER = [
+    {"method": "ringmaster(threshold=4)"},
+    {"method": "rennala(batch=3)"},
+    {"method": "delay-adaptive(concurrency=2)"},
+    {"method": name_rule("Hoarder")},
+    {"method": name_rule("Compensated"), "meets_every": 3},
+    {"method": name_rule("Ahead")},
+    {"method": TABLE, "balance": "micro-batches"},
+    {"method": PATIENT, **OWN_STEP},
+    {"method": "ringleader(lr=0.03)", **OWN_STEP},
+    {"method": "pure(lr=0.03)", **OWN_STEP},
+    {"method": "fedasync(lr=0.05)", **OWN_STEP},
+    {"method": name_rule("Mixing"), **OWN_STEP},
+    {"method": name_rule("clipped"), **OWN_STEP},
+]
+
+
+def name_stage(stage):
+    return "-".join([stage["method"].rpartition(":")[2].partition("(")[0], *list(stage)[1:]])
+
+
+def check_simulator(folder, ends, stage):
+    for key in "final", "arrivals":
+        assert [end[key] for end in ends] == [ends[0][key]] * len(ends), stage
+    arrivals, has_optimizer = ends[0]["arrivals"], stage.get("has_optimizer", True)
+    x, delays = rule_script.simulate(folder, stage["method"], arrivals, len(ends), has_optimizer)
+    assert delays == list(map(tuple, arrivals)), stage
+    np.testing.assert_allclose(ends[0]["final"], x, atol=1e-10, rtol=0, err_msg=str(stage))
+    assert np.abs(x - 0.1).max() > 0.02  # it has trained
+
+
+def train_stage(rank, stage):
+    return rule_script.train(**stage)
+
+
+@pytest.mark.parametrize(
+    "stage",
+    [*CORE, *(pytest.param(one, marks=WIDE) for one in FURTHER)],
+    ids=name_stage,
+)
+def test_a_run_with_a_checkpoint_equals_the_simulator_on_its_arrivals(stage, pool, tmp_path):
+    ends = pool.run(train_stage, stage | {"resumes_at": 7})
+    check_simulator(tmp_path, ends, stage)
+    assert "balance" in stage or len(ends[0]["arrivals"]) == 16 * N
+
+
+def launch(folder, fleet, stages, *options, code=0):
+    """Return what each rank has reported, by stage; or the output of a run that fails."""
+    stages = [{"batch_s": 0, **stage} for stage in stages]
+    script = {"script": rule_script.__file__, "arguments": [folder, json.dumps(stages)]}
+    with launch_fleet(folder, "--fleet", fleet, *options, **script) as run:
+        run.check_end(code)
+    if code:
+        return run.output
+    files = [path.read_text().splitlines() for path in sorted(folder.glob("*.jsonl"))]
+    return list(zip(*(map(json.loads, lines) for lines in files), strict=True))
+
+
+@pytest.mark.parametrize("stages", [CORE, pytest.param(FURTHER, marks=WIDE)], ids=["core", "more"])
+def test_a_run_under_launch_equals_the_simulator_on_its_arrivals(stages, tmp_path):
+    stages = [stage | {"resumes_at": 7} for stage in stages]
+    results = launch(tmp_path, "3 10ms stragglers=1x4", stages)
+    for ends, stage in zip(results, stages, strict=True):
+        check_simulator(tmp_path, ends, stage)
+
+
+@WIDE
+@pytest.mark.parametrize("stage", [*CORE, FURTHER[3]], ids=name_stage)
+def test_a_launch_that_continues_a_saved_state_equals_the_simulator(stage, tmp_path):
+    launch(tmp_path, "3 10ms stragglers=1x4", [stage | {"pauses_at": 5}])
+    before, after = launch(tmp_path, "3 10ms stragglers=1x4", [stage])
+    assert all(5 <= end["first"] < 12 for end in after)
+    ends = [end | {"arrivals": before[0]["arrivals"] + end["arrivals"]} for end in after]
+    check_simulator(tmp_path, ends, stage)
+
+
+@WIDE
+def test_a_machine_of_two_processes_is_one_worker(tmp_path):
+    stages = [stage | {"is_island": True} for stage in (*CORE, FURTHER[4])]
+    results = launch(tmp_path, "2 10ms stragglers=1x4", stages, "--nproc-per-node", 2)
+    for ends, stage in zip(results, stages, strict=True):
+        assert ends[0]["final"] == ends[1]["final"]
+        check_simulator(tmp_path, ends[::2], stage)
+
+
+@WIDE
+@pytest.mark.parametrize(
+    "stage",
+    [
+        *CORE,
+        *FURTHER[3:5],
+        {"method": "minibatch"},
+        {"method": "ringmaster(threshold=4, stop_stale=true)"},
+        {"method": "rescaled"},
+        {"method": "ssp(lr=0.01)", **OWN_STEP},
+    ],
+    ids=name_stage,
+)
+def test_a_run_ends_with_one_model_after_the_loss_of_a_machine_and_of_all(stage, tmp_path):
+    outages = [(0, 2.03, 5), *((machine, 9.03, 10) for machine in range(3))]
+    rows = ", ".join("{{worker = {}, from_s = {}, to_s = {}}}".format(*one) for one in outages)
+    fleet = tmp_path / "fleet.toml"
+    fleet.write_text(f"[fleet]\nworkers = 3\nspeeds = 0.1\noutages = [{rows}]")
+    stage = stage | {"steps": 160, "meets_every": 20}
+    (ends,) = launch(tmp_path, fleet, [stage], "--save-every-s", 0.5)
+    assert [end["final"] for end in ends] == [ends[0]["final"]] * 3
+    assert min(end["first"] for end in ends) > 25  # beyond the first loss
+    assert np.mean(ends[0]["final"]) == pytest.approx(1, abs=0.3)  # the optimum of all data
+    assert {one[0] for one in ends[0]["arrivals"][-30:]} == {0, 1, 2}
+    if stage["method"] == TABLE:  # whose attributes have lasted through both losses
+        assert {end["counted"] for end in ends} == {ends[0]["arrivals"][-1][2] + 1}
+
+
+# -- Other parts of a script ---------------------------------------------------------------------
+
+
+def take_steps(rank, model, optimizer, steps, scheduler=None):
+    """Take them in lock step, so that the gradients arrive in the order of the ranks."""
+    for _ in range(steps):
+        optimizer.zero_grad()
+        compute_loss(model, make_batch(rank, 0)).backward()
+        optimizer.step()
+        if scheduler is not None:
+            scheduler.step()
+
+
+def train_with_groups(rank, method, has_optimizer):
+    model = torch.nn.Linear(6, 2, dtype=torch.float64)
+    sgd = torch.optim.SGD([{"params": model.weight}, {"params": model.bias, "lr": 0.2}], 0.05)
+    optimizer = offbeat.DistributedOptimizer(
+        model, sgd if has_optimizer else None, method, max_grad_norm=0.5
+    )
+    for p in model.parameters():  # as a script that loads weights now
+        p.data.fill_(0.1)
+    take_steps(rank, model, optimizer, 6, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8))
+    optimizer.close()
+    return torch.cat([p.detach().flatten() for p in model.parameters()]).numpy()
+
+
+@pytest.mark.parametrize("has_optimizer", [True, False])
+def test_a_batch_of_two_steps_gets_the_clipping_and_the_rates_of_the_later(has_optimizer, pool):
+    model = torch.nn.Linear(6, 2, dtype=torch.float64)
+    for p in model.parameters():
+        p.data.fill_(0.1)
+    for step in 1, 3, 5:
+        totals = [0, 0]
+        for rank in range(N):
+            model.zero_grad()
+            compute_loss(model, make_batch(rank, 0)).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+            totals = [total + p.grad for total, p in zip(totals, model.parameters(), strict=True)]
+        rates = (0.05, 0.2) if has_optimizer else (0.1, 0.1)
+        for p, total, rate in zip(model.parameters(), totals, rates, strict=True):
+            p.data -= rate * 0.8**step * total / N
+    expected = torch.cat([p.detach().flatten() for p in model.parameters()])
+    for x in pool.run(train_with_groups, f"rennala(batch={2 * N})", has_optimizer):
+        np.testing.assert_allclose(x, expected, atol=1e-12)
+
+
+def train_with_scaler(rank):
+    model = rule_script.make_model().float()
+    optimizer = offbeat.DistributedOptimizer(
+        model, torch.optim.SGD(model.parameters(), 0.01), TABLE
+    )
+    scaler = torch.amp.GradScaler("cpu", 256.0)
+    for step in range(5):
+        optimizer.zero_grad()
+        loss = compute_loss(model, [part.float() for part in make_batch(rank, 0)])
+        scaler.scale(loss * (np.inf if (step, rank) == (2, 1) else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    optimizer.close()
+    return read_weights(model)
+
+
+def test_a_method_never_gets_a_gradient_that_the_scaler_has_rejected(pool):
+    model, table = rule_script.make_model(), torch.zeros(N, 2, 6, dtype=torch.float64)
+    for step in range(5):
+        losses = [compute_loss(model, make_batch(rank, 0)) for rank in range(N)]
+        gradients = [torch.autograd.grad(loss, model.weight)[0] for loss in losses]
+        for rank, gradient in enumerate(gradients):
+            if (step, rank) != (2, 1):
+                table[rank] = gradient
+                model.weight.data -= 0.01 * table.mean(0)
+    np.testing.assert_allclose(pool.run(train_with_scaler), [read_weights(model)] * N, atol=1e-6)
+
+
+def train_compressed(rank, compressor):
+    method = own_rules.Table()
+    method.update_compressor = compressor
+    model, optimizer = rule_script.wrap(method)
+    take_steps(rank, model, optimizer, 10)
+    optimizer.close()
+    return read_weights(model)
+
+
+def test_a_method_gets_the_decoded_gradients_of_its_compressor(pool):
+    exact, quantised = (np.array(pool.run(train_compressed, one)) for one in (None, "int8"))
+    assert (quantised == quantised[0]).all()
+    assert 1e-8 < np.abs(quantised - exact).max() < 0.01
+
+
+def resume_edited(rank, folder):
+    path = Path(folder, f"rank{rank}", "rule.py")
+    path.parent.mkdir()
+    shutil.copy(own_rules.__file__, path)
+    warnings, code = [], path.read_text()
+    handler = logging.Handler()
+    handler.emit = lambda record: warnings.append(record.getMessage())
+    logging.getLogger("offbeat").addHandler(handler)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(path.parent)
+        model, optimizer = rule_script.wrap("rule.py:Table")
+        take_steps(rank, model, optimizer, 3)
+        state = save_and_load(optimizer.state_dict())
+        optimizer.close()
+        path.write_text(code.replace("self.last.mean(0)", "0 * self.last[0]"))
+        with rule_script.wrap("rule.py:Table")[1] as optimizer:
+            optimizer.load_state_dict(state)
+        assert "rule.py:Table has been edited since its state was saved" in warnings[-1]
+        path.write_text(code.replace("self.lr = lr\n", "self.lr, self.decay = lr, 1\n"))
+        with pytest.raises(offbeat.ConfigError, match="Table had other attributes"):
+            rule_script.wrap("rule.py:Table")[1].load_state_dict(state)
+    logging.getLogger("offbeat").removeHandler(handler)
+
+
+def test_an_edited_method_resumes_with_a_warning_unless_its_attributes_differ(pool, tmp_path):
+    pool.run(resume_edited, tmp_path)
+
+
+# -- Refusals --------------------------------------------------------------------------------------
+
+REFUSED = {
+    "Timed": "Timed uses server.after, which a script cannot serve",
+    "Evaluating": "uses server.loss",
+    "LossWeighted": "uses update.loss",
+    "Local": r"uses server.assign\(steps=",
+    "Forgetful": "has left all workers without a job",
+    "Noisy": "is not deterministic",
+    "Clocked": "is not deterministic",
+    "Viewing": "continues differently once its attributes are saved",
+    "Unsaveable": "Unsaveable.entries holds a",
+    "Mixing": 'Pass optimizer=None.* declare optimizer_use = "server"',
+}
+
+
+def try_refused_rules(rank):
+    for name, text in REFUSED.items():
+        with pytest.raises(offbeat.ConfigError, match=text):
+            rule_script.wrap(name_rule(name))
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = torch.distributed.init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "shards"))
+    model = fully_shard(rule_script.make_model(), mesh=mesh["shards"])
+    with pytest.raises(offbeat.ConfigError, match="this model is sharded"):
+        offbeat.DistributedOptimizer(model, None, "ringleader")
+
+
+def test_what_a_script_cannot_serve_is_refused_before_training(pool):
+    pool.run(try_refused_rules)
+
+
+STOPPED = {"ByProcess": "ByProcess is not deterministic", "LateTimer": "uses server.after"}
+
+
+@WIDE
+@pytest.mark.parametrize("name", STOPPED)
+def test_a_fault_that_no_trial_shows_stops_the_run(name, pool):
+    with pytest.raises(AssertionError, match=STOPPED[name]):
+        pool.run(train_stage, {"method": name_rule(name)})
+
+
+@WIDE
+@pytest.mark.parametrize("fleet", ["2 10ms", "3 10ms", "3 10ms stragglers=1x4"])
+def test_a_method_that_differs_between_machines_stops_the_launch(fleet, tmp_path):
+    output = launch(tmp_path, fleet, [{"method": name_rule("ByProcess")}], code=2)
+    assert STOPPED["ByProcess"] in " ".join(output.split())
