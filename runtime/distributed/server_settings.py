@@ -1,8 +1,10 @@
 """Checks the server methods that ``DistributedOptimizer`` runs, and finds the rounds for each."""
 
 import math
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeGuard, cast
 
+from torch import Tensor
 from torch.optim import LBFGS, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
@@ -13,7 +15,6 @@ from offbeat.algorithms.server.method import StepSize
 from offbeat.core.errors import ConfigError
 from offbeat.core.instances import copy_instance, find_changes
 from offbeat.core.registry import Spec
-from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.experiment.momentum import (
     derives_outer_momentum,
     fit_momentum,
@@ -97,7 +98,7 @@ def _is_modified(method: Algorithm, spec: Spec) -> bool:
 
 
 def find_method_needs(
-    method: Algorithm, parameters: LoopParameters, replicas: int, has_optimizer: bool
+    method: Algorithm, parameters: Sequence[Tensor], replicas: int, has_optimizer: bool
 ) -> MethodNeeds | None:
     """Return what the method's hooks need; None if a stepper takes its steps without them.
 
@@ -108,7 +109,7 @@ def find_method_needs(
     if is_plain or not has_gradient_jobs(method):
         return None
     name = get_method_name(method)
-    if any(hasattr(p, "to_local") for p in parameters.parameters()):
+    if any(hasattr(p, "to_local") for p in parameters):
         raise ConfigError(
             f"model: {name} computes with whole gradients, and this model is sharded. Use "
             'DistributedDataParallel within a machine, or "asgrad" with an optimiser.'

@@ -300,8 +300,8 @@ def make_setup(
     needs = None
     if server_method is not None:
         settings["algorithm"] = str(server_method.spec or _describe_object(server_method))
-        has_optimizer = optimizer is not None
-        needs = find_method_needs(server_method, parameters, run_nodes or nodes, has_optimizer)
+        tensors, has_optimizer = parameters.parameters(), optimizer is not None
+        needs = find_method_needs(server_method, tensors, run_nodes or nodes, has_optimizer)
     setup = Setup(
         parameters,
         network,

@@ -160,6 +160,7 @@ class ScriptServer:
 
     @property
     def n(self) -> int:
+        """The number of workers."""
         return len(self._workers)
 
     shards = n

@@ -32,7 +32,7 @@ def write(files):
 def collect(*arguments, script="train.py", **options):
     settings = {"hosts": "a", "module": "", "processes": 1, "grace_s": None, "forwarded": {}}
     paths = {"script": Path(script), "out": Path("runs/a")}
-    return Project(HostsRequest(arguments=arguments, **paths, **settings, **options))
+    return Project(HostsRequest(arguments=arguments, **paths, **settings | options))
 
 
 def list_files(project):
@@ -50,6 +50,22 @@ def test_the_copy_is_what_git_does_not_ignore(newline):
     expected = sorted(name for name in listed.split("\0") if name and ".gitignore" not in name)
     assert list_files(project := collect()) == expected
     assert "excludes them: #x, build, top.txt, a/b/c/deep, a/x.log." in project.notes[0]
+
+
+def test_a_methods_file_and_its_imports_are_copied_wherever_they_are(root):
+    rule = root.parent / "rules" / "rule.py"
+    write(
+        {"train.py": "", rule: "import helper", "../rules/helper.py": "", "../rules/other.py": ""}
+    )
+    forwarded = {"algorithm": f"{rule}:Rule(lr=0.5)"}
+    project = collect(forwarded=forwarded)
+    assert list_files(project) == ["../rules/helper.py", "../rules/rule.py", "train.py"]
+    words = project._request.list_launch_words(workdir=project.workdir)
+    assert words[0] == "--algorithm=../rules/rule.py:Rule(lr=0.5)"
+    write({"own.py": "", ".gitignore": "own.py"})
+    assert "own.py" in list_files(collect(forwarded={"algorithm": "own.py:Rule"}))
+    with pytest.raises(ConfigError, match="leaves out the method"):
+        collect(forwarded={"algorithm": "own.py:Rule"}, exclude=["own.py"])
 
 
 def test_secrets_environments_and_runs_stay_here_unless_they_are_included():

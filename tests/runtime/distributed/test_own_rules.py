@@ -73,6 +73,27 @@ def test_a_run_with_a_checkpoint_equals_the_simulator_on_its_arrivals(stage, poo
     assert "balance" in stage or len(ends[0]["arrivals"]) == 16 * N
 
 
+@WIDE
+@pytest.mark.parametrize(
+    "stage",
+    [
+        *({"method": name} for name in ("sgd", "minibatch", "shuffle-once", "rescaled")),
+        {"method": "ringmaster(threshold=4, stop_stale=true)"},
+        *({"method": name, **OWN_STEP} for name in ("asgrad", "fedbuff", "ssp(lr=0.02)")),
+        {"method": "sampled-sgd(smooth=10, batch=2)", **OWN_STEP},
+    ],
+    ids=name_stage,
+)
+def test_a_method_that_leaves_ranks_without_a_job_ends_with_one_model(stage, pool):
+    first, *others = pool.run(train_stage, stage | {"resumes_at": 7, "meets_every": 5})
+    assert others == [first] * (N - 1)
+    # After a start, each rank takes its batch of the first step, even without a job.
+    assert (
+        16 * N - 2 * (N - 1) <= len(first["arrivals"]) <= 16 * N or "stop_stale" in stage["method"]
+    )
+    assert np.mean(first["final"]) > 0.15  # on its way to 1.5
+
+
 def launch(folder, fleet, stages, *options, code=0):
     """Return what each rank has reported, by stage; or the output of a run that fails."""
     stages = [{"batch_s": 0, **stage} for stage in stages]
