@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.utils.data import IterableDataset, Sampler
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.place import explain_missing_group
 from offbeat.runtime.distributed.variables import RUN_SIZE
 
 # Half-open ranges of places in the order. With N samples, epoch e has those from e N to (e + 1) N.
@@ -62,8 +63,8 @@ class SharedBatchSampler(Sampler[list[int]]):
             num_replicas = int(os.environ[RUN_SIZE])
         if num_replicas is None and not dist.is_initialized():
             raise ConfigError(
-                "SharedBatchSampler: torch.distributed is not initialised. Call "
-                "torch.distributed.init_process_group() first, or pass num_replicas."
+                "SharedBatchSampler: torch.distributed is not initialised. "
+                f"{explain_missing_group()}, or pass num_replicas."
             )
         self.num_replicas = dist.get_world_size() if num_replicas is None else num_replicas
         check_count("SharedBatchSampler: num_replicas", self.num_replicas)
