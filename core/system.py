@@ -677,6 +677,12 @@ def map_file_privately(path: str, offset: int, nbytes: int) -> mmap.mmap:
         return mmap.mmap(file.fileno(), nbytes, flags, offset=offset)
 
 
+def drop_mapped_pages(mapping: mmap.mmap) -> None:
+    """Take an unchanged file's pages out of this process's resident memory, until it reads them."""
+    if sys.platform == "linux":
+        mapping.madvise(mmap.MADV_DONTNEED)
+
+
 def retain_freed_memory() -> bool:
     """Ask glibc to keep freed memory for reuse from now on; return whether it agreed.
 

@@ -6,7 +6,7 @@ from statistics import fmean
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from torch import Tensor
+from torch import Tensor, uint8
 from torch.optim import Optimizer
 
 from offbeat.core.parameter_vector import get_dense, get_local
@@ -26,6 +26,14 @@ def list_parameter_ids(optimizer: Optimizer) -> set[int]:
     return {id(p) for group in optimizer.param_groups for p in group["params"]}
 
 
+def _list_plain_parts(tensor: Any) -> list[Tensor]:
+    """Return a local tensor, or those of which it consists, as a moment of torchao does."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return [tensor]
+    parts = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+    return [part.view(uint8) if part.itemsize == 1 else part for part in parts]  # gloo lacks float8
+
+
 def list_state_tensors(optimizers: Iterable[Optimizer], parameters: LoopParameters) -> list[Tensor]:
     """Return the memory of the optimisers' states, in one order on all ranks."""
     states = (
@@ -33,17 +41,20 @@ def list_state_tensors(optimizers: Iterable[Optimizer], parameters: LoopParamete
         for one in optimizers
         for p in parameters.trainable.values()
     )
-    return [get_local(v) for state in states for v in state.values() if isinstance(v, Tensor)]
+    tensors = (get_local(v) for state in states for v in state.values() if isinstance(v, Tensor))
+    return [part for tensor in tensors for part in _list_plain_parts(tensor)]
 
 
 def is_trained(optimizer: Optimizer) -> bool:
     """Return whether its state shows a step. A state that was only allocated has zeros."""
     states = [one for one in getattr(optimizer, "state", {}).values() if isinstance(one, dict)]
     return any(
-        isinstance(value, Tensor) and value.ndim and get_dense(value).any()
+        part.any()
         for state in states
         if float(state.get("step", 1))
         for value in state.values()
+        if isinstance(value, Tensor) and value.ndim
+        for part in _list_plain_parts(get_dense(value))
     )
 
 

@@ -4,7 +4,7 @@ The state has the model, the optimisers and the objects passed to ``optimizer.re
 """
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -25,7 +25,12 @@ from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.loop_history import LoopHistory
+from offbeat.runtime.distributed.state.mappings import Loan
 from offbeat.runtime.distributed.state.model_state import ModelState
+from offbeat.runtime.distributed.state.quantised_shards import (
+    find_quantised_shards,
+    load_quantised_shard,
+)
 from offbeat.runtime.distributed.state.run_position import EpochHistory, RunPosition
 from offbeat.runtime.distributed.state.schedulers import (
     can_step_alone,
@@ -38,7 +43,7 @@ from offbeat.runtime.distributed.state.script_setup import (
     find_group_changes,
     read_setup,
 )
-from offbeat.runtime.distributed.state.shards import shard_like
+from offbeat.runtime.distributed.state.shards import gather_on_host, is_sharded, shard_like
 from offbeat.runtime.distributed.state.state_codec import LARGE_BYTES, StateLayout
 from offbeat.runtime.distributed.state.step_end import (
     ObjectSnapshots,
@@ -47,9 +52,11 @@ from offbeat.runtime.distributed.state.step_end import (
 )
 from offbeat.runtime.distributed.state.trees import (
     Group,
+    KeyPath,
     copy_containers,
     copy_tensor,
     is_finite,
+    iterate_leaves,
     list_device_paths,
     load_settings,
     place_tree_like,
@@ -247,9 +254,13 @@ class ScriptState:
         optimizers = self._list_optimizers()
         names = {id(p): name for name, p in self._name_parameters().items()}
         of_step = self.pending and self.pending["of step"]
+        shards = find_quantised_shards(optimizers)
+        states = list(map(read_optimizer_state, optimizers))
+        if shards:
+            states = map_leaves(Tensor, lambda tensor: shards.get(id(tensor), tensor), states)
         return {
             "model": self.model.read(known),
-            "optimizers": list(map(read_optimizer_state, optimizers)),
+            "optimizers": states,
             "group names": [
                 [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups]
                 for optimizer in optimizers
@@ -442,20 +453,32 @@ class ScriptState:
         assert self.pending is not None
         of_step, keys = self.pending["of step"], set(self.pending["keys"])
         for name, registered in self._position.objects.items():
-            # A module copies the values into its own tensors, and other objects may keep them.
-            load = getattr(type(registered), "load_state_dict", None)
-            keeps_tensors = load is not torch.nn.Module.load_state_dict
-            state = place_tree_like(
-                states[name],
-                registered.state_dict(),
-                self._parameters.device,
-                set(of_step["on device"].get(name, ())),
-                copies=keeps_tensors,
-            )
-            registered.load_state_dict(state)
+            self._load_object(registered, states[name], set(of_step["on device"].get(name, ())))
         for group, saved in zip(self._list_groups(), of_step["groups"], strict=False):
             load_settings(group, {key: value for key, value in saved.items() if key not in keys})
         self.history.restart()
+
+    def _load_object(self, registered: Any, state: Any, device_paths: set[KeyPath]) -> None:
+        """Load a registered object. It gets copies of the host's tensors only if it keeps them."""
+
+        def load(hand_over: Callable[[Tensor], Tensor] | None) -> None:
+            device = self._parameters.device
+            registered.load_state_dict(
+                place_tree_like(state, registered.state_dict(), device, device_paths, hand_over)
+            )
+
+        if getattr(type(registered), "load_state_dict", None) is torch.nn.Module.load_state_dict:
+            load(None)
+            return
+        has_shards = any(is_sharded(leaf) for _, leaf in iterate_leaves(registered.state_dict()))
+        loan = Loan()
+        load(loan.lend)
+        is_kept = loan.end()  # a single view would keep the whole file in memory
+        if has_shards:
+            is_kept = any(gather_on_host(is_kept))  # loading shards is collective
+        if is_kept:
+            load(lambda tensor: loan.lend(tensor).clone())
+            loan.end()
 
     def reset_bad_moments(self) -> None:
         """Delete the optimiser state of each parameter for which that state is not finite."""
@@ -495,8 +518,12 @@ def _place_like(state: Any, parameter: Tensor) -> Any:
     """Return a parameter's optimiser ``state``, sharded like it and in separate memory."""
 
     def place(tensor: Tensor) -> Tensor:
+        if is_sharded(tensor):
+            return tensor
         is_view = not tensor.is_sparse and tensor.nbytes >= LARGE_BYTES
         copy = copy_tensor(tensor, get_local(parameter).device) if is_view else tensor
         return shard_like(copy, parameter)
 
+    if isinstance(state, dict):
+        state = {key: load_quantised_shard(value, parameter) for key, value in state.items()}
     return map_leaves(Tensor, place, state)

@@ -2,7 +2,10 @@
 
 from typing import Any, TypeVar
 
+import torch.distributed as dist
 from torch import Tensor
+
+from offbeat.runtime.distributed.comm.groups import open_host_group
 
 T = TypeVar("T")
 
@@ -10,6 +13,13 @@ T = TypeVar("T")
 def is_sharded(tensor: object) -> bool:
     """Return whether ``tensor`` is a ``DTensor``."""
     return hasattr(tensor, "device_mesh")
+
+
+def gather_on_host(own: T) -> list[T]:
+    """Return a small value of each process that holds shards. All of them must call it."""
+    values = [own] * dist.get_world_size()
+    dist.all_gather_object(values, own, open_host_group())
+    return values
 
 
 def shard_like(whole: Any, example: Any) -> Any:

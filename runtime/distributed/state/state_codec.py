@@ -8,6 +8,7 @@ import hashlib
 import io
 import math
 import sys
+from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 from pathlib import Path, PurePath
@@ -28,7 +29,8 @@ COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 LENGTH_BYTES = 8
 ALIGNMENT = 64
-LARGE_BYTES = 2**20  # from this size on, a decoded tensor is a view of the bytes, and not a copy
+LARGE_BYTES = 2**14  # from this size on, a decoded tensor is a view of the bytes, and not a copy
+MAPPED_BYTES = 2**20  # from this size on, an encoded state has a mapping of its own
 HASHED_ENTRIES = 2**22  # the entries of a tensor that are hashed at a time
 
 Place = tuple[str, list[int], int]  # a tensor's dtype, its shape, and its offset behind the header
@@ -38,11 +40,27 @@ def _align(nbytes: int) -> int:
     return -(-nbytes // ALIGNMENT) * ALIGNMENT
 
 
+class RemotePart(ABC):
+    """Stands for a vector of bytes that one process of the machine has, until it is written."""
+
+    dtype = torch.uint8
+    itemsize = 1
+
+    def __init__(self, nbytes: int) -> None:
+        self.shape = torch.Size([nbytes])
+
+    @abstractmethod
+    def fetch(self) -> Tensor:
+        """Return the bytes. All processes must call this."""
+
+
 def _gather(tensor: Any) -> Tensor:
+    if isinstance(tensor, RemotePart):
+        return tensor.fetch()
     return tensor.detach().full_tensor() if is_sharded(tensor) else tensor.detach()
 
 
-def hash_tensor(tensor: Tensor) -> bytes:
+def hash_tensor(tensor: Tensor | RemotePart) -> bytes:
     """Return a tensor's digest. If the tensor is sharded, all its processes must call this."""
     digest = hashlib.blake2b(f"{tensor.dtype} {list(tensor.shape)}".encode(), digest_size=16)
     for piece in _gather(tensor).reshape(-1).split(HASHED_ENTRIES):
@@ -65,7 +83,7 @@ class StateLayout:
     """
 
     def __init__(self, state: object, name: str = "the state") -> None:
-        self._tensors: list[Tensor] = []
+        self._tensors: list[Tensor | RemotePart] = []
         self._places: list[Place] = []
         self._indices: dict[int, int] = {}  # by id, so that tied tensors stay tied
         self._end = 0
@@ -76,11 +94,11 @@ class StateLayout:
     @property
     def has_shards(self) -> bool:
         """Whether the state has sharded tensors, so that one process alone cannot write it."""
-        return any(map(is_sharded, self._tensors))
+        return any(is_sharded(part) or isinstance(part, RemotePart) for part in self._tensors)
 
     def allocate(self) -> NDArray[np.uint8]:
         """Return memory for ``write``. A large block goes back to the system once it is dropped."""
-        if self.nbytes < LARGE_BYTES:
+        if self.nbytes < MAPPED_BYTES:
             return np.zeros(self.nbytes, np.uint8)
         return np.frombuffer(map_memory(self.nbytes), np.uint8)
 
@@ -99,12 +117,12 @@ class StateLayout:
         parts = self._header, *map(hash_tensor, self._tensors)
         return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
 
-    def _add_tensor(self, tensor: Tensor) -> list[Any]:
+    def _add_tensor(self, tensor: Tensor | RemotePart) -> list[Any]:
         if id(tensor) not in self._indices:
             self._indices[id(tensor)] = len(self._tensors)
             self._tensors.append(tensor)
             self._places.append((str(tensor.dtype), list(tensor.shape), self._end))
-            self._end += _align(tensor.numel() * tensor.itemsize)
+            self._end += _align(tensor.shape.numel() * tensor.itemsize)
         return ["tensor", self._indices[id(tensor)]]
 
     def _tag_types(self, value: Any, name: str) -> Any:
@@ -119,7 +137,7 @@ class StateLayout:
             value = value.coalesce()
             indices, values = self._add_tensor(value.indices()), self._add_tensor(value.values())
             return ["sparse", indices, values, list(value.shape)]
-        if _is_plain_tensor(value):
+        if _is_plain_tensor(value) or isinstance(value, RemotePart):
             return self._add_tensor(value)
         if is_wrapper_class(type(value)):
             names, context = value.__tensor_flatten__()
@@ -202,11 +220,6 @@ def encode_state(state: object, name: str = "the state") -> NDArray[np.uint8]:
     layout = StateLayout(state, name)
     layout.write(data := layout.allocate())
     return data
-
-
-def map_file(path: str | Path) -> NDArray[np.uint8]:
-    """Map a file copy-on-write: processes share its memory, but not their changes to it."""
-    return np.memmap(path, np.uint8, "c")
 
 
 def decode_state(data: Any) -> Any:

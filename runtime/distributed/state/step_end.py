@@ -173,8 +173,10 @@ class ObjectSnapshots:
     def undo_repeated_updates(self) -> None:
         """Restore the objects that were ahead, once the script has updated them a second time."""
         for name in sorted(self.ahead & self.states.keys()):
-            registered = self._objects[name]
-            registered.load_state_dict(place_tree_like(self.states[name], registered.state_dict()))
+            registered, state = self._objects[name], self.states.pop(name)
+            registered.load_state_dict(
+                place_tree_like(state, registered.state_dict(), hand_over=Tensor.detach)
+            )
 
 
 def _copy_tensor(tensor: Tensor) -> Tensor:

@@ -1,6 +1,7 @@
 """Copies, compares and places the nested values of state dicts and parameter groups."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -31,13 +32,20 @@ def load_settings(group: Group, settings: Mapping[str, Any]) -> None:
             group[key] = place_tree_like(value, own)
 
 
-def copy_tensor(tensor: Any, device: torch.device | None = None) -> Tensor:
-    """Return a copy. The tensors of torchao have no ``clone``, and their ``to`` shares memory."""
+def _map_parts(function: Callable[[Tensor], Tensor], tensor: Any) -> Tensor:
+    """Apply ``function`` to a tensor, or to the plain tensors of which a quantised one consists."""
     if is_sharded(tensor) or not is_wrapper_class(type(tensor)):
-        return tensor.clone() if device is None else tensor.to(device, copy=True)
+        return function(tensor)
     names, context = tensor.__tensor_flatten__()
-    inner = {name: copy_tensor(getattr(tensor, name), device) for name in names}
+    inner = {name: _map_parts(function, getattr(tensor, name)) for name in names}
     return type(tensor).__tensor_unflatten__(inner, context, tensor.shape, tensor.stride())
+
+
+def copy_tensor(tensor: Tensor, device: torch.device | None = None) -> Tensor:
+    """Return a copy. The tensors of torchao have no ``clone``, and their ``to`` shares memory."""
+    if device is None:
+        return _map_parts(lambda part: part.clone(), tensor)
+    return _map_parts(lambda part: part.to(device, copy=True), tensor)
 
 
 def is_finite(tensor: Any) -> bool:
@@ -85,12 +93,19 @@ def list_device_paths(tree: Any) -> list[KeyPath]:
     return [path for path, leaf in leaves if isinstance(leaf, Tensor) and leaf.device.type != "cpu"]
 
 
+def _is_large_array(value: object) -> bool:
+    """Return whether it is an array that ``decode_state`` may have left in its file."""
+    if type(value) is not np.ndarray or value.dtype.kind not in "biufc":
+        return False
+    return value.nbytes >= LARGE_BYTES and value.flags.carray
+
+
 def place_tree_like(
     tree: Any,
     example: Any,
     device: torch.device | None = None,
     device_paths: Collection[KeyPath] = (),
-    copies: bool = True,
+    hand_over: Callable[[Tensor], Tensor] | None = Tensor.clone,
 ) -> Any:
     """Return ``tree`` with the devices and the sharding of the same entries of ``example``.
 
@@ -100,13 +115,13 @@ def place_tree_like(
             does before its first update.
         device: The device for such entries, if they are among the ``device_paths``.
         device_paths: What ``list_device_paths`` returned when the state was saved.
-        copies: Whether the receiver may keep the tensors, and so needs copies. If not, the tensors
-            are only sharded.
+        hand_over: Returns what the receiver gets for a tensor that stays on the host. With None,
+            the receiver only reads the tensors, so they are sharded but neither moved nor copied.
     """
 
     def place(value: Any, like: Any, path: KeyPath) -> Any:
         if isinstance(value, dict | list) or type(value) is tuple:
-            likes = dict(enumerate(like)) if isinstance(like, list | tuple) else like
+            likes = dict(enumerate(like)) if isinstance(like, list | tuple | deque) else like
             likes = likes if isinstance(likes, dict) else {}
             items = value.items() if isinstance(value, dict) else enumerate(value)
             placed = {key: place(item, likes.get(key), (*path, key)) for key, item in items}
@@ -115,12 +130,18 @@ def place_tree_like(
             result = value.copy()
             dict.update(result, placed)
             return result
+        if isinstance(value, deque):
+            return deque(place(list(value), like, path), value.maxlen)
+        if _is_large_array(value) and hand_over is not None:
+            return hand_over(torch.from_numpy(value)).numpy()
         if not isinstance(value, Tensor) or is_sharded(value):
             return copy_containers(value)
-        if is_sharded(like) or not copies:
+        if is_sharded(like) or hand_over is None:
             return shard_like(copy_containers(value), like)
         if isinstance(like, Tensor) and like.device.type != "cpu":
             return copy_tensor(value, like.device)
-        return copy_tensor(value, device if path in device_paths else None)
+        if path in device_paths or value.device.type != "cpu":
+            return copy_tensor(value, device if path in device_paths else None)
+        return _map_parts(hand_over, value)
 
     return place(tree, example, ())

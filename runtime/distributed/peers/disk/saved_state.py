@@ -37,7 +37,8 @@ from offbeat.runtime.distributed.peers.disk.state_files import (
     STATE_FILE,
     SavePoint,
 )
-from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
+from offbeat.runtime.distributed.state.mappings import map_file
+from offbeat.runtime.distributed.state.state_codec import decode_state
 from offbeat.runtime.formats.versions import LAUNCH_STATE_FORMAT, check_not_newer
 from offbeat.runtime.run.loop_folder import LastSave
 

@@ -61,8 +61,9 @@ from offbeat.runtime.distributed.rounds.server_updates import ServerDetail
 from offbeat.runtime.distributed.rounds.thread import RoundThread
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.distributed.state.context import ReplicaContext
+from offbeat.runtime.distributed.state.mappings import map_file
 from offbeat.runtime.distributed.state.script_setup import list_shared_settings
-from offbeat.runtime.distributed.state.state_codec import decode_state, map_file
+from offbeat.runtime.distributed.state.state_codec import decode_state
 from offbeat.runtime.emulation.turns import EmulatedCondition
 
 log = logging.getLogger("offbeat")

@@ -41,7 +41,8 @@ from offbeat.runtime.distributed.reporting.records import merge_statuses
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import Updates
-from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state, map_file
+from offbeat.runtime.distributed.state.mappings import map_file
+from offbeat.runtime.distributed.state.state_codec import decode_state, encode_state
 from offbeat.runtime.run.loop_folder import LastSave
 from offbeat.runtime.run.loop_graphs import GRAPH
 
