@@ -120,28 +120,32 @@ def _copy_model(replica: Replica) -> Entry:
     """Return this rank's parameters, buffers, and those frozen parameters that have changed."""
     parameters = replica.parameters
     hidden = replica.own_parameters
-    frozen = parameters.list_frozen()
-    sums = zip(compute_checksums(frozen), parameters.frozen_checksums, strict=True)
+    # The script's model.state_dict() has the merged weights, which loading this has to replace.
+    sums = zip(
+        compute_checksums(parameters.list_frozen()), parameters.frozen_checksums, strict=True
+    )
     changed = [index for index, (now, first) in enumerate(sums) if now != first]
-    return {
-        "parameters": parameters.copy_parameters() if hidden is None else hidden.clone(),
-        "buffers": {name: parameters.copy_own(one) for name, one in parameters.name_buffers()},
-        "frozen": {index: parameters.copy_own(frozen[index]) for index in changed},
-    }
+    with parameters.unmerging_adapters():
+        frozen = parameters.list_frozen()
+        return {
+            "parameters": parameters.copy_parameters() if hidden is None else hidden.clone(),
+            "buffers": {name: parameters.copy_own(one) for name, one in parameters.name_buffers()},
+            "frozen": {index: parameters.copy_own(frozen[index]) for index in changed},
+        }
 
 
 @torch.no_grad()
 def _restore_model(replica: Replica, entry: Entry) -> None:
     parameters = replica.parameters
-    parameters.reshard()
-    parameters.write(entry["parameters"])
-    if buffers := entry.get("buffers", {}):
-        module = parameters.module
-        parameters.load_buffers(buffers, unwrap_names(module, module.state_dict()))
-    frozen = parameters.list_frozen()
-    for index, saved in entry.get("frozen", {}).items():
-        frozen[index].copy_(saved)
-        parameters.frozen_checksums[index] = None  # so that it is saved again
+    with parameters.unmerging_adapters():
+        parameters.write(entry["parameters"])
+        if buffers := entry.get("buffers", {}):
+            module = parameters.module
+            parameters.load_buffers(buffers, unwrap_names(module, module.state_dict()))
+        frozen = parameters.list_frozen()
+        for index, saved in entry.get("frozen", {}).items():
+            frozen[index].copy_(saved)
+            parameters.frozen_checksums[index] = None  # so that it is saved again
 
 
 def load_state(

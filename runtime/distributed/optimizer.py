@@ -266,7 +266,7 @@ class DistributedOptimizer(Optimizer):
                 ranks with unequal shares cannot.
         """
         replica = self._get_open_replica("batches()")
-        replica.check_not_averaged("batches()")
+        replica.check_may_train("batches()")
         if accumulate is not None:
             check_count("batches(): accumulate", accumulate)
         if callable(loader) and not (hasattr(loader, "__iter__") or hasattr(loader, "__getitem__")):

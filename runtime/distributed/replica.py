@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
+from offbeat.runtime.distributed.checks.block_edits import BlockEdits
 from offbeat.runtime.distributed.checks.monitor import ScriptMonitor
 from offbeat.runtime.distributed.checks.ownership import Ownership
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -24,7 +25,6 @@ from offbeat.runtime.distributed.data.workers import protect_loader_workers
 from offbeat.runtime.distributed.loop.backend import Backend
 from offbeat.runtime.distributed.loop.batch_loop import BatchLoop
 from offbeat.runtime.distributed.loop.meetings import Meetings
-from offbeat.runtime.distributed.model.adapters import unmerging_adapters
 from offbeat.runtime.distributed.model.max_norm import NormLimits
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import compute_checksums
@@ -81,6 +81,7 @@ class Replica:
             limits = self._cleanup.enter_context(closing(NormLimits(parameters.module)))
             self.optimizers.on_add = limits.follow_optimizer
         parameters.note_frozen()
+        self._edits = BlockEdits(parameters, connection.warn_once)
         self._successor: Replica | None = None
         position = RunPosition()
         for old in earlier:  # a stage may begin in the middle of a loop
@@ -140,8 +141,9 @@ class Replica:
         self, wrapper: Optimizer, number: int, optimizer: Optimizer, closure: Closure | None
     ) -> Any:
         """Step the ``optimizer`` of a wrapper, and communicate if it is the model's last."""
-        self.check_not_averaged("step()")
+        self.check_may_train("step()")
         self.parameters.check_shared()
+        self.parameters.adapters.note_step()
         self.loop.before_step()
         optimizers, stepper = self.optimizers, self.stepper.current
         if number not in optimizers.in_use:
@@ -203,6 +205,11 @@ class Replica:
         if self.own_parameters is not None:
             raise ConfigError(f"{call} was called inside averaged(). Call it outside that block.")
 
+    def check_may_train(self, call: str) -> None:
+        """Raise ConfigError inside ``averaged``, or if such a block has damaged the model."""
+        self.check_not_averaged(call)
+        self._edits.check_trainable()
+
     def synchronize(
         self, checks_model: bool = True, make_note: Callable[[], Any] = tuple
     ) -> list[Any]:
@@ -212,6 +219,7 @@ class Replica:
         if self.own_parameters is not None:  # all have met on entering the block
             self.transport.barrier()
             return []
+        self._edits.check_next_call()
         with self._unmerging_adapters():  # an asynchronous method still changes the weights
             notes = self.meetings.synchronize(make_note)
         if checks_model:
@@ -219,11 +227,9 @@ class Replica:
         return notes
 
     def _unmerging_adapters(self) -> AbstractContextManager[None]:
-        setup = self.setup
-        if setup.holds_one_model and not setup.has_late_gradients and setup.server_method is None:
+        if self.setup.meetings_keep_weights:
             return nullcontext()  # a meeting changes no weights, and merging would round them
-        self.parameters.reshard()
-        return unmerging_adapters(self.parameters.module)
+        return self.parameters.unmerging_adapters()
 
     def gather_values(self, value: object) -> list[Any]:
         """Return each live rank's ``value``, which travels without a pickle."""
@@ -257,11 +263,13 @@ class Replica:
     def _list_unequal_frozen(self) -> list[Tensor]:
         """Return the frozen parameters that differ between the ranks, as a teacher's do."""
         frozen = self.parameters.list_frozen()
-        by_tensor = (
-            zip(*self.connection.ranks.gather(compute_checksums(frozen)), strict=True)
-            if frozen
-            else ()
-        )
+        if not frozen:
+            return []
+        own = None if self.parameters.damage else compute_checksums(frozen)
+        checksums = self.connection.ranks.gather(own)
+        if None in checksums:  # a rank may have merged its adapters into them for good
+            return []
+        by_tensor = zip(*checksums, strict=True)
         return [one for one, sums in zip(frozen, by_tensor, strict=True) if len(set(sums)) > 1]
 
     def _may_models_differ(self) -> bool:
@@ -334,9 +342,13 @@ class Replica:
             with self.parameters.ignoring_writes():  # they are undone
                 yield
         finally:
-            self.own_parameters = self.leave_averaged = None
-            with self._unmerging_adapters():
-                restoring.close()
+            self.own_parameters = None
+            try:
+                with self._unmerging_adapters():
+                    restoring.close()
+                    self._edits.finish()
+            finally:
+                self.leave_averaged = None
 
     def _swap_in_mean(self, restoring: ExitStack) -> Tensor:
         """Load the mean until ``restoring`` is closed, and return this rank's own parameters."""
@@ -352,6 +364,7 @@ class Replica:
         restoring.enter_context(parameters.keeping_gradients())
         self._load_mean(frozen)
         self._average_between_machines()
+        restoring.enter_context(self._edits.watching(lambda: self.leave_averaged is not None))
         return own
 
     @property

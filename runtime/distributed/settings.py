@@ -194,6 +194,11 @@ class Setup(NamedTuple):
         return self.has_late_gradients or (self.has_optimizer and self.averages_gradients)
 
     @property
+    def meetings_keep_weights(self) -> bool:
+        """Whether the weights change only in ``step()``, and are then the same on all ranks."""
+        return self.holds_one_model and not self.has_late_gradients and self.server_method is None
+
+    @property
     def has_optimizer(self) -> bool:
         """Whether the user has given one. Otherwise the method makes its own step."""
         return self.settings["optimizer"] is not None

@@ -1,7 +1,7 @@
 """The loop behind ``optimizer.batches()``, which yields a rank's batches of each step."""
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -162,6 +162,14 @@ class BatchLoop:
 
         With ``is_equal``, every rank gets exactly one item, and may make collective calls.
         """
+        shares = self._iterate_shares(loader, accumulate, is_equal)
+        if self._setup.meetings_keep_weights:
+            return shares
+        return self._setup.parameters.adapters.iterate_unmerged(shares)
+
+    def _iterate_shares(
+        self, loader: Iterable[Any], accumulate: int | None, is_equal: bool
+    ) -> Generator[Any, None, None]:
         size = accumulate or 1
         is_divided = self._setup.is_balanced and size > 1 and not is_equal
         if size == 1 and not is_equal:

@@ -4,18 +4,14 @@ A merged adapter is later subtracted again. If it has changed meanwhile, the dif
 frozen weights.
 """
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext
+from itertools import islice
+from typing import Any, TypeVar
 
-from torch import nn
+from torch import Tensor, nn
 
-
-def _may_merge_in_eval(module: nn.Module) -> bool:
-    """Return whether it has its own ``train()``, and both frozen and trainable parameters."""
-    if module.training or type(module).train is nn.Module.train:
-        return False
-    return len({p.requires_grad for p in module.parameters()}) == 2
+T = TypeVar("T")
 
 
 def _restore_modes(modes: list[tuple[nn.Module, bool]]) -> None:
@@ -24,20 +20,66 @@ def _restore_modes(modes: list[tuple[nn.Module, bool]]) -> None:
             module.train(is_training)
 
 
-@contextmanager
-def unmerging_adapters(model: nn.Module) -> Iterator[None]:
-    """Within the block no adapter is merged. Afterwards they are again, with their new values.
+class Adapters:
+    """The layers of a ``model`` that may merge some of its ``trainable`` parameters into others.
 
-    It handles layers that merge in ``eval()``, as loralib's do, and PEFT's ``merge_adapter()``.
+    These are layers that merge in ``eval()``, as loralib's do, and those of PEFT.
     """
-    with ExitStack() as merging:
-        module: Any
-        for module in model.modules():
-            if _may_merge_in_eval(module):
-                modes = [(part, part.training) for part in module.modules()]
-                merging.callback(_restore_modes, modes)
-                module.train()
-            if names := list(vars(module).get("merged_adapters", ())):
-                merging.callback(module.merge, adapter_names=names)
-                module.unmerge()
-        yield
+
+    def __init__(self, model: nn.Module, trainable: Iterable[Tensor]) -> None:
+        self._trainable = set(map(id, trainable))
+        self._merging_in_eval = [
+            module
+            for module in model.modules()
+            if type(module).train is not nn.Module.train and self._list_trained_names(module)
+        ]
+        self._peft_layers: list[tuple[Any, set[str]]] = [
+            (
+                module,
+                {part for name in self._list_trained_names(module) for part in name.split(".")},
+            )
+            for module in model.modules()
+            if "merged_adapters" in vars(module)
+        ]
+        self._modes_in_step = [True] * len(self._merging_in_eval)
+
+    def _list_trained_names(self, module: nn.Module) -> list[str]:
+        return [name for name, p in module.named_parameters() if id(p) in self._trainable]
+
+    def _list_merged_peft_layers(self) -> list[Any]:
+        layers = self._peft_layers
+        return [layer for layer, trained in layers if trained.intersection(layer.merged_adapters)]
+
+    def note_step(self) -> None:
+        """Note which layers stay in ``eval()`` during training, and so do not merge in it."""
+        self._modes_in_step = [module.training for module in self._merging_in_eval]
+
+    def may_be_merged(self) -> bool:
+        """Return whether an adapter may have been merged since the last step."""
+        modes = zip(self._merging_in_eval, self._modes_in_step, strict=True)
+        has_left_training = any(was_training and not now.training for now, was_training in modes)
+        return has_left_training or bool(self._list_merged_peft_layers())
+
+    @contextmanager
+    def unmerged(self) -> Iterator[None]:
+        """Within the block no adapter is merged. Afterwards they are, with their new values."""
+        with ExitStack() as merging:
+            for module in self._merging_in_eval:
+                if not module.training:
+                    modes = [(part, part.training) for part in module.modules()]
+                    merging.callback(_restore_modes, modes)
+                    module.train()
+            for layer in self._list_merged_peft_layers():
+                merging.callback(layer.merge, adapter_names=list(layer.merged_adapters))
+                layer.unmerge()
+            yield
+
+    def iterate_unmerged(self, batches: Generator[T, None, None]) -> Iterator[T]:
+        """Yield the ``batches``. Waiting for one applies rounds, so it happens unmerged."""
+        with closing(batches):
+            while True:
+                with self.unmerged() if self.may_be_merged() else nullcontext():
+                    fetched = list(islice(batches, 1))
+                if not fetched:
+                    return
+                yield fetched.pop()

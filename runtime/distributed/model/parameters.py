@@ -1,7 +1,7 @@
 """Tracks the tensors of a training loop's model, and restores them after temporary changes."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial, reduce
 from itertools import accumulate, pairwise, starmap
 
@@ -17,6 +17,7 @@ from offbeat.core.modules import unwrap_names
 from offbeat.core.parameter_vector import ParameterVector, get_dense, get_local
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.flat import list_trainable
+from offbeat.runtime.distributed.model.adapters import Adapters
 from offbeat.runtime.distributed.torch_internals import get_buffer_table, get_version
 
 SUMMED_ENTRIES = 2**23  # at a time
@@ -35,7 +36,7 @@ def select_entries(flat: Tensor, count: int) -> Tensor:
 def sample_entries(tensors: Sequence[Tensor], count: int) -> Tensor:
     """Return about ``count`` evenly spread entries of each tensor, as rows padded with zeros."""
     rows = [select_entries(flatten_memory(get_local(one)), count).float() for one in tensors]
-    return pad_sequence(rows, batch_first=True)
+    return pad_sequence([row.to(rows[0].device) for row in rows], batch_first=True)
 
 
 def _sum_integers(tensor: Tensor) -> Tensor:
@@ -69,6 +70,8 @@ class LoopParameters(ParameterVector):
     Attributes:
         is_offloaded: Whether copies of a model that is on a GPU are kept on the host.
         is_rounded: Whether a parameter has fewer digits than the vector.
+        adapters: The layers that may merge trainable parameters into others.
+        damage: The error message if an edit has left the model unfit for training; else "".
 
     Raises:
         ConfigError: There are none, or they are on several devices.
@@ -96,6 +99,8 @@ class LoopParameters(ParameterVector):
         self._preserved: dict[tuple[int, torch.Size], Tensor] = {}
         self._ignored_writes = 0
         self._ids = set(map(id, named.values()))
+        self.adapters = Adapters(module, self.trainable.values())
+        self.damage = ""
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters that were trainable at first; ``check_shared`` refuses others."""
@@ -105,6 +110,11 @@ class LoopParameters(ParameterVector):
         """Drop the gathered copies that ``fully_shard`` keeps after a forward pass."""
         for part in self._sharded_parts:
             part.reshard()  # type: ignore[operator]
+
+    def unmerging_adapters(self) -> AbstractContextManager[None]:
+        """Return a context in which the parameters can be read or replaced, whatever is merged."""
+        self.reshard()
+        return self.adapters.unmerged()
 
     def list_buffers(self) -> list[Tensor]:
         """Return the memory of the buffers."""

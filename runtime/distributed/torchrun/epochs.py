@@ -55,7 +55,7 @@ class Epoch:
         self._due_steps = math.inf  # those that belong to this epoch, once its loop has ended
 
     def __iter__(self) -> Iterator[Any]:
-        self._replica.check_not_averaged("epoch()")
+        self._replica.check_may_train("epoch()")
         self._replica.loop.check_may_continue("epoch()")
         self._position.counts_calls = False
         # The hook outlives the loop, since a prefetcher's last steps come after its end.

@@ -14,7 +14,7 @@ def iterate_steps(
     replica: Replica, loader: Iterable[Any], schedule: Schedule, steps: int | None
 ) -> Iterator[Any]:
     """Yield this machine's shares of an epoch's steps. ``optimizer.epoch`` has the arguments."""
-    replica.check_not_averaged("epoch()")
+    replica.check_may_train("epoch()")
     loop, status = replica.loop, replica.connection.board.own
     if (length := steps or find_length(loader)) is None:
         raise ConfigError(

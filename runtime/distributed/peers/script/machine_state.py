@@ -358,7 +358,8 @@ class MachineState:
         """
         self._sends_last_step = is_earlier and self._position.should_stop
         try:
-            return pack_state(lambda: self._read(known), self._island)
+            with self._setup.parameters.unmerging_adapters():
+                return pack_state(lambda: self._read(known), self._island)
         finally:
             self._sends_last_step = False
 
@@ -405,7 +406,7 @@ class MachineState:
             )
 
     def _load_model(self, state: dict[str, Any]) -> None:
-        with self._changing():
+        with self._changing(), self._setup.parameters.unmerging_adapters():
             self.script.load(state)
             self._method.load_shared(state["method"])
         self._optimizers.is_stepping = False
@@ -422,7 +423,8 @@ class MachineState:
     @property
     def is_intact(self) -> bool:
         """Whether no change of the state has failed halfway. This call is not collective."""
-        return not (self._is_changing or self._optimizers.is_stepping)
+        is_damaged = bool(self._setup.parameters.damage)
+        return not (self._is_changing or self._optimizers.is_stepping or is_damaged)
 
     @property
     def has_unsaved_progress(self) -> bool:
@@ -445,7 +447,8 @@ class MachineState:
             point = [state["stage"], state["of step"]["step"], self.applied.batches]
             return state | {"own": own, "point": point}
 
-        self.files.save(read, frozen, find_digests, in_background, is_alone)
+        with self._setup.parameters.unmerging_adapters():
+            self.files.save(read, frozen, find_digests, in_background, is_alone)
         self.files.has_own_state = states.is_writing or states.last_save is not None
         self.write_loader_positions(is_with_state=True)
 
@@ -461,6 +464,8 @@ class MachineState:
     def save_last(self, is_sound: Callable[[], bool], is_alone: bool) -> None:
         """Save after the machine has left, and tell the supervisor if that fails."""
         files = self.files
+        if (damage := self._setup.parameters.damage) and files.keeps_state:
+            log.warning("%s This machine does not save such a model as its state.", damage)
 
         def is_due() -> bool:
             # Without a run folder, only a crash is a reason to save.
