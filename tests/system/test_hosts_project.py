@@ -187,6 +187,21 @@ def test_a_run_that_release_0_9_has_started_continues_with_its_files(tmp_path):
         assert "the run has written history.txt" in run.output
 
 
+def test_the_hosts_run_a_method_from_a_file_outside_the_project(tmp_path):
+    rule = (
+        "from offbeat.extend import Algorithm\nfrom factors import FACTOR\n"
+        "class Rule(Algorithm):\n    optimizer_use = 'server'\n"
+        "    def arrive(self, server, update):\n"
+        "        server.apply(update.payload, FACTOR)\n        server.assign(update.worker)\n"
+    )
+    write(tmp_path / "rules", {"rule.py": rule, "factors.py": "FACTOR = 0.5"})
+    write(tmp_path / "project", {"train.py": OLD_SCRIPT, "steps.txt": "5"})
+    words = ["--hosts", "localhost:2", "--algorithm", f"{tmp_path}/rules/rule.py:Rule"]
+    run = FleetRun(tmp_path / "project", [*words, "--script", "train.py"], is_cold=True)
+    run.check_end(0)
+    assert "--algorithm ../rules/rule.py:Rule replaces" in run.output  # which is the copy
+
+
 def test_a_crash_of_rank_0_fails_the_command_if_nobody_saves_in_its_place(tmp_path):
     crash = "optimizer.step()\n    assert step < 20 or offbeat.get_rank(), 'no GPU'"
     script = OLD_SCRIPT.replace("optimizer.step()", crash).partition("with open")[0]
