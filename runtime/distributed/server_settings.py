@@ -13,8 +13,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import StepSize
 from offbeat.core.errors import ConfigError
-from offbeat.core.instances import copy_instance, find_changes
-from offbeat.core.registry import Spec
+from offbeat.core.instances import copy_instance
 from offbeat.runtime.experiment.momentum import (
     derives_outer_momentum,
     fit_momentum,
@@ -30,6 +29,7 @@ from offbeat.runtime.experiment.training import (
     find_optimizer_use,
     has_gradient_jobs,
     is_asgrad,
+    is_modified,
 )
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def fit_server_method(
     """
     name, spec, sends_gradients = get_method_name(given), given.spec, has_gradient_jobs(given)
     is_rebuilt = not sends_gradients or (spec is not None and optimizer is not None)
-    if is_rebuilt and (spec is None or _is_modified(given, spec)):
+    if is_rebuilt and (spec is None or is_modified(given)):
         raise ConfigError(
             f"algorithm: this {name} was modified after it was created, and the change would be "
             "lost. Pass an unmodified one."
@@ -89,12 +89,6 @@ def fit_server_method(
     if derives_outer_momentum(method):
         notes.append(fit_outer_momentum(method, type(optimizer).__name__, replicas, local_steps))
     return method, notes
-
-
-def _is_modified(method: Algorithm, spec: Spec) -> bool:
-    return bool(
-        set(find_changes(method, ALGORITHMS[spec.name](**spec.options))) - {"optimizer_use"}
-    )
 
 
 def find_method_needs(

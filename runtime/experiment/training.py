@@ -1,6 +1,7 @@
 """How a run's optimiser, schedule and epochs apply to its method."""
 
 import math
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from inspect import signature
@@ -11,8 +12,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.algorithms.server.method import BarrierMean, Buffer, GradientMethod, Schedule, StepSize
 from offbeat.core.errors import ConfigError
-from offbeat.core.instances import find_changes
-from offbeat.core.state import is_offbeat_class
+from offbeat.core.state import hash_state, is_offbeat_class
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Task
@@ -44,6 +44,17 @@ def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
         if (is_inherited and not is_builtin(method)) or has_own_momentum:
             return "outer" if "local-steps" in method.compatible_work else None
     return method.optimizer_use or ("outer" if "local-steps" in method.compatible_work else None)
+
+
+def is_modified(method: Algorithm | Gossip) -> bool:
+    """Return whether a method has other attributes than its spec would give a new one."""
+    assert method.spec is not None
+    own, new = vars(method), vars(ALGORITHMS[method.spec.name](**method.spec.options))
+    for name in own.keys() - {"spec", "optimizer_use"}:
+        with suppress(ConfigError, RecursionError):  # such as a generator, which has no hash
+            if name not in new or hash_state(own[name]) != hash_state(new[name]):
+                return True
+    return False
 
 
 def describe_declaration(method: Algorithm | Gossip) -> str:
@@ -88,7 +99,7 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
         adapted = factory(**{**spec.options, "lr": 1.0})
         if method.optimizer_use != adapted.optimizer_use:  # the user has declared it
             adapted.optimizer_use = method.optimizer_use
-        elif use == "server" and find_changes(method, factory(**spec.options)):
+        elif use == "server" and is_modified(method):
             raise ConfigError(
                 f"optimizer: this {name} was modified after it was created, and the change would "
                 "be lost. Pass an unmodified one, or remove optimizer."

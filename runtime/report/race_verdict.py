@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
-from offbeat.runtime.experiment.fitting import get_own_topology
+from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology
 from offbeat.runtime.run.loop_folder import TRAINING_LOOP
 from offbeat.runtime.studies.lines import Table
 from offbeat.runtime.studies.race import MARGIN, RANGE_SEEDS, Entrant, Race
@@ -83,7 +83,9 @@ def write_script_lines(axes: Setting, recorded: Mapping[str, object]) -> list[st
             )
         return lines
     words = ["model", "optimizer", json.dumps(algorithm)]
-    if recorded.get("graph") not in (None, method and get_own_topology(method)):
+    if method is None and recorded.get("graph") == DEFAULT_TOPOLOGY:  # the script may have none
+        words.append(json.dumps(DEFAULT_TOPOLOGY))
+    elif recorded.get("graph") not in (None, method and get_own_topology(method)):
         words.append("topology")  # the script's own
     loop = recorded.get(TRAINING_LOOP)
     if isinstance(loop, Mapping) and loop.get("local_steps", 1) > 1:

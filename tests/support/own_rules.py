@@ -41,6 +41,15 @@ class Table(Plain):
         return self.last.mean(0)
 
 
+class Shrinking:
+    def __init__(self):
+        self.calls = 0
+
+    def __call__(self, count):
+        self.calls += 1
+        return 1 / (1 + count / 10 + self.calls / 100)
+
+
 class Hoarder(Plain):
     """Keeps its state in many kinds of containers, and edits them in place."""
 
@@ -53,7 +62,7 @@ class Hoarder(Plain):
         self.numpy_draws = np.random.default_rng(1)
         self.python_draws = random.Random(2)
         self.torch_draws = torch.Generator().manual_seed(3)
-        self.path, self.shrink = Path("unused"), lambda count: 1 / (1 + count / 10)
+        self.path, self.shrink, self.halve = Path("unused"), Shrinking(), lambda one: one / 2
 
     def transform(self, server, update):
         gradient = torch.from_numpy(update.payload)
@@ -68,7 +77,12 @@ class Hoarder(Plain):
             torch.rand(1, generator=self.torch_draws).item()
             + server.rng("own", server.step).random()
         )
-        factor = draws / 2 * self.shrink(self.counts[update.worker, 0]) * len(self.seen) / server.n
+        factor = (
+            self.halve(draws)
+            * self.shrink(self.counts[update.worker, 0])
+            * len(self.seen)
+            / server.n
+        )
         return factor * (self.momentum_sum.numpy() + sum(self.recent)) / 5
 
 

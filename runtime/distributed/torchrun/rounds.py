@@ -43,6 +43,7 @@ from offbeat.runtime.distributed.torchrun.exchange import (
     StoreExchange,
 )
 from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooRounds, RankNote
+from offbeat.runtime.experiment.script_server import DETERMINISM_ADVICE
 
 # A straggler's thread may wait in a round during a long evaluation. Scripts keep their own timeout.
 IDLE_TIMEOUT = timedelta(days=7)
@@ -101,7 +102,10 @@ class StoreRounds:
         limit = choose_queue_limit(mean_bytes, int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
         self.script = ScriptPlace(partial(getattr, position, "step"))
-        self.check = DigestCheck(parameters, connection, setup.name, DIVERGENCE_ADVICE)
+        advice = DIVERGENCE_ADVICE
+        if setup.method_needs is not None:
+            advice = f"The method may not be deterministic. {DETERMINISM_ADVICE} {advice}"
+        self.check = DigestCheck(parameters, connection, setup.name, advice)
 
     def use_updates(self, updates: Updates) -> None:
         connection, parameters, ranks = self._connection, self._setup.parameters, self._ranks

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from offbeat.runtime.advice.script_study import complete_fleet_text, make_request
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.emulation.fleets import parse_fleet
+from offbeat.runtime.report.race_verdict import write_script_lines
 from offbeat.runtime.report.report import collect_data
 from offbeat.runtime.studies import script_cell
 from offbeat.runtime.studies.lines import encode_line, start_line
@@ -368,3 +369,8 @@ def test_the_page_opens_with_the_verdict_and_the_table(cluster):
     body = page.partition("<main>")[2].partition("</main>")[0]
     texts = "Use all-reduce", "ddp(hook=bf16)", "the default rates", "Ranking"
     assert sorted(texts, key=body.index) == list(texts)
+
+
+def test_the_line_for_a_gossip_rule_names_the_ring_that_the_race_gave_it():
+    (line,) = write_script_lines({"algorithm": "rule.py:Rule"}, {"graph": "ring"})
+    assert line.endswith('(model, optimizer, "rule.py:Rule", "ring")')

@@ -13,8 +13,10 @@ import torch
 from fleets import launch_fleet
 from gossip_ranks import N, save_and_load
 from gossip_script import compute_loss, make_batch, read_weights
+from strict_group import open_strict_group, simulate_cuda
 
 import offbeat
+from offbeat.core.instances import copy_instance
 
 WIDE = pytest.mark.wide
 EXAMPLE = Path(__file__).parents[3] / "examples" / "own_method.py"
@@ -250,6 +252,74 @@ def test_a_method_gets_the_decoded_gradients_of_its_compressor(pool):
     assert 1e-8 < np.abs(quantised - exact).max() < 0.01
 
 
+def train_two_heads(rank, device, dtype):
+    """Only rank 0 uses the second head, and no rank the third."""
+    with simulate_cuda(), open_strict_group(torch.device(device).type) as group:
+        heads = torch.nn.ModuleList(rule_script.make_model() for _ in range(3)).to(device, dtype)
+        batch = [part.to(device, dtype) for part in make_batch(rank, 0)]
+        sgd = torch.optim.SGD(heads.parameters(), 0.01, weight_decay=0.1)
+        with offbeat.DistributedOptimizer(heads, sgd, name_rule("Table"), group=group) as optimizer:
+            for _ in range(5):
+                for _ in optimizer.batches(lambda: batch) if dtype is torch.bfloat16 else [None]:
+                    optimizer.zero_grad()
+                    sum(compute_loss(head, batch) for head in heads[: 1 if rank else 2]).backward()
+                    optimizer.step()
+        return [head.weight.detach().cpu().double().numpy() for head in heads]
+
+
+@pytest.mark.parametrize(
+    ("device", "dtype"),
+    [("cuda:1", torch.float64), pytest.param("cpu", torch.bfloat16, marks=WIDE)],
+    ids=["GPU", "bfloat16"],
+)
+def test_a_parameter_without_a_gradient_moves_only_if_the_method_moves_it(device, dtype, pool):
+    heads = [rule_script.make_model() for _ in range(3)]
+    table = torch.zeros(2, N, 2, 6, dtype=torch.float64)
+    for _ in range(5):
+        gradients = [
+            [
+                torch.autograd.grad(compute_loss(head, make_batch(rank, 0)), head.weight)[0]
+                for head in heads
+            ]
+            for rank in range(N)
+        ]
+        for rank in range(N):
+            for index, head in enumerate(heads[:2]):
+                table[index, rank] = gradients[rank][index] * (rank == 0 or index == 0)
+                head.weight.data -= 0.01 * (table[index].mean(0) + 0.1 * head.weight.data)
+    expected = [head.weight.detach().numpy() for head in heads]
+    ends = pool.run(train_two_heads, device, dtype)
+    np.testing.assert_array_equal(ends, [ends[0]] * N)
+    np.testing.assert_allclose(ends[0], expected, atol=1e-12 if dtype is torch.float64 else 0.15)
+
+
+def resume_on_two_ranks(rank):
+    model, optimizer = rule_script.wrap(TABLE)
+    take_steps(rank, model, optimizer, 3)
+    state = save_and_load(optimizer.state_dict())
+    optimizer.close()
+    pairs = [torch.distributed.new_group(ranks) for ranks in ([0, 1], [2, 3])]
+    model, optimizer = rule_script.wrap(TABLE, group=pairs[rank // 2])
+    optimizer.load_state_dict(state)
+    take_steps(rank, model, optimizer, 3)
+    table = optimizer._replica.stepper._server._method
+    optimizer.close()
+    return read_weights(model), len(table.last), table.arrivals
+
+
+def test_a_method_starts_again_on_another_number_of_ranks(pool):
+    ends = pool.run(resume_on_two_ranks)
+    assert ends[0] == ends[1] != ends[2] == ends[3]
+    assert ends[0][1:] == (2, 3 * 2)
+
+
+def test_copies_of_a_method_share_no_generator():
+    template = own_rules.Hoarder()
+    for _ in range(20):
+        copied = vars(copy_instance(template))
+        assert not any(copied[name] is vars(template)[name] for name in copied if "draws" in name)
+
+
 def resume_edited(rank, folder):
     path = Path(folder, f"rank{rank}", "rule.py")
     path.parent.mkdir()
@@ -318,6 +388,12 @@ STOPPED = {"ByProcess": "ByProcess is not deterministic", "LateTimer": "uses ser
 def test_a_fault_that_no_trial_shows_stops_the_run(name, pool):
     with pytest.raises(AssertionError, match=STOPPED[name]):
         pool.run(train_stage, {"method": name_rule(name)})
+
+
+@WIDE
+def test_a_meeting_that_finds_different_models_names_that_cause_too(pool):
+    with pytest.raises(AssertionError, match="not (be )?deterministic"):
+        pool.run(train_stage, {"method": name_rule("ByProcess"), "steps": 1, **OWN_STEP})
 
 
 @WIDE
