@@ -392,7 +392,7 @@ def test_a_fault_that_no_trial_shows_stops_the_run(name, pool):
 
 @WIDE
 def test_a_meeting_that_finds_different_models_names_that_cause_too(pool):
-    with pytest.raises(AssertionError, match="not (be )?deterministic"):
+    with pytest.raises(AssertionError, match=r"not (be )?deterministic"):
         pool.run(train_stage, {"method": name_rule("ByProcess"), "steps": 1, **OWN_STEP})
 
 
