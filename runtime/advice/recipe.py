@@ -1,4 +1,17 @@
-"""The commands and the code with which a user runs the advised method."""
+"""Writes the shell command and the Python code with which a user runs the advised method.
+
+``format_command`` runs the experiment file that ``advise`` has written. ``format_loop`` returns the
+same job as lines for the user's own script, which defines ``model``, ``data`` and ``compute_loss``:
+
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.001)
+    optimizer = offbeat.DistributedOptimizer(model, optimizer, 'allreduce')
+    loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, 32))
+    for step in range(optimizer.run_step, 1024):
+        for batch in optimizer.batches(loader):
+            ...
+
+Each private function below returns the lines of one part of that code.
+"""
 
 import shlex
 from collections.abc import Mapping
@@ -16,9 +29,14 @@ from offbeat.workers.schedules import SCHEDULES
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.optimizers.factories import find_class
 
+WHOLE_DATA = "len(data)"  # the batch size of a task with ``batch="full"``
+
+
+# -- Commands ------------------------------------------------------------------------------------
+
 
 def make_relative(text: str, reads: Reads) -> str:
-    """Shorten a path inside the working directory, so that a copy of that runs elsewhere."""
+    """Make a path in the working directory relative, so that it also works in a copy of it."""
     prefix, path = reads.parts(text)
     if Path(path).is_relative_to(Path.cwd()):
         return f"{prefix}{Path(path).relative_to(Path.cwd())}"
@@ -28,12 +46,12 @@ def make_relative(text: str, reads: Reads) -> str:
 def format_command(path: Path, fleet: Fleet, device: str | None) -> str:
     """Return the command that runs the gossip experiment in ``path`` on real processes.
 
-    ``device`` is the kind that they compute on; None for a task that has no choice.
+    ``device`` is their kind of device, such as "cuda"; None for a NumPy task.
     """
     workers = fleet.workers
     file = shlex.quote(make_relative(str(path), Reads()))
     has_gpus = device not in (None, "cpu")
-    ranks, comment = _format_ranks(fleet)
+    ranks, comment = _format_torchrun_options(fleet)
     engine = f'"torch(device={device})"' if has_gpus else "torch"
     command = f'torchrun {ranks} -m offbeat run {file} --engine {engine} --fleet "{workers} real"'
     if device == "cpu":
@@ -43,13 +61,13 @@ def format_command(path: Path, fleet: Fleet, device: str | None) -> str:
 
 def format_loop_command(fleet: Fleet) -> str:
     """Return the command of the user's script, for advice that only a training loop can follow."""
-    ranks, comment = _format_ranks(fleet)
+    ranks, comment = _format_torchrun_options(fleet)
     return (
         f"torchrun {ranks} train.py\n# train.py is your script, with the advised loop.\n{comment}"
     )
 
 
-def _format_ranks(fleet: Fleet) -> tuple[str, str]:
+def _format_torchrun_options(fleet: Fleet) -> tuple[str, str]:
     """Return torchrun's options for a fleet, and a comment on them."""
     machines = count_machines(fleet)
     ranks = f"--nproc-per-node {fleet.workers // machines}"
@@ -59,37 +77,42 @@ def _format_ranks(fleet: Fleet) -> tuple[str, str]:
     return ranks, "# Run it on each machine, with the first one's address in MASTER_ADDR."
 
 
-def format_loop(workload: Workload, setting: Setting, steps: int, replicas: int = 0) -> str:
-    """Return the training loop of one rank.
+# -- The training loop ---------------------------------------------------------------------------
 
-    With ``replicas``, the model is sharded within each of that many groups of ranks.
+
+def format_loop(workload: Workload, setting: Setting, steps: int, replicas: int = 0) -> str:
+    """Return the code with which one rank trains.
+
+    Args:
+        workload: The user's task, optimiser, schedule and fleet.
+        setting: The advised method.
+        steps: The length of the run.
+        replicas: If not 0, the ranks form this many groups, and each group shards the model.
     """
-    method = ALGORITHMS.parse(setting.algorithm)
-    table = workload.describe_run(setting, steps, workload.seed, is_script=True)
-    arguments = ["model", "optimizer", repr(table["algorithm"])]
-    if "topology" in table:
-        arguments.append(repr(files.rewrite_paths(table, make_relative)["topology"]))
-    if setting.local_steps > 1:
-        arguments.append(f"local_steps={setting.local_steps}")
-    if setting.balance == DIVIDED:
-        arguments.append(f"balance={DIVIDED!r}")
-    lines = _format_sharding(replicas, workload.fleet.workers) if replicas else []
+    run = workload.describe_run(setting, steps, workload.seed, is_script=True)
     accumulate = workload.count_micro_batches(setting)
+    clips_itself = has_gradient_rounds(ALGORITHMS.parse(setting.algorithm))  # by max_grad_norm
+
+    lines = []
     if accumulate > 1:
-        lines.insert(0, "from contextlib import nullcontext")
-    lines += _format_optimizer(table["optimizer"], setting.rate)
-    lines.append(f"optimizer = offbeat.DistributedOptimizer({', '.join(arguments)})")
-    if "scheduler" in table:
-        lines += _format_scheduler(workload, table["scheduler"], steps)
+        lines.append("from contextlib import nullcontext")
+    if replicas:
+        lines += _format_sharding(replicas, workload.fleet.workers)
+    lines += _format_optimizer(run["optimizer"], setting.rate)
+    lines.append(_format_wrapper(run, setting))
+    if "scheduler" in run:
+        lines += _format_scheduler(workload, run["scheduler"], steps)
     lines += _format_loader(workload, setting, accumulate)
+
     lines.append(f"for step in range(optimizer.run_step, {steps}):")
     lines += _format_backward(accumulate)
-    if workload.clip is not None and not has_gradient_rounds(method):
+    if workload.clip is not None and not clips_itself:
         lines.append(f"        torch.nn.utils.clip_grad_norm_(model.parameters(), {workload.clip})")
     lines.append("        optimizer.step()")
-    if "scheduler" in table:
+    if "scheduler" in run:
         lines.append("    scheduler.step()")
-    return "\n".join([*lines, "optimizer.close()  # leaves the ranks' mean in the model"])
+    lines.append("optimizer.close()  # leaves the ranks' mean in the model")
+    return "\n".join(lines)
 
 
 def _format_sharding(replicas: int, workers: int) -> list[str]:
@@ -102,32 +125,50 @@ def _format_sharding(replicas: int, workers: int) -> list[str]:
     ]
 
 
-def _format_optimizer(table: Table, rate: float) -> list[str]:
-    if "groups" in table or ":" in table["name"]:
-        scaling = ["for group in optimizer.param_groups:", f"    group['lr'] *= {rate}"]
-        return ["# Create your optimizer as before.", *(scaling if rate != 1 else [])]
-    options = {key: tuple(one) if isinstance(one, list) else one for key, one in table.items()}
+def _format_optimizer(table: Table, rate_factor: float) -> list[str]:
+    """Create a plain optimiser, whose ``table`` has the advised rate; or scale the user's own."""
+    is_custom = "groups" in table or ":" in table["name"]  # as in "mine.py:make_optimizer"
+    if is_custom:
+        lines = ["# Create your optimizer as before."]
+        if rate_factor != 1:
+            lines += ["for group in optimizer.param_groups:", f"    group['lr'] *= {rate_factor}"]
+        return lines
+    # TOML has only lists, where torch expects tuples such as ``betas``.
+    options = {
+        key: tuple(value) if isinstance(value, list) else value for key, value in table.items()
+    }
     return [f"optimizer = torch.optim.{_format_call(options, 'model.parameters()')}"]
 
 
+def _format_wrapper(run: Table, setting: Setting) -> str:
+    arguments = ["model", "optimizer", repr(run["algorithm"])]
+    if "topology" in run:
+        arguments.append(repr(files.rewrite_paths(run, make_relative)["topology"]))
+    if setting.local_steps > 1:
+        arguments.append(f"local_steps={setting.local_steps}")
+    if setting.balance == DIVIDED:
+        arguments.append(f"balance={DIVIDED!r}")
+    return f"optimizer = offbeat.DistributedOptimizer({', '.join(arguments)})"
+
+
 def _format_loader(workload: Workload, setting: Setting, accumulate: int) -> list[str]:
-    size = getattr(workload.reference.task, "batch", None) if workload.has_model else None
-    size = "len(data)" if size == "full" else size or "batch_size"
-    if (parts := accumulate // workload.accumulate) > 1:
-        size = f"{size} // {parts}"
-    has_sampler = setting.balance not in (None, DIVIDED)
-    if size == "len(data)" or not workload.has_shuffled_data:
-        lines = [f"loader = DataLoader(data, {size}, shuffle=True)  # this rank's own data"]
-    elif not has_sampler:
-        return [
-            f"loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, {size}))"
-        ]
+    """Create the loader. Ranks share the data if it is shuffled, and else each has its own."""
+    size = _format_batch_size(workload, accumulate)
+    # Any rule of ``balance`` but micro-batches shortens the batches of slow ranks.
+    shortening_rule = None if setting.balance == DIVIDED else setting.balance
+
+    if size == WHOLE_DATA or not workload.has_shuffled_data:
+        loader = f"DataLoader(data, {size}, shuffle=True)  # this rank's own data"
+    elif shortening_rule is None:
+        loader = f"DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, {size}))"
     else:
-        lines = [f"loader = DataLoader(data, {size}, sampler=DistributedSampler(data))"]
-    if has_sampler:
-        assert setting.balance is not None
-        options = "weights='samples'" if "samples" in setting.balance else "weights='equal'"
-        options += f", batches_per_step={accumulate}" if accumulate > 1 else ""
+        loader = f"DataLoader(data, {size}, sampler=DistributedSampler(data))"
+    lines = [f"loader = {loader}"]
+
+    if shortening_rule is not None:
+        options = "weights='samples'" if "samples" in shortening_rule else "weights='equal'"
+        if accumulate > 1:
+            options += f", batches_per_step={accumulate}"
         lines += [
             f"batches = offbeat.BalancedBatchSampler(loader.batch_sampler, optimizer, {options})",
             "loader = DataLoader(data, batch_sampler=batches)",
@@ -135,7 +176,21 @@ def _format_loader(workload: Workload, setting: Setting, accumulate: int) -> lis
     return lines
 
 
+def _format_batch_size(workload: Workload, accumulate: int) -> str:
+    """Return an expression for the size of a micro-batch, if a step has ``accumulate`` of them."""
+    batch = getattr(workload.reference.task, "batch", None) if workload.has_model else None
+    if batch == "full":
+        size = WHOLE_DATA
+    elif batch:
+        size = str(batch)
+    else:
+        size = "batch_size"  # the user's own variable
+    parts = accumulate // workload.accumulate  # into which the advice splits the user's batch
+    return f"{size} // {parts}" if parts > 1 else size
+
+
 def _format_backward(accumulate: int) -> list[str]:
+    """Begin the inner loop, up to the backward pass of its last micro-batch."""
     if accumulate == 1:
         return [
             "    for batch in optimizer.batches(loader):",
@@ -153,35 +208,44 @@ def _format_backward(accumulate: int) -> list[str]:
 
 
 def _format_scheduler(workload: Workload, table: Table, steps: int) -> list[str]:
+    """Create a scheduler that steps once per step of the run, by plain PyTorch if possible."""
     from torch.optim import lr_scheduler
 
     table = dict(table)
-    per_epoch = None
+    is_builtin = table["name"] in SCHEDULES
+    steps_per_epoch = None  # if the schedule counts steps
     if table.get("unit") == "epochs":
         gradients = guarded(workload.reference.task).gradients_per_epoch
         assert gradients is not None
-        per_epoch = float(gradients) / workload.fleet.workers
+        steps_per_epoch = float(gradients) / workload.fleet.workers
     else:
         table.pop("unit", None)
-    if table["name"] not in SCHEDULES and per_epoch is None:
+
+    if not is_builtin and steps_per_epoch is None:
         kind = find_class(lr_scheduler, lr_scheduler.LRScheduler, table["name"], "scheduler")
         call = _format_call(table | {"name": kind.__name__}, "optimizer")
         return [f"scheduler = torch.optim.lr_scheduler.{call}"]
+
     if table["name"] == "cosine":
-        table.setdefault("total", steps / per_epoch if per_epoch else steps)
-        if per_epoch is None and table["total"] == steps > table.get("warmup", 0):
+        table.setdefault("total", steps / steps_per_epoch if steps_per_epoch else steps)
+        ends_with_run = steps_per_epoch is None and table["total"] == steps
+        if ends_with_run and steps > table.get("warmup", 0):
             return _format_cosine(table)
-    bound = f"steps_per_epoch={per_epoch}"
-    if table["name"] not in SCHEDULES:
-        bound += ", lr=optimizer.defaults['lr']"
+
+    arguments = f"steps_per_epoch={steps_per_epoch}"
+    if not is_builtin:
+        arguments += ", lr=optimizer.defaults['lr']"
     return [
-        f"rates = offbeat.LRSchedule({_format_call(table)!r}).bind({bound})",
+        f"rates = offbeat.LRSchedule({_format_call(table)!r}).bind({arguments})",
         "scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rates.factor(step))",
     ]
 
 
 def _format_cosine(table: Table) -> list[str]:
-    warmup, final, scale = table.get("warmup", 0), table.get("final", 0), table.get("scale", 1)
+    """Write the built-in cosine schedule as a formula, without the terms that have no effect."""
+    warmup = table.get("warmup", 0)
+    final = table.get("final", 0)
+    scale = table.get("scale", 1)
     position = f"max(0, step - {warmup:.9g})" if warmup else "step"
     factor = f"(1 + math.cos(math.pi * {position} / {table['total'] - warmup:.9g})) / 2"
     if final:
@@ -196,6 +260,7 @@ def _format_cosine(table: Table) -> list[str]:
     ]
 
 
-def _format_call(table: Mapping[str, object], *first: str) -> str:
+def _format_call(table: Mapping[str, object], *positional: str) -> str:
+    """Return ``name(positional, key=value, ...)`` for a table with a "name" and options."""
     options = [f"{key}={value!r}" for key, value in table.items() if key != "name"]
-    return f"{table['name']}({', '.join([*first, *options])})"
+    return f"{table['name']}({', '.join([*positional, *options])})"
