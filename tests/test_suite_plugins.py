@@ -1,5 +1,6 @@
 """What keeps the suites short: forks, the order of the files, and continuing a run."""
 
+import json
 import os
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import pytest
 from durations import Duration, choose_file, find_durations, read_stored
 from forks import read_network_namespace, run_forked
 from namespaces import Net, needed
+from processor_time import ProcessorClock
 from suite_lists import TESTS
 
 EXAMPLE = """
@@ -22,6 +24,10 @@ def test_case(name):
     if name in os.environ["INTERRUPTED"]:
         raise KeyboardInterrupt
 """
+COMPUTE = (  # for half a second of processor time
+    "import time; end_s = time.process_time() + 0.5; "
+    "all(iter(lambda: time.process_time() < end_s, False))"
+)
 
 
 def test_what_the_tests_have_imported_does_not_prevent_forks():
@@ -87,3 +93,43 @@ def test_an_interrupted_run_continues_unless_a_file_has_changed(tmp_path, option
     assert run() == ("", 0)
     (tmp_path / "data.txt").touch()
     assert run() == ("abcd", 0)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("options", [[], ["-n1"]])
+def test_a_continued_run_stores_the_durations_of_the_interrupted_one(tmp_path, options):
+    def run(interrupted):
+        variables = {"FAILING": "", "INTERRUPTED": interrupted}
+        variables |= {"PYTHONPATH": str(TESTS / "support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        plugins = ["-p", "durations", "-p", "progress", "-p", "xdist.plugin"]
+        command = [sys.executable, "-m", "pytest", *plugins, *options]
+        command += ["--progress=build/done", "--store-durations"]
+        subprocess.run(command, cwd=tmp_path, env=os.environ | variables)
+        return json.loads(stored.read_text())
+
+    (stored := tmp_path / "tests/suites/durations.json").parent.mkdir(parents=True)
+    stored.write_text("{}")
+    (tmp_path / "test_first.py").write_text(f"def test_busy():\n    {COMPUTE}")
+    (tmp_path / "test_second.py").write_text(EXAMPLE)
+    assert run(interrupted="c") == {}
+    durations = run(interrupted="")
+    assert list(durations) == ["test_first.py", "test_second.py"]
+    assert durations["test_first.py"]["all"][1] >= 0.4
+    assert run(interrupted="") == durations
+    assert (tmp_path / ".calls").read_text() == "abccd"
+
+
+def test_the_time_of_a_process_counts_although_nobody_waits_for_it():
+    child = f"{COMPUTE}; print(flush=True); input()"
+    parent = (
+        "import signal, subprocess, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); "
+        f"subprocess.run([sys.executable, '-c', {child!r}]); print(flush=True); input()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    clock = ProcessorClock()
+    with subprocess.Popen([sys.executable, "-c", parent], **pipes) as process:
+        for _ in ("while the child lives", "after it has ended"):
+            process.stdout.readline()
+            clock.read_s(process.pid)  # a child may have a lower id, and is then found later
+            assert clock.read_s(process.pid) >= 0.4
+            process.stdin.write(b"\n")

@@ -2,23 +2,29 @@
 
 The longest files start first, so that no worker ends alone on a long one. Under xdist, some workers
 take the files that keep a core busy, and the others those that mostly wait for timeouts, sleeps and
-other processes. ``--store-durations`` updates ``tests/suites/durations.json`` from a run.
+other processes. ``--store-durations`` updates ``tests/suites/durations.json`` from a run that is
+not interrupted, and from the interrupted runs that it continues.
 """
 
 import json
 import math
+import os
 import time
-from contextlib import suppress
+from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 import pytest
+from processor_time import ProcessorClock
 
 from offbeat.core.system import count_usable_cores
 
-STORED = Path(__file__).parents[1] / "suites" / "durations.json"
+STORED_NAME = "tests/suites/durations.json"
+STORED = Path(__file__).parents[2] / STORED_NAME
 ALL = "all"  # the name of a run without --suite
+PART_S = 10.0  # an interrupted run loses at most so much of a file's measurement
+WHOLE_RUNS = pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED
 WAITING_LOAD = 0.35  # of a core, below which a file mostly waits
 COMPUTING_WORKERS = count_usable_cores() + 1  # since even the other files wait at times
 
@@ -51,7 +57,7 @@ def find_durations(stored, suite):
     }
 
 
-def write_stored(stored, path=STORED):
+def write_stored(stored, path):
     lines = [f"{json.dumps(file)}: {json.dumps(stored[file])}" for file in sorted(stored)]
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
@@ -72,13 +78,10 @@ def choose_file(files, durations, is_for_waiting):
     return next(of_its_kind, None if is_for_waiting else next(iter(files)))
 
 
-def measure_processor_s():
-    """Return the processor seconds of this process and its descendants, also of ended ones."""
-    total = 0.0
-    for process in [psutil.Process(), *psutil.Process().children(recursive=True)]:
-        with suppress(psutil.NoSuchProcess):
-            total += sum(process.cpu_times()[:4])
-    return total
+def measure_machine():
+    """Return the time, and the seconds for which all processors of the machine have been busy."""
+    times = psutil.cpu_times()
+    return Duration(time.monotonic(), times.user + times.nice + times.system)
 
 
 def pytest_addoption(parser):
@@ -87,9 +90,12 @@ def pytest_addoption(parser):
     )
 
 
+@pytest.hookimpl(trylast=True)  # after the plugin of --progress
 def pytest_configure(config):
-    if config.getoption("--store-durations"):
-        config.pluginmanager.register(Recorder(config))
+    if config.getoption("--store-durations") or config.getoption("--progress", None):
+        config.pluginmanager.register(Reporter())
+        if not hasattr(config, "workerinput"):
+            config.pluginmanager.register(Recorder(config))
 
 
 @pytest.hookimpl(trylast=True)
@@ -117,36 +123,71 @@ def pytest_xdist_make_scheduler(config, log):
     return Scheduler(config, log) if config.getoption("dist") == "loadfile" else None
 
 
+class Reporter:
+    """Adds to each test's last report what the ``Recorder`` needs to know of its worker."""
+
+    def __init__(self):
+        self._start = None
+
+    def pytest_runtest_logstart(self):
+        self._start = self._start or [time.monotonic(), time.process_time()]
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_teardown(self, item, nextitem):
+        is_last = nextitem is None or nextitem.path != item.path
+        item.user_properties.append(("worker", [os.getpid(), self._start, is_last]))
+
+
 class Recorder:
-    """Measures each file where it runs, and stores the durations in the main process."""
+    """Measures the files in the main process, with their fixtures and all processes they start.
+
+    With ``--progress``, it notes them there every few seconds, so a continued run has them too.
+    """
 
     def __init__(self, config):
         self._config = config
-        self._start = None
-        self._measured = {}
+        self._progress = config.pluginmanager.get_plugin("progress file")
+        self._parts = list(self._progress.notes) if self._progress else []
+        self._earlier_count = len(self._parts)
+        self._starts = {}  # of each worker's current part of a file
+        self._machine_start = measure_machine()
+        self._clock = ProcessorClock()
 
-    def pytest_runtest_logstart(self):
-        self._start = self._start or Duration(time.monotonic(), measure_processor_s())
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_teardown(self, item, nextitem):
-        try:
-            return (yield)
-        finally:
-            if nextitem is None or nextitem.path != item.path:
-                start, self._start = self._start, None
-                seconds = time.monotonic() - start.seconds
-                processor_s = max(measure_processor_s() - start.processor_s, 0.0)
-                item.user_properties.append(("file", [round(seconds, 1), round(processor_s, 1)]))
+    def pytest_sessionstart(self):
+        if self._config.pluginmanager.has_plugin("dsession"):  # a thread would disturb the tests
+            self._clock.watch()
 
     def pytest_runtest_logreport(self, report):
-        if duration := dict(report.user_properties).get("file"):
-            self._measured[get_file(report.nodeid)] = duration
-
-    def pytest_sessionfinish(self):
-        if hasattr(self._config, "workerinput"):
+        if not (worker := dict(report.user_properties).get("worker")):
             return
-        stored = read_stored()
-        for file, duration in self._measured.items():
-            stored.setdefault(file, {})[get_suite(self._config)] = duration
-        write_stored({f: suites for f, suites in stored.items() if Path(f).exists()})
+        pid, first_start, is_last = worker
+        start = self._starts.setdefault(pid, Duration(*first_start))
+        if is_last or time.monotonic() - start.seconds > PART_S:
+            end = self._starts[pid] = Duration(time.monotonic(), self._clock.read_s(pid))
+            processor_s = max(end.processor_s - start.processor_s, 0.0)
+            self._parts.append([get_file(report.nodeid), end.seconds - start.seconds, processor_s])
+            if self._progress:
+                self._progress.add_note(self._parts[-1])
+
+    def pytest_sessionfinish(self, exitstatus):
+        self._clock.stop()
+        if not self._config.getoption("--store-durations") or exitstatus not in WHOLE_RUNS:
+            return
+        measured = defaultdict(list)
+        for file, *duration in self._parts:
+            measured[file].append(duration)
+        root, suite = self._config.rootpath, get_suite(self._config)
+        stored = read_stored(root / STORED_NAME)
+        for file, parts in measured.items():
+            sums = [round(sum(column), 1) for column in zip(*parts, strict=True)]
+            stored.setdefault(file, {})[suite] = sums
+        existing = {file: suites for file, suites in stored.items() if (root / file).exists()}
+        write_stored(existing, root / STORED_NAME)
+
+    def pytest_terminal_summary(self, terminalreporter):
+        counted_s = sum(processor_s for *_, processor_s in self._parts[self._earlier_count :])
+        busy_s = measure_machine().processor_s - self._machine_start.processor_s
+        terminalreporter.write_line(
+            f"the files have used {counted_s / 60:.1f} processor minutes, and the whole machine "
+            f"{busy_s / 60:.1f}"
+        )

@@ -5,6 +5,7 @@ run leaves those tests out, unless a file of the project or an installed package
 """
 
 import hashlib
+import json
 import os
 from importlib.metadata import distributions
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 # What tools write beside the sources. Hidden folders and files are left out too.
 DERIVED = {"__pycache__", "build", "dist", "runs"}
+MEASURED = "durations.json"  # a run stores it, and no test's result depends on it
 
 
 def compute_digest(root):
@@ -23,7 +25,7 @@ def compute_digest(root):
     for folder, subfolders, files in os.walk(root):
         subfolders[:] = sorted(n for n in subfolders if n not in DERIVED and n[0] != ".")
         for path in (Path(folder, name) for name in sorted(files) if name[0] != "."):
-            if path.is_file():
+            if path.is_file() and path.name != MEASURED:
                 digest.update(os.fsencode(path) + hashlib.sha256(path.read_bytes()).digest())
     return digest.hexdigest()
 
@@ -36,11 +38,15 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     if path := config.getoption("--progress"):
-        config.pluginmanager.register(Progress(config, path.absolute()))
+        config.pluginmanager.register(Progress(config, path.absolute()), "progress file")
 
 
 class Progress:
-    """The file has the digest in its first line, and then one test in each."""
+    """The file has the digest in its first line, and then in each a test or a note.
+
+    Attributes:
+        notes: The lists that other plugins have added in the runs that this one continues.
+    """
 
     def __init__(self, config, path):
         self._path = path
@@ -51,9 +57,15 @@ class Progress:
             return
         digest = compute_digest(config.rootpath)
         *lines, _ = path.read_text().split("\n") if path.exists() else [""]  # the last may be cut
-        self._done = set(lines[1:]) if lines[:1] == [digest] else set()
+        lines = lines[1:] if lines[:1] == [digest] else []
+        self.notes = [json.loads(line) for line in lines if line.startswith("[")]
+        self._done = {line for line in lines if not line.startswith("[")}
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text("".join(f"{line}\n" for line in [digest, *self._done]))
+        path.write_text("".join(f"{line}\n" for line in [digest, *lines]))
+
+    def add_note(self, values):
+        with self._path.open("a") as file:
+            file.write(f"{json.dumps(values)}\n")
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node):
