@@ -331,7 +331,6 @@ class RunMember:
         if self._earlier is None:
             last = ledger.statuses.get(self._me)
             self._earlier = [last] if last else []
-        requests.status.late, requests.status.dropped = self.updates.late, self.updates.dropped
         posting = self._find_open_posting()
         shares = sum(batch.share for batch in requests.batches[:count])
         note = MemberNote(
@@ -368,7 +367,9 @@ class RunMember:
 
     def merge_own_status(self) -> RankStatus:
         """Return the script's status, with the counts of this machine's earlier processes."""
-        return merge_statuses([self.requests.status], self._earlier or ())
+        status = self.requests.status
+        status.late, status.dropped = self.updates.late, self.updates.dropped  # the thread counts
+        return merge_statuses([status], self._earlier or ())
 
     def list_saves(self) -> dict[str, LastSave | None]:
         """Return the last save of each machine of the last round. It needs no lock."""
