@@ -50,3 +50,22 @@ class Faulty:
 
     def happened(self, what):
         return len(list(self.marks.glob(f"{what}-*")))
+
+
+class Straggling(Faulty):
+    """Of two workers, the second ends its first job only once the first has begun ``lead`` jobs."""
+
+    def __init__(self, marks, lead):
+        super().__init__(marks, {}, workers=2)
+        self.lead, self.driver = lead, os.getpid()
+
+    def gradient(self, x, worker, draw):
+        if os.getpid() == self.driver:  # it only checks the task
+            return super().gradient(x, worker, draw)
+        if 0 in worker:
+            (self.marks / f"job-{draw[0]}").touch()
+        end_s = time.monotonic() + 120
+        while 1 in worker and self.happened("job") < self.lead:
+            assert time.monotonic() < end_s, "the first worker waits for the straggler"
+            time.sleep(0.01)
+        return super().gradient(x, worker, draw)

@@ -61,7 +61,7 @@ def train(job):
     for step in range(optimizer.run_step, job["steps"]):
         for share in optimizer.batches(loader, accumulate=accumulate):
             with open("batches.txt", "a") as file:
-                file.write("".join(f"{os.getpid()} {rows[0] // BATCH}\n" for rows in share))
+                file.write("".join(f"{rank} {os.getpid()} {rows[0] // BATCH}\n" for rows in share))
             optimizer.zero_grad()
             for index, rows in enumerate(share):
                 with optimizer.no_sync() if index < len(share) - 1 else nullcontext():

@@ -14,6 +14,7 @@ from fleets import FleetRun
 from ssh_hosts import SSHD, start_ssh_hosts
 
 from offbeat.runtime.report.report import collect_data
+from offbeat.runtime.studies.table import Target
 
 # It trains until the test creates the file in its first argument.
 SCRIPT = """
@@ -96,7 +97,9 @@ def check_one_model(run, names):
         assert all(torch.equal(first[key], other[key]) for key in ("weight", "bias"))
     assert os.listdir(run.out / "files" / names[0]) == ["model.pt"]
     assert run.summary["reason"] == "finished"
-    assert collect_data([run.out])["curves"]
+    report = collect_data([run.out], target=Target(metric="loss", level=0.1))
+    assert report["curves"]
+    assert re.search(r"reaches loss 0\.1\b", report["answer"]), report["answer"]
 
 
 def test_a_run_outlives_a_machine_and_the_command(hosts, launch, project, tmp_path):

@@ -9,7 +9,7 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from faulty import Faulty
+from faulty import Faulty, Straggling
 from image_files import write_idx
 from ray.cloudpickle import register_pickle_by_value
 from servers import WORKS, N, make
@@ -199,6 +199,28 @@ def test_a_thousand_workers_on_two_actors():
     took_s = time.process_time() - began_s
     same(ours, run("shuffled", "virtual", **options))
     assert took_s < 15
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", ["pure", "delayed-nesterov"])
+def test_a_straggler_holds_up_no_worker_that_need_not_wait_for_it(name, tmp_path):
+    options = {"clock": "real", "pace": 0.01, "stop": {"gradients": 60}}
+    if name == "delayed-nesterov":
+        options["work"] = "local-steps(sgd(lr=0.1), steps=1)"
+    workers = run(name, Borrowed(1), "2 1.0", Straggling(tmp_path, 20), **options).trace[:, 1]
+    assert not workers[:19].any()
+    assert len(workers) >= 60
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", ["pure", "minibatch"])
+def test_an_emulated_straggler_is_held_back_and_sets_the_pace_of_a_synchronous_method(name):
+    """Load can only make a run slower, so these bounds hold on any machine."""
+    result = run(name, Borrowed(), f"{N} 1.0 stragglers=1x5", clock="real", pace=0.02)
+    jobs = np.bincount(result.trace[:, 1].astype(int), minlength=N)
+    assert 0 < jobs[-1] <= result.final["time_s"] / 5
+    if name == "minibatch":
+        assert set(jobs) == {jobs[-1]}
 
 
 # -- Failures --------------------------------------------------------------------------------------

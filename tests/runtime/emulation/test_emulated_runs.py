@@ -1,5 +1,6 @@
 """Whole scripts on emulated fleets. Their times are emulated, so no load can change them."""
 
+import json
 import signal
 
 import pytest
@@ -8,6 +9,26 @@ from fleets import count_starts, launch_fleet
 from offbeat.core.errors import ComputeError
 
 WIDE = pytest.mark.wide
+# It writes the model's step in each batch, and how many gradients of each machine were late.
+COUNTING_SCRIPT = """
+import json, pathlib, torch, offbeat
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.Linear(2, 1)
+adam = torch.optim.Adam(model.parameters())
+optimizer = offbeat.DistributedOptimizer(model, adam, "async-allreduce")
+steps = []
+for _ in range(optimizer.run_step, 40):
+    for inputs in optimizer.batches(lambda: torch.ones(2)):
+        steps.append(int(adam.state[model.bias].get("step", 0)))
+        optimizer.zero_grad()
+        model(inputs).backward()
+        optimizer.step()
+optimizer.close()
+stats = optimizer.stats()
+missed = [late + dropped for late, dropped in zip(stats.late, stats.dropped)]
+pathlib.Path(f"{offbeat.get_rank()}.json").write_text(json.dumps([steps, missed]))
+"""
 
 
 @pytest.mark.parametrize(
@@ -44,6 +65,25 @@ def test_an_outage_kills_the_script_which_returns_on_time(method, tmp_path):
     assert 1.0 <= round(first, 6) <= 1.3  # a peer serves its model between two batches
     assert others == [0, 0]
     assert run.summary["stalls"] == 0
+
+
+def test_a_stalled_machine_holds_up_nobody_and_falls_back_into_phase(tmp_path):
+    """Its sixth batch ends in the middle of the others' batches."""
+    rows = [
+        f"{worker},{1.25 if (worker, batch) == (2, 5) else 0.1}"
+        for worker in range(3)
+        for batch in range(100)
+    ]
+    (tmp_path / "times.csv").write_text("\n".join(["worker,seconds", *rows]))
+    fleet = "3 trace('times.csv')"
+    (tmp_path / "train.py").write_text(COUNTING_SCRIPT)
+    with launch_fleet(tmp_path, "--fleet", fleet, script="train.py", arguments=[]) as run:
+        run.check_end(0)
+    steps, missed = json.loads((tmp_path / "2.json").read_text())
+    assert steps[6] - steps[5] > 10  # the others have gone on
+    assert len(steps) > 25
+    assert missed == [0, 0, 1]  # out of phase, each of its further gradients would be late too
+    assert run.summary["workers"][2]["waiting_s"] == pytest.approx(0.05, abs=0.005)
 
 
 @WIDE

@@ -117,10 +117,11 @@ def test_the_ring_overlaps_the_backward_pass(fleet, sizes, backward_s, expected_
 
 def test_ddp_takes_the_steps_of_allreduce_in_the_time_of_a_ring(tmp_path):
     stages = [(name, SMALL, 0) for name in ("allreduce", "ddp(compressor=bf16)", "DDP")]
-    _, (ours, compressed, ring) = train(tmp_path, "4 1s stragglers=1x3 latency_s=1", 10, *stages)
+    run, (ours, compressed, ring) = train(tmp_path, "4 1s stragglers=1x3 latency_s=1", 10, *stages)
     assert ring["weights"] == ours["weights"]
     steps_s = [one["seconds"] / 10 for one in (ours, compressed, ring)]
     assert steps_s == pytest.approx([3 + 2, 3 + 2, 3 + 6], rel=0.05)
+    assert "has waited" not in run.output
 
 
 @WIDE

@@ -109,12 +109,13 @@ def check_batches(folder, ends, count):
     lines = (folder / "batches.txt").read_text().splitlines()
     used = [tuple(map(int, line.split())) for line in lines]
     survivors = {end["pid"] for end in ends}
-    uses = Counter(number for pid, number in used if pid in survivors)
+    uses = Counter(number for _, pid, number in used if pid in survivors)
     assert [number for number in uses if uses[number] > 1] == [], "batches are used twice"
-    numbers = {number for _, number in used}
+    numbers = {number for *_, number in used}
     if len(ends) == count:  # else an absent machine may still hold some
         # A machine keeps its reserved batches through a crash, and works through them in order.
-        reached = min(dict(used).get(pid, 0) for pid in survivors)
+        # Its last batch may be that of an earlier process, if the last one has had none.
+        reached = min({rank: number for rank, _, number in used}.values())
         assert set(range(min(reached, len(numbers) // 2))) <= numbers, "batches are left out"
 
 
@@ -145,6 +146,13 @@ def check_run(job, fleet, seed, folder):
 
 def test_a_run_ends_with_one_trained_model(seed, tmp_path):
     check_run(*draw_run(seed), seed, tmp_path)
+
+
+def test_a_missing_batch_is_found_although_a_restarted_machine_has_had_none(tmp_path):
+    lines = [f"{number % 2} {10 + number % 2} {number}" for number in range(40) if number != 7]
+    (tmp_path / "batches.txt").write_text("\n".join(lines))
+    with pytest.raises(AssertionError, match="batches are left out"):
+        check_batches(tmp_path, [{"pid": 10}, {"pid": 12}], count=2)
 
 
 @pytest.mark.wide

@@ -1,5 +1,10 @@
 """Training loops that join a server run: their results and their error messages."""
 
+import itertools
+import threading
+import time
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import tomli_w
@@ -289,12 +294,22 @@ def test_another_model_is_refused_with_the_difference(tmp_path):
     assert ended["result"].reason == "steps"
 
 
-def test_a_missing_server_times_out():
-    net = little()
-    with pytest.raises(
-        ComputeError, match=r"no server at tcp://127\.0\.0\.1:1 for \d+ s\. Start it with"
-    ):
-        fit("tcp://127.0.0.1:1", net, patience_s=0.3)
+def test_a_missing_server_times_out_after_its_patience(monkeypatch):
+    """Each time that the waiting script looks at the clock, 1,000 s have passed."""
+    script, ticks_s = threading.current_thread(), itertools.count(time.monotonic(), 1000)
+
+    def read_s():
+        return next(ticks_s) if threading.current_thread() is script else time.monotonic()
+
+    def wait_in_emulated_time(client, timeout_s, next_job=BackgroundClient.next_job):
+        with monkeypatch.context() as context:
+            context.setattr("offbeat.runtime.join.client.time", SimpleNamespace(monotonic=read_s))
+            return next_job(client, timeout_s)
+
+    monkeypatch.setattr(BackgroundClient, "next_job", wait_in_emulated_time)
+    message = r"no server at tcp://127\.0\.0\.1:1 for (3\d{3}|4000) s\. Start it with"
+    with pytest.raises(ComputeError, match=message):
+        fit("tcp://127.0.0.1:1", little(), patience_s=3000)
 
 
 def test_a_server_with_other_work_is_refused():
