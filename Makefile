@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test rest launchers all rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
+.PHONY: demo test rest launchers all release rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
@@ -39,13 +39,19 @@ rest: $(VENV)/.trainers  ## the other tests that are neither wide nor soak
 launchers: $(VENV)/.trainers  ## lost machines, and the trainers under both launchers: tests/suites/launchers.txt
 	$(SUITE) -n 2 --suite=launchers $(TESTS)
 
-# It lists the tests that are done, so that an interrupted `make all` continues.
+# It lists the tests that are done and their durations, so that an interrupted run continues.
 PROGRESS := build/progress
+# A run without TESTS measures whole files, so it updates tests/suites/durations.json.
+LONG_SUITE = $(SUITE) -n 5 --progress=$(PROGRESS)/$@/tests $(or $(TESTS),--store-durations)
 
 all: $(VENV)/.trainers  ## those three suites and the wide tests: every method, engine, kind of fault and claim
-	$(SUITE) -n 5 -m "ci or not soak" --progress=$(PROGRESS)/tests $(TESTS)
-	$(MAKE) rounding ROUNDING_PROGRESS=$(PROGRESS)
-	rm -r $(PROGRESS)
+	$(LONG_SUITE) -m "ci or not (soak or release)"
+	rm -r $(PROGRESS)/$@
+
+release: $(VENV)/.trainers  ## every stored run, the repeated real cases of tests/suites/release.txt, and `make rounding`
+	$(LONG_SUITE) --suite=release
+	$(MAKE) rounding ROUNDING_PROGRESS=$(PROGRESS)/$@
+	rm -r $(PROGRESS)/$@
 
 # Each setting makes torch or MKL round as on another processor.
 KERNELS := ATEN_CPU_CAPABILITY=default MKL_CBWR=AVX2 MKL_CBWR=COMPATIBLE

@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 from covering import choose_cover
 from hypothesis import HealthCheck, settings
-from suite_lists import COLLECTED, LISTS, REST, find_suite
+from suite_lists import COLLECTED, LISTS, RELEASE, RELEASE_LIST, REST, find_suite
 
 from offbeat.core.system import mute_leak_reports
 
@@ -76,7 +76,7 @@ def pytest_addoption(parser):
     parser.addoption(
         "--all-combinations", action="store_true", help="also run the cases that `cover` leaves out"
     )
-    parser.addoption("--suite", choices=[*LISTS, REST], help="run only this part of CI")
+    parser.addoption("--suite", choices=[*LISTS, REST, RELEASE], help="run only this suite")
     parser.addoption("--seeds", help="those of test_seeded_faults.py, such as 17 or 0-299")
 
 
@@ -101,10 +101,12 @@ def pytest_collection_modifyitems(config, items):
     mark_wide_cases(items)
     mark_smoke_cases(items)
     suites = mark_ci_cases(config, items)
-    if suite := config.getoption("--suite"):
-        deselect(config, items, {item for item in items if suites[item] != suite})
-    elif not config.getoption("--all-combinations"):
+    suite = config.getoption("--suite")
+    if suite in (None, RELEASE) and not config.getoption("--all-combinations"):
         deselect(config, items, {item for item in find_repeated_cases(items) if not suites[item]})
+    suites |= dict.fromkeys(mark_release_cases(items), RELEASE)
+    if suite:
+        deselect(config, items, {item for item in items if suites[item] != suite})
     return (yield)
 
 
@@ -124,6 +126,19 @@ def mark_ci_cases(config, items):
         if suites[item]:
             item.add_marker("ci")
     return suites
+
+
+def mark_release_cases(items):
+    """Mark the wide cases that `make release` runs in place of `make all`, and return them."""
+    cases = {
+        item.nodeid.removeprefix("tests/"): item
+        for item in items
+        if not any(map(item.get_closest_marker, ("ci", "soak", "gpu")))
+    }
+    selected = [cases[case] for case in RELEASE_LIST.select_cases(cases)]
+    for item in selected:
+        item.add_marker("release")
+    return selected
 
 
 def mark_wide_cases(items):

@@ -1,7 +1,7 @@
 """The lists that choose tests are up to date, and CI runs what they leave out."""
 
 import pytest
-from suite_lists import COLLECTED, LISTS, REST, TESTS, SuiteList, find_suite
+from suite_lists import COLLECTED, LISTS, RELEASE_LIST, REST, TESTS, SuiteList, find_suite
 
 EXAMPLE = SuiteList("""
 # a comment
@@ -17,6 +17,20 @@ def test_every_line_of_a_suite_matches_a_test(suite, pytestconfig):
     assert [line.name for line in LISTS[suite].lines if not line.path.exists()] == []
     if pytestconfig.args_source is not pytest.Config.ArgsSource.ARGS:  # else some are not collected
         assert LISTS[suite].find_stale_lines(pytestconfig.stash[COLLECTED]) == []
+
+
+def test_every_line_of_the_release_matches_a_test(pytestconfig):
+    assert [line.name for line in RELEASE_LIST.lines if not line.path.exists()] == []
+    is_listed = pytestconfig.getoption("--suite") in LISTS  # then only its files are collected
+    if pytestconfig.args_source is not pytest.Config.ArgsSource.ARGS and not is_listed:
+        assert RELEASE_LIST.find_stale_lines(pytestconfig.stash[COLLECTED]) == []
+
+
+def test_a_share_leaves_cases_of_each_test_to_make_all():
+    listed = SuiteList("1/3 a.py\n- a.py::test_one[4]\n+ a.py::test_three")
+    cases = [f"a.py::test_one[{index}]" for index in range(6)]
+    cases += ["a.py::test_two", "a.py::test_three", "b.py::test_one"]
+    assert listed.select_cases(cases) == {*cases[1:3], cases[5], "a.py::test_three"}
 
 
 @pytest.mark.parametrize("name", ["oldest.txt", "rounding.txt"])
