@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from offbeat.core.array_types import Array
 from offbeat.core.shapes import Shapes
-from offbeat.core.tensors import is_tensor, to_device
+from offbeat.core.tensors import choose_device_piece, copy_tensors, is_tensor, to_device
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
+
+MIN_TRANSFER = 2**17  # entries of small parameters that may cross to or from a GPU together
 
 
 def get_local(tensor: Tensor) -> Tensor:
@@ -79,9 +81,35 @@ class ParameterVector(ABC):
 
     def write(self, x: Array, skipped: Collection[int] = ()) -> None:
         """Copy ``x`` into the parameters, except those with the ``skipped`` indices."""
-        for index, (parameter, piece) in enumerate(self.pair_with(x)):
-            if index not in skipped:
-                get_local(parameter).copy_(piece)
+        parameters = self.parameters()
+        for indices, values in self._iter_groups(self.as_tensor(x)):
+            if len(indices) > 1 and values.device.type != self.device.type:
+                values = values.to(self.device)
+            pieces = self._split_group(values, indices)
+            copy_tensors((get_local(parameters[i]), pieces[i]) for i in indices if i not in skipped)
+            del values, pieces
+
+    def _iter_groups(self, vector: Tensor) -> Iterator[tuple[range, Tensor]]:
+        """Yield the indices of the parameters that are copied together, and their entries.
+
+        That is all of them, unless the ``vector`` is on the host and they are not. Then each
+        transfer makes the host wait, and a group needs a temporary on the device.
+        """
+        if vector.device.type == self.device.type or self.device.type == "cpu":
+            yield range(len(self.sizes)), vector
+            return
+        limit = choose_device_piece(len(vector), MIN_TRANSFER)
+        first = start = stop = 0
+        for index, size in enumerate(self.sizes):
+            if index > first and stop + size - start > limit:
+                yield range(first, index), vector[start:stop]
+                first, start = index, stop
+            stop += size
+        yield range(first, len(self.sizes)), vector[start:]
+
+    def _split_group(self, values: Tensor, indices: range) -> dict[int, Tensor]:
+        pieces = values.split_with_sizes(self.sizes[indices.start : indices.stop])
+        return {i: piece.view(self.shapes[i]) for i, piece in zip(indices, pieces, strict=True)}
 
     def subtract_from(self, start: Array, out: Tensor | None = None) -> Tensor:
         """Return ``start``, rounded as ``write`` does, minus the parameters.
@@ -91,10 +119,22 @@ class ParameterVector(ABC):
         import torch
 
         out = self.allocate() if out is None else out
-        for (parameter, before), piece in zip(self.pair_with(start), self.split(out), strict=True):
-            if parameter.dtype != out.dtype:
-                before = before.to(parameter.dtype).to(out.dtype)
-            torch.sub(before, get_local(parameter).to(out.device), out=piece)
+        pairs = self.pair_with(start)
+        for indices, values in self._iter_groups(out):
+            current = [get_local(pairs[index][0]) for index in indices]
+            if len(indices) > 1 and out.is_cpu and self.device.type != "cpu":
+                together = torch.empty(len(values), dtype=out.dtype, device=self.device)
+                copy_tensors(
+                    zip(self._split_group(together, indices).values(), current, strict=True)
+                )
+                current = list(self._split_group(together.to(out.device), indices).values())
+                del together
+            pieces = self._split_group(values, indices)
+            for index, weights in zip(indices, current, strict=True):
+                parameter, before = pairs[index]
+                if parameter.dtype != out.dtype:
+                    before = before.to(parameter.dtype).to(out.dtype)
+                torch.sub(before, weights.to(out.device), out=pieces[index])
         return out
 
     def read_parameters(self, out: Tensor | None = None) -> Tensor:
@@ -149,9 +189,9 @@ class ParameterVector(ABC):
         ]
         if len(rows) == len(tensors):  # the usual case needs only one kernel
             return torch.cat(rows, out=out)
-        for tensor, piece in zip(tensors, self.split(out), strict=True):
+        pairs = list(zip(self.split(out), tensors, strict=True))
+        for piece, tensor in pairs:
             if tensor is None:
                 piece.zero_()
-            else:
-                piece.copy_(tensor)
+        copy_tensors((piece, tensor) for piece, tensor in pairs if tensor is not None)
         return out

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import sys
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from types import ModuleType
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 BLOCK = 8192  # entries; BLAS would use threads for a longer dot product, which is slower here
 PIECE = 2**15  # entries per piece, so that temporaries stay in the CPU cache
 MAX_PINNED_BYTES = 2**27  # of a temporary block
+DEVICE_PIECES = 8  # of a vector, so that their temporaries stay below half of it
+MAX_DEVICE_PIECE = 2**24  # entries; a GPU needs far longer for them than for a kernel's launch
 
 
 def is_tensor(x: object) -> TypeIs[torch.Tensor]:
@@ -142,14 +144,43 @@ def to_numpy(x: Array) -> NDArray:
         array: NDArray = x
         return array
     if x.device.type == "cuda" and x.nbytes <= MAX_PINNED_BYTES:
-        import torch
-
-        host = allocate_host(x.shape, x.dtype, x.device)
-        host.copy_(x, non_blocking=True)
-        torch.cuda.current_stream(x.device).synchronize()
-        x = host
+        return to_numpy_together(x)[0]
     array = x.cpu().numpy()
     return array
+
+
+def to_numpy_together(*values: Any) -> list[NDArray]:
+    """Return ``to_numpy`` of arrays, or of tensors on one device, for which it waits only once."""
+    if not all(is_tensor(x) and x.is_cuda and x.nbytes <= MAX_PINNED_BYTES for x in values):
+        return [to_numpy(x) for x in values]
+    copies = [allocate_host(x.shape, x.dtype, x.device).copy_(x, non_blocking=True) for x in values]
+    sys.modules["torch"].cuda.current_stream(values[0].device).synchronize()
+    return [copy.numpy() for copy in copies]
+
+
+def copy_tensors(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Copy each pair's second tensor into its first. A CUDA GPU takes many pairs in one call."""
+    import torch
+
+    # Some versions of torch copy wrong values if the types within one list differ.
+    groups: dict[object, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+    for target, source in pairs:
+        if target.is_cuda and target.device == source.device and type(target) is torch.Tensor:
+            # One pair with different layouts would make torch copy all of its list separately.
+            kind = target.dtype, source.dtype, target.stride() == source.stride()
+            groups.setdefault(kind, []).append((target, source))
+        else:
+            target.copy_(source)
+    for group in groups.values():
+        torch._foreach_copy_([target for target, _ in group], [source for _, source in group])
+
+
+def choose_device_piece(size: int, smallest: int) -> int:
+    """Return how many of a vector's ``size`` entries a GPU should process at a time.
+
+    Each piece costs kernel launches, and a few temporaries of its length.
+    """
+    return max(smallest, min(-(-size // DEVICE_PIECES), MAX_DEVICE_PIECE))
 
 
 def is_finite(x: Array) -> bool:

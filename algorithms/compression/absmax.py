@@ -63,7 +63,7 @@ from offbeat.core.tensors import (
     is_finite,
     is_tensor,
     to_device,
-    to_numpy,
+    to_numpy_together,
 )
 
 if TYPE_CHECKING:
@@ -232,6 +232,9 @@ class Nibbles(Steps):
             part *= most[blocks, None]
             yield entries, part.reshape(-1)
 
+    def _iter_row(self, like: Array) -> Iterator[tuple[slice, Any]]:
+        return self._iter_values(like[None])
+
     def is_finite(self) -> bool:
         return is_finite(self.most)
 
@@ -385,7 +388,8 @@ class Absmax(Compressor):
             scaled = part / lib.where(m != 0, m, 1)[..., None]
             scaled *= STEPS[self.bits]
             steps[rows, entries] = lib.round(scaled, out=scaled).reshape(len(part), -1)
-        return Steps(to_numpy(steps), to_numpy(most), self.bits, self.block)
+        steps, most = to_numpy_together(steps, most)
+        return Steps(steps, most, self.bits, self.block)
 
     def _stays_packed(self, x: Array) -> bool:
         return self.bits == 4 and not self.block % 2 and (is_tensor(x) or len(x) > SPAN)
@@ -413,7 +417,8 @@ class Absmax(Compressor):
                 levels = lib.concatenate([levels, 0 * levels[:1]])
             pairs = view_as(levels, np.int16) & 0x0F0F
             codes[_find_bytes(entries)] = pairs | pairs >> 4
-        return Nibbles(d, to_numpy(codes), to_numpy(most), self.block)
+        codes, most = to_numpy_together(codes, most)
+        return Nibbles(d, codes, most, self.block)
 
 
 class Rounding(Message):

@@ -9,14 +9,21 @@ from numpy.typing import DTypeLike, NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK
 from offbeat.core.array_types import Array, ArrayT
-from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
+from offbeat.core.tensors import (
+    choose_device_piece,
+    dtype_of,
+    get_namespace,
+    is_tensor,
+    to_device,
+    to_numpy,
+)
 
 if TYPE_CHECKING:
     import torch
 
 __all__: list[str] = []
 
-DEVICE_CHUNK = 2**22  # entries processed at a time on a device; it bounds the temporaries
+DEVICE_CHUNK = 2**22  # the fewest entries that a device processes at a time
 
 
 def pieces(n: int, d: int, size: int = CHUNK) -> Iterator[tuple[slice, slice]]:
@@ -30,7 +37,7 @@ def pieces(n: int, d: int, size: int = CHUNK) -> Iterator[tuple[slice, slice]]:
 
 def choose_piece_size(x: Array) -> int:
     """Return how many entries of ``x`` to process at a time."""
-    return DEVICE_CHUNK if is_tensor(x) else CHUNK
+    return choose_device_piece(x.numel(), DEVICE_CHUNK) if is_tensor(x) else CHUNK
 
 
 def iter_pieces(x: Array) -> Iterator[tuple[slice, slice]]:
@@ -120,6 +127,8 @@ def add_values(target: Array, values: Array, scale: float) -> None:
         target += values
     elif is_tensor(target) and is_tensor(values) and type(scale) is np.float64:
         target.add_(values, alpha=scale)
+    elif is_tensor(target) and scale == -1:
+        target -= values
     elif is_tensor(target) or target.ndim != 2 or target.size <= CHUNK:
         target += scale * values
     else:

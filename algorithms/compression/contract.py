@@ -16,7 +16,7 @@ followed by the codec's payload. Messages nest; a sparse message contains a mess
 import math
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from inspect import isabstract
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, overload
 
@@ -98,7 +98,7 @@ class Message(ABC):
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         if "_rows" in vars(cls):  # inherited shortcuts would decode as the parent does
-            for name in ("is_finite", "_rows_on_device", "_is_sparse", "_add_rows"):
+            for name in ("is_finite", "_rows_on_device", "_is_sparse", "_add_rows", "_iter_row"):
                 if name not in vars(cls):
                     setattr(cls, name, vars(Message)[name])
 
@@ -188,6 +188,10 @@ class Message(ABC):
     def _rows_like(self, x: Array) -> Array:
         """Return the decompressed rows as an array, or on the device of ``x`` if it is a tensor."""
         return self._rows_on_device(x.device) if is_tensor(x) else self._rows()
+
+    def _iter_row(self, like: Array) -> Iterator[tuple[slice, Array]] | None:
+        """Decode its only row in pieces where ``like [d]`` is, or return None if it cannot."""
+        return None
 
     def _is_sparse(self) -> bool:
         """Return whether the message implements ``_entries``."""

@@ -172,7 +172,7 @@ class ScaledRows(IntegerRows):
         cuts = clip_integers(lib.where(exponents == NOT_FINITE, MAX_BOOST, cuts), 0, MAX_BOOST)
         codes = lib.minimum(cuts, cuts + 9 >> 1)
         view_as(rows, np.int16)[:, -1] = steps >> 15 | 15 - codes
-        steps = self._spread_steps(rows, steps, boosts, scratch)
+        steps = self._spread_steps(steps, boosts, codes, scratch)
         entry_codes = view_as(self._round_levels(blocks, steps, rounded), np.uint8)
         entry_codes += self.top_level + 1
         if is_active is not None:
@@ -180,7 +180,9 @@ class ScaledRows(IntegerRows):
         self._write_codes(entry_codes, rows)
 
     def decode(self, rows: Any, blocks: Any, scales: EntryScales | None = None) -> None:
-        steps = self._spread_steps(rows, self.read_steps(rows), _read_boosts(scales), blocks)
+        boosts = _read_boosts(scales)
+        cut_codes = None if boosts is None else self._read_cut_codes(rows)
+        steps = self._spread_steps(self.read_steps(rows), boosts, cut_codes, blocks)
         codes = self.read_codes(rows)
         levels = codes - (self.top_level + 1)
         if is_update(scales):
@@ -198,14 +200,14 @@ class ScaledRows(IntegerRows):
     def read_steps(self, rows: Any) -> Any:
         return (cast(view_as(rows, np.int16)[:, -1], np.int32) & 0xFFF0) << 15
 
-    def _read_cuts(self, rows: Any) -> Any:
-        return _expand_cuts(15 - (cast(view_as(rows, np.int16)[:, -1], np.int32) & 15))
+    def _read_cut_codes(self, rows: Any) -> Any:
+        return cast(~view_as(rows, np.int16)[:, -1] & 15, np.int32)
 
-    def _spread_steps(self, rows: Any, steps: Any, boosts: Any, scratch: Any) -> Any:
+    def _spread_steps(self, steps: Any, boosts: Any, cut_codes: Any, scratch: Any) -> Any:
         """Return the bits of each entry's step, given those of the blocks' ``steps``."""
         if boosts is None:
             return steps[:, None]
-        lib, cuts = get_namespace(rows), self._read_cuts(rows)
+        lib, cuts = get_namespace(steps), _expand_cuts(cut_codes)
         bits = borrow_bits(scratch)
         bits[...] = lib.maximum(boosts, cast(cuts, np.uint8)[:, None])
         bits <<= EXPONENT
@@ -237,7 +239,7 @@ class ScaledRows(IntegerRows):
         peaks = lib.where(is_blank, old_peaks, lib.maximum(exponents, old_peaks - 1))
         # A cut is no boost's fault as far as the block's large entries were smaller than usual.
         allowances = cast(clip_integers(peaks - exponents, 0, MAX_BOOST), np.uint8)
-        cuts = cast(self._read_cuts(rows), np.uint8)
+        cuts = cast(_expand_cuts(self._read_cut_codes(rows)), np.uint8)
         is_uncut = cuts <= allowances + SPARE_BITS[self.bits]
 
         codes = self.read_codes(rows)

@@ -55,7 +55,14 @@ from offbeat.algorithms.compression.row_formats import (
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError, StorageError
 from offbeat.core.state import Stateful
-from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
+from offbeat.core.tensors import (
+    choose_device_piece,
+    dtype_of,
+    get_namespace,
+    is_tensor,
+    to_device,
+    to_numpy,
+)
 
 __all__: list[str] = []
 
@@ -427,8 +434,10 @@ class PartReducer(Stateful):
         return self.decode(self.average_part(self.encode(values)))
 
     def _count_piece_blocks(self, like: Array) -> int:
-        is_on_host = not is_tensor(like) or like.device.type == "cpu"
-        return max(1, (HOST_PIECE if is_on_host else DEVICE_CHUNK) // self._format.block)
+        size = HOST_PIECE
+        if is_tensor(like) and like.device.type != "cpu":  # most buckets are then one piece
+            size = choose_device_piece(self.partition.d, 2 * DEVICE_CHUNK)
+        return max(1, -(-size // self._format.block))
 
     def _list_pieces(self, like: Array, count: int) -> list[slice]:
         """Divide ``count`` blocks into pieces of a size that suits the device of ``like``."""

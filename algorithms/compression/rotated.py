@@ -21,12 +21,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import add_values, allocate_like, cast, move_like
+from offbeat.algorithms.compression.arrays import add_values, allocate_like, move_like
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.compiled import (
     BLOCK,
@@ -48,7 +48,15 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.core.tensors import dtype_of, get_namespace, is_finite, is_tensor, to_device, to_numpy
+from offbeat.core.tensors import (
+    choose_device_piece,
+    dtype_of,
+    get_namespace,
+    is_finite,
+    is_tensor,
+    to_device,
+    to_numpy_together,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -57,7 +65,7 @@ __all__ = ["rotated1"]
 
 SEED_BYTES = 4
 BLOCK_BYTES = BLOCK // 8
-# The entries that the array code processes at a time. It has up to four temporaries of that size.
+# The fewest entries that the array code processes at a time. It has three temporaries of that size.
 HOST_PIECE, DEVICE_PIECE = 2**15, 2**20
 
 
@@ -68,30 +76,50 @@ def _count_blocks(d: int) -> int:
 def _iter_pieces(x: Array) -> Iterator[tuple[slice, slice, slice]]:
     """Yield the rows, the entries and the blocks of each piece of ``x [n, d]``."""
     n, d = x.shape
-    size = DEVICE_PIECE if is_tensor(x) else HOST_PIECE
-    for rows, blocks in pieces(n, _count_blocks(d), size // BLOCK):
+    size = choose_device_piece(n * d, DEVICE_PIECE) if is_tensor(x) else HOST_PIECE
+    for rows, blocks in pieces(n, _count_blocks(d), _count_blocks(size)):
         yield rows, slice(blocks.start * BLOCK, blocks.stop * BLOCK), blocks
 
 
-def _make_bit_values(like: "torch.Tensor") -> "torch.Tensor":
-    """Return the value of each bit of a byte, lowest first, on the device of ``like``."""
-    return to_device(1 << np.arange(8, dtype=np.uint8), like.device)
+class DeviceConstants(NamedTuple):
+    """The constants that stay on a device.
+
+    Attributes:
+        hadamard: The matrix H.
+        bit_values: The value of each bit of a byte, lowest first.
+        byte_signs: The eight signs that each byte stands for, ``[256, 8]``.
+    """
+
+    hadamard: "torch.Tensor"
+    bit_values: "torch.Tensor"
+    byte_signs: "torch.Tensor"
+
+
+@cache
+def _load_constants(device: "torch.device", dtype: np.dtype) -> DeviceConstants:
+    """Copy the constants to ``device`` and wait for that, so that any stream may read them."""
+    import torch
+
+    bit_values = 1 << np.arange(8, dtype=np.uint8)
+    byte_signs = _unpack_signs(np.arange(256, dtype=np.uint8), dtype).reshape(256, 8)
+    arrays = _make_host_hadamard(dtype), bit_values, byte_signs
+    return DeviceConstants(*(torch.from_numpy(array).to(device) for array in arrays))
 
 
 def _pack_signs(values: Any) -> Any:
     """Return the bits ``[m, 16]`` that are 1 where ``values [m, 128]`` are not negative."""
     if not is_tensor(values):
         return np.packbits(np.ascontiguousarray(values >= 0), axis=-1, bitorder="little")
-    bit_values = _make_bit_values(values)
+    bit_values = _load_constants(values.device, dtype_of(values)).bit_values
     return ((values >= 0).reshape(-1, BLOCK_BYTES, 8) * bit_values).sum(2, dtype=bit_values.dtype)
 
 
 def _unpack_signs(bits: Any, dtype: np.dtype) -> Any:
     """Return the +1 and -1 that ``bits`` stand for, as blocks ``[m, 128]``."""
     if is_tensor(bits):
-        signs: Any = cast((bits[..., None] & _make_bit_values(bits)) != 0, dtype)
-    else:
-        signs = np.unpackbits(bits, bitorder="little").astype(dtype)
+        byte_signs = _load_constants(bits.device, dtype).byte_signs
+        return byte_signs.index_select(0, bits.reshape(-1).int()).reshape(-1, BLOCK)
+    signs = np.unpackbits(bits, bitorder="little").astype(dtype)
     signs *= 2
     signs -= 1
     return signs.reshape(-1, BLOCK)
@@ -123,11 +151,11 @@ def _make_host_hadamard(dtype: np.dtype) -> NDArray:
     return _apply_hadamard(np.eye(BLOCK, dtype=dtype))
 
 
-def _make_hadamard(like: Array, dtype: np.dtype) -> Array:
-    """Return H where ``like`` is. A device computes it itself."""
-    if not is_tensor(like):
-        return _make_host_hadamard(dtype)
-    return _apply_hadamard(allocate_like(like, [BLOCK], dtype).fill_(1).diag())
+def _get_hadamard(like: Array, dtype: np.dtype) -> Array:
+    """Return H where ``like`` is."""
+    if is_tensor(like):
+        return _load_constants(like.device, dtype).hadamard
+    return _make_host_hadamard(dtype)
 
 
 @codec(21)
@@ -151,7 +179,7 @@ class RotatedSigns(Coded):
 
     def _iter_values(self, like: Any) -> Iterator[tuple[tuple[slice, slice], Any]]:
         """Yield the place and the values of one piece after another, where ``like [n, d]`` is."""
-        lib, hadamard = get_namespace(like), _make_hadamard(like, self.dtype)
+        lib, hadamard = get_namespace(like), _get_hadamard(like, self.dtype)
         bits, scales = move_like(like, self.bits), move_like(like, self.scales)
         flips = move_like(like, _make_flips(self.seeds, self.dtype))
         for rows, entries, blocks in _iter_pieces(like):
@@ -162,6 +190,10 @@ class RotatedSigns(Coded):
             values *= flips[rows, None]
             values *= scales[rows, blocks, None]
             yield (rows, entries), values.reshape(len(values), -1)[:, : self.d - entries.start]
+
+    def _iter_row(self, like: Array) -> Iterator[tuple[slice, Any]]:
+        for (_, entries), values in self._iter_values(like[None]):
+            yield entries, values[0]
 
     def _write_rows(self, out: Any) -> Any:
         if not self._decode_compiled(out, None):
@@ -201,27 +233,30 @@ class RotatedSigns(Coded):
 
 def _encode_arrays(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:
     """Return the bits and the scales of ``x [n, d]`` or ``x - h``, given ``factors`` of D / 128."""
-    n, d = x.shape
+    lib, (n, d) = get_namespace(x), x.shape
     bits = allocate_like(x, (n, _count_blocks(d), BLOCK_BYTES), np.uint8)
     scales = allocate_like(x, (n, _count_blocks(d)), dtype_of(x))
     factors = move_like(x, factors)
     for rows, entries, blocks in _iter_pieces(x):
         shape, length = scales[rows, blocks].shape, min(entries.stop, d) - entries.start
         values = allocate_like(x, (shape[0], shape[1] * BLOCK), dtype_of(x))
-        values[:, :length] = x[rows, entries]
-        values[:, length:] = 0
-        if h is not None:
-            values[:, :length] -= h[rows, entries]
+        if h is None:
+            values[:, :length] = x[rows, entries]
+        else:
+            lib.subtract(x[rows, entries], h[rows, entries], out=values[:, :length])
+        if length < values.shape[1]:
+            values[:, length:] = 0
         values = values.reshape(*shape, BLOCK)
         values *= factors[rows, None]
         values = _apply_hadamard(values)
         bits[rows, blocks] = _pack_signs(values.T).reshape(*shape, BLOCK_BYTES)
-        values = abs(values)
+        lib.abs(values, out=values)
         values *= 1 / BLOCK  # before the sum, which could overflow
         while (half := len(values) // 2) > 0:
             values = values[:half] + values[half:]
         scales[rows, blocks] = values.reshape(shape)
-    return to_numpy(bits), to_numpy(scales)
+    bits, scales = to_numpy_together(bits, scales)
+    return bits, scales
 
 
 def _encode_rows(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:

@@ -6,7 +6,7 @@ time, and their results overwrite the vectors that are no longer needed. So the 
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from itertools import accumulate, pairwise
 from types import SimpleNamespace
@@ -18,7 +18,13 @@ from torch import Tensor
 
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
+from offbeat.core.tensors import (
+    choose_device_piece,
+    copy_tensors,
+    get_namespace,
+    is_tensor,
+    to_numpy,
+)
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.gossip.node.method_node import MethodNode
 
@@ -112,12 +118,17 @@ class Fragment:
         rows, place = self._find_rows(segment)
         return rows.reshape(-1)[place]
 
-    def _write_segment(self, segment: Segment, values: Tensor) -> None:
-        rows, place = self._find_rows(segment)
-        dense = rows.contiguous()
-        dense.view(-1)[place].copy_(values)
-        if not rows.is_contiguous():
-            rows.copy_(dense)
+    def _write_segments(self, pieces: list[tuple[Segment, Tensor]]) -> None:
+        copies = []
+        for segment, values in pieces:
+            rows, place = self._find_rows(segment)
+            if rows.is_contiguous():
+                copies.append((rows.view(-1)[place], values))
+            else:
+                dense = rows.contiguous()
+                dense.view(-1)[place].copy_(values)
+                rows.copy_(dense)
+        copy_tensors(copies)
 
     def list_pieces(self, name: str, indices: Collection[int]) -> list[tuple[Segment, Tensor]]:
         """Return views of some parameters' entries in a vector; nothing if the vector is None."""
@@ -163,15 +174,21 @@ class InPlaceFragment(Fragment):
         x: Any = empty.numpy() if self._is_on_host else empty
         super().__init__(parameters, entries, MethodNode(x, {}, False))
         self.vectors.held = None
-        size = SLICE_ENTRIES
-        if parameters.device.type != "cpu":
-            size = min(max(parameters.dim // GPU_SLICES, size), MAX_GPU_SLICE_ENTRIES)
-        places = [slice(first, first + size) for first in range(0, len(entries) or 1, size)]
-        self._slices = [(place, self._find_segments(entries[place])) for place in places]
-        for place, segments in self._slices:
+        size = span = SLICE_ENTRIES
+        if parameters.device.type != "cpu" and self._is_on_host:
+            span = -(-choose_device_piece(parameters.dim, size) // size) * size
+        elif parameters.device.type != "cpu":
+            size = span = min(max(parameters.dim // GPU_SLICES, size), MAX_GPU_SLICE_ENTRIES)
+        self._slices = self._divide_entries(size)
+        self._spans = self._divide_entries(span)  # whole slices that cross to or from a GPU at once
+        for place, segments in self._spans:
             x[place] = self._read_slice(segments)
         self.unread_steps = self.steps = self.carried_steps = 0
         self.has_moved = self.is_torn = self._is_reading = False
+
+    def _divide_entries(self, size: int) -> list[tuple[slice, list[Segment]]]:
+        places = [slice(first, first + size) for first in range(0, len(self.entries) or 1, size)]
+        return [(place, self._find_segments(self.entries[place])) for place in places]
 
     def _is_shared(self, vector: Array, names: Collection[str]) -> bool:
         fields = self.vectors.fields()
@@ -187,18 +204,30 @@ class InPlaceFragment(Fragment):
             values = torch.empty(0, dtype=parameters.dtype, device=parameters.device)
         return to_numpy(values) if self._is_on_host else values
 
-    def _subtract_from(self, start: Any, segments: list[Segment]) -> Any:
-        """Return a slice, rounded as writing it does, minus the parameters."""
+    def _iter_weights(self) -> Iterator[Any]:
+        """Yield the parameters' values in each slice."""
+        size = self._slices[0][0].stop
+        for _, segments in self._spans:
+            values = self._read_slice(segments)
+            for first in range(0, len(values) or 1, size):
+                yield values[first : first + size]
+            del values
+
+    def _subtract_from(self, start: Any, segments: list[Segment], weights: Any) -> Any:
+        """Return a slice, rounded as writing it does, minus the ``weights``."""
         if self._parameters.is_rounded:
             start = start.copy() if self._is_on_host else start.clone()
             for segment, piece in _split(start, segments):
                 piece.copy_(piece.to(self._parameters.dtypes[segment.tensor]))
-        return start - self._read_slice(segments)
+        return start - weights
 
     def differs_from_parameters(self) -> bool:
         """Return whether they have changed since ``x`` was read or written."""
         x = self.vectors.x
-        return any(self._subtract_from(x[place], ours).any() for place, ours in self._slices)
+        return any(
+            self._subtract_from(x[place], segments, weights).any()
+            for (place, segments), weights in zip(self._slices, self._iter_weights(), strict=True)
+        )
 
     def start_reading(self) -> None:
         """Add the parameters' steps to ``x`` as part of the next ``update``, to save a vector."""
@@ -212,21 +241,21 @@ class InPlaceFragment(Fragment):
         if self._is_reading:
             self.update(lambda node, place: None)
 
-    def _add_steps(self, node: SimpleNamespace, segments: list[Segment]) -> None:
+    def _add_steps(self, node: SimpleNamespace, segments: list[Segment], weights: Any) -> None:
         if node.held is not None:
-            node.x = node.x - self._subtract_from(node.held, segments)
+            node.x = node.x - self._subtract_from(node.held, segments, weights)
         elif self._parameters.is_rounded:  # x keeps the digits that writing it has rounded away
-            node.x = node.x - self._subtract_from(node.x, segments)
+            node.x = node.x - self._subtract_from(node.x, segments, weights)
         else:
-            node.x = self._read_slice(segments)
+            node.x = weights
         node.held = None
 
     def write_parameters(self) -> None:
         """Copy ``x`` into the parameters."""
-        for place, segments in self._slices:
-            values = self._parameters.as_tensor(self.vectors.x[place])
-            for segment, piece in _split(values, segments):
-                self._write_segment(segment, piece)
+        for place, segments in self._spans:
+            self._write_segments(
+                _split(self._parameters.as_tensor(self.vectors.x[place]), segments)
+            )
         self.has_moved = False
 
     # -- The vectors -----------------------------------------------------------------------------
@@ -240,11 +269,12 @@ class InPlaceFragment(Fragment):
         fields = self.vectors.fields()
         vectors = {id(one): one for one in fields.values() if is_vector(one)}
         self.is_torn = True
+        weights = self._iter_weights()
         for place, segments in self._slices:
             views = {key: vector[place] for key, vector in vectors.items()}
             node = SimpleNamespace(**{key: views.get(id(one), one) for key, one in fields.items()})
             if is_reading:
-                self._add_steps(node, segments)
+                self._add_steps(node, segments, next(weights))
             function(node, place)
             if not place.start:
                 targets = self._assign(vars(node), {id(views[key]): vectors[key] for key in views})

@@ -27,7 +27,7 @@ from torch import Tensor
 from offbeat.core import clock
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import to_numpy
+from offbeat.core.tensors import to_device, to_numpy
 from offbeat.runtime.allreduce.buckets import view_on_host
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.model.parameters import sample_entries
@@ -334,7 +334,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
                 self._pass_to_method(result, result.info, frame)
                 continue
             self._copy_start()
-            whole = self._decode(frame.to(self._device))
+            whole = self._decode(to_device(to_numpy(frame), self._device))
             gradient = self._processes.scatter_vector(whole, size, to_device=True)
             server.add_result(result)  # first, to know whether the next job is this replica's
             if self._has_momentum and (jobs := self._list_jobs_without_start()):

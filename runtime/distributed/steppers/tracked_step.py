@@ -11,7 +11,7 @@ from offbeat.algorithms.compression.arrays import allocate_like
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import count_memory_users, dtype_of
+from offbeat.core.tensors import copy_tensors, count_memory_users, dtype_of
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded
@@ -111,13 +111,16 @@ class TrackedStep:
         if any(own is not None for _, own in own_gradients):  # else the rank has had no batch
             self._unused = [p for p, own in own_gradients if own is None]
         places = [] if spare is None else parameters.split(spare)
+        copies = []
         try:
             for index, (p, piece) in enumerate(parameters.pair_with(gradient)):
                 p.grad = None
                 if p.requires_grad:
                     has_place = places and p.is_contiguous() and not is_sharded(p)
                     p.grad = places[index] if has_place else torch.empty_like(p)
-                    get_local(p.grad).copy_(piece)
+                    copies.append((get_local(p.grad), piece))
+            copy_tensors(copies)
+            copies.clear()  # frees the gradients once the parameters have their own again
             drop_zero_gradients(self._unused)
             if self._changed_steps is None:
                 self._optimizers.step(optimizer)

@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from offbeat.algorithms.compression.arrays import allocate_like
+from offbeat.algorithms.compression.arrays import add_values, allocate_like
 from offbeat.algorithms.gossip import Channel, NeighbourChannel
 from offbeat.algorithms.gossip.contract import PairChannel
 from offbeat.core.array_types import Array
@@ -492,13 +492,34 @@ class PairEnd(ChannelEnd):
             mine, theirs = sent.get(j), received[j].value
             if mine is None or theirs is None:  # one of the two has only just started
                 continue
+            gaps.append((j, weight, self._compare_messages(j, mine, theirs), NOTHING))
+        self._set_mix(gaps)
+
+    def _compare_messages(
+        self, j: int, mine: Array | PackedVector, theirs: Array | PackedVector
+    ) -> Array:
+        """Return ``theirs - mine``, and add their mean to the reference of partner ``j``.
+
+        Both ends add in the same order, so that their references stay bitwise equal. A device
+        decodes each message once. The host's compiled loops are faster than a further pass.
+        """
+        order = 1 if self._index < j else -1
+        reference, pieces = self.references.get(j), None
+        if is_tensor(reference) and isinstance(mine, PackedVector):
+            reference = self.references[j] = self._make_private(j, reference, reference)
+            pieces = mine.message._iter_row(reference)
+        if reference is None or pieces is None:
             if self._has_references:
-                # Both ends add in the same order, so that their references stay bitwise equal.
-                self._move_reference(j, *((mine, theirs) if self._index < j else (theirs, mine)))
+                self._move_reference(j, *(mine, theirs)[::order])
             difference = self._load_copy(theirs)
             add_vector(difference, mine, -1.0)
-            gaps.append((j, weight, difference, NOTHING))
-        self._set_mix(gaps)
+            return difference
+        difference = self._load_copy(theirs)
+        for entries, own in pieces:
+            for values in (own, difference[entries])[::order]:
+                add_values(reference[entries], values, 0.5)
+            add_values(difference[entries], own, -1.0)
+        return difference
 
     def _move_reference(
         self, j: int, first: Array | PackedVector, second: Array | PackedVector
