@@ -7,14 +7,18 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.algorithms.compression.arrays import add_values
 from offbeat.core.randomness import rng
 from offbeat.core.system import retain_memory_of_threads
+
+if TYPE_CHECKING:
+    import torch
 
 ENTRIES = 2**23  # of float32: about one of DDP's buckets
 PARTS = 4  # of the quantised all-reduce
@@ -67,6 +71,8 @@ def measure_gpu_rates(device: str) -> dict[str, float]:
         "gpu_pass": (lambda: large * 0.5, GPU_PASS_VECTORS),
         "gpu_quantise": (quantise, 1),
         "gpu_sparsify": (lambda: compressor.compress(x[None], rng(0, "rates", 1)).encode(), 1),
+        "gpu_integers": (make_pair_exchange("int4", x), 1),
+        "gpu_one_bit": (make_pair_exchange("rotated1", x), 1),
     }
     rates = {}
     for name, (job, vectors) in jobs.items():
@@ -78,6 +84,20 @@ def measure_gpu_rates(device: str) -> dict[str, float]:
             times_s.append(time.perf_counter() - start_s)
         rates[name] = vectors * on_host.nbytes / statistics.median(times_s[1:])
     return rates
+
+
+def make_pair_exchange(compressor: str, x: "torch.Tensor") -> Job:
+    """Return a job with the work on a vector that a node exchanges with one partner."""
+    encoder, reference = COMPRESSORS.parse(compressor), x.new_zeros(x.shape)
+
+    def exchange() -> None:
+        message = encoder._compress_difference(x, reference, rng(0, "rates", 2))
+        theirs, own = message.dense(x.device), message.dense(x.device)
+        add_values(reference, own, 0.5)
+        add_values(reference, theirs, 0.5)
+        theirs -= own
+
+    return exchange
 
 
 def _time_workload(workload: Workload, x: NDArray, threads: int) -> float:

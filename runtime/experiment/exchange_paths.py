@@ -57,7 +57,8 @@ MAX_SENDERS = 64  # whose routes stand for those of a larger fleet
 QUANTISERS = "int8", "int4", "int1", "rotated1"
 NEGLIGIBLE_SHARE = 0.005  # of a gradient's time; without costs, the simulator has faster paths
 
-# How often a whole model passes at each of the ``Rates``. "own" is where the model is.
+# How often a whole model passes at each of the ``Rates``. "own" is where the model is. "compress"
+# is the work of an all-reduce, and "message" the work on single messages.
 Steps = Mapping[str, float]
 
 
@@ -113,7 +114,7 @@ PATHS = {
     ),
     "gossip": (  # for each vector that a node sends
         ExchangePath("group", {"own_pass": 4}),
-        ExchangePath("group", {"own_pass": 6, "own_compress": 1}),
+        ExchangePath("group", {"own_pass": 6, "own_message": 1}),
     ),
     "asgrad in a script": (  # it also swaps in the model from which a job started
         ExchangePath(
@@ -121,8 +122,8 @@ PATHS = {
         ),
         ExchangePath(
             "gloo",
-            {"own_pass": 5, "own_compress": 0.5},
-            per_worker={"own_pass": 1, "own_compress": 0.2, "gpu_copy": PINNED / 2},
+            {"own_pass": 5, "own_message": 0.5},
+            per_worker={"own_pass": 1, "own_message": 0.2, "gpu_copy": PINNED / 2},
         ),
     ),
     "delayed nesterov in a script": (  # its server's model is on the host
@@ -131,7 +132,7 @@ PATHS = {
     ),
     "server": (
         ExchangePath("zeromq", {"host_pass": 3}, {"gpu_copy": 2}),
-        ExchangePath("zeromq", {"host_pass": 3}, {"gpu_copy": 1, "own_pass": 2, "own_compress": 1}),
+        ExchangePath("zeromq", {"host_pass": 3}, {"gpu_copy": 1, "own_pass": 2, "own_message": 1}),
     ),
 }
 
@@ -181,9 +182,13 @@ def count_seconds(steps: Steps, rates: Rates, compressor: Compressor, has_gpu: b
     """Return the time of ``steps`` for each byte of the model."""
     kind = compressor.spec.name if compressor.spec else ""
     compress = {"bf16": "pass"}.get(kind, "quantise" if kind in QUANTISERS else "sparsify")
+    message = compress
+    if has_gpu and kind in QUANTISERS:
+        message = "one_bit" if kind == "rotated1" else "integers"
     seconds = 0.0
     for step, models in steps.items():
-        name = step.replace("own", "gpu" if has_gpu else "host").replace("compress", compress)
+        name = step.replace("own", "gpu" if has_gpu else "host")
+        name = name.replace("compress", compress).replace("message", message)
         if has_gpu or not name.startswith("gpu"):
             seconds += models / getattr(rates, name)
     return seconds

@@ -30,6 +30,9 @@ class Rates:
         gpu_quantise: As ``host_quantise``, on a GPU: the counted memory traffic of int4 for Adam,
             at the default of ``gpu_pass``.
         gpu_sparsify: As ``host_sparsify``, on a GPU. Assumed.
+        gpu_integers: A pair's exchange of int4 or int8 messages on a GPU: it encodes one, and
+            decodes and adds two. It follows from the counted traffic, as ``gpu_quantise`` does.
+        gpu_one_bit: The same for rotated1.
     """
 
     gloo: Rate = 1e9
@@ -41,10 +44,16 @@ class Rates:
     gpu_pass: Rate = 7e11
     gpu_quantise: Rate = 8e9
     gpu_sparsify: Rate = 1e10
+    gpu_integers: Rate = 1.45e10
+    gpu_one_bit: Rate = 1.05e10
 
 
 def _convert_table(given: object) -> object:
-    return Rates(**given) if isinstance(given, Mapping) else given
+    """Messages take a given ``gpu_quantise``, unless the table has their own rates."""
+    if not isinstance(given, Mapping):
+        return given
+    followers = ("gpu_integers", "gpu_one_bit") if "gpu_quantise" in given else ()
+    return Rates(**{key: given["gpu_quantise"] for key in followers} | dict(given))
 
 
 GivenRates = Annotated[Rates | None, BeforeValidator(_convert_table)]

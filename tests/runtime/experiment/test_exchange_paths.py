@@ -59,6 +59,11 @@ def test_cpus_pay_nothing_for_a_gpu(rate):
         ("async-allreduce(compressor=int4)", {"is_launched": True}, "host_quantise", 0.3),
         ("async-diloco", {}, "gloo", 1),
         ("motef(compressor=topk(0.1))", {}, "gpu_sparsify", 2),
+        ("motef(compressor=int4)", {}, "gpu_integers", 2),
+        ("motef(compressor=int4)", {}, "gpu_one_bit", 0),
+        ("motef(compressor=rotated1)", {}, "gpu_one_bit", 2),
+        ("motef(compressor=rotated1)", {}, "gpu_quantise", 0),
+        ("motef(compressor=rotated1)", {"has_gpu": False}, "host_quantise", 2),
         ("pure", {}, "zeromq", 1),
     ],
 )
