@@ -1,25 +1,58 @@
-"""What DistributedOptimizer adds to a local step of GPT-2, in CPU time of one thread.
+"""What DistributedOptimizer adds to a step of GPT-2, with its 124M parameters in 148 tensors.
 
-    pip install transformers
-    python benchmarks/step_cost.py [--tokens 512]
+    python benchmarks/step_cost.py [--shrink 16]
+    python benchmarks/step_cost.py --cpu [--tokens 512]
 
-The model has GPT-2's 124M parameters in 148 tensors, with random values. No round ends.
+The first counts what would make a GPU slow, on the first of four ranks with AdamW and simulated
+GPUs. That needs up to 30 GB. ``--shrink`` divides the tensors and all pieces alike, which keeps the
+counts. The second times a local step in which no round ends, and needs transformers.
 """
 
 import argparse
 import logging
 import os
+import sys
 import time
+from contextlib import closing
+from pathlib import Path
 from statistics import median
 
 import torch
 import torch.distributed as dist
-from transformers import GPT2Config, GPT2LMHeadModel
+from common import SAVE, ResultsTable
 
 import offbeat
 from offbeat.core.system import retain_freed_memory
 
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+import ranks
+import step_counts
+
 REPEATS = 5
+COLUMNS = {
+    "operations": "Operations",
+    "waits": "Waits",
+    "transfers": "Transfers",
+    "small_uploads": "Uploads below 1 kB",
+    "device_bytes": "Models read and written",
+    "memory": "Further models",
+}
+
+
+def count_on_rank(rank, name, shrink):
+    """The pool sends its function's module by value, which the counters cannot be."""
+    logging.getLogger("offbeat").setLevel(logging.ERROR)
+    return step_counts.count_step(rank, name, shrink)
+
+
+def count_methods(names, shrink):
+    ranks.LIMIT_S = 3600.0
+    table = ResultsTable("Method", *COLUMNS.values())
+    for name in names:
+        with closing(ranks.RankPool(4)) as pool:
+            counts = pool.run(count_on_rank, name, shrink)[0]
+        table.add_row(f"`{name}`", *(f"{round(counts[key], 1):,g}" for key in COLUMNS))
+    return table
 
 
 def measure(function):
@@ -28,10 +61,10 @@ def measure(function):
     return time.thread_time() - began_s
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--tokens", type=int, default=512, help="of a batch; a multiple of 256")
-    tokens = torch.randint(50257, (parser.parse_args().tokens // 256, 256))
+def time_local_steps(token_count):
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    tokens = torch.randint(50257, (token_count // 256, 256))
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     logging.getLogger("offbeat").setLevel(logging.ERROR)
@@ -54,6 +87,22 @@ def main():
             f"{added_s / plain_s:.1%} of that and {added_s / (plain_s + pass_s):.2%} of the step"
         )
     dist.destroy_process_group()
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--shrink", type=int, choices=[1, 4, 16, 64], default=1)
+    parser.add_argument("--only", default="", help="count the methods whose names contain this")
+    parser.add_argument("--save", **SAVE)
+    parser.add_argument("--cpu", action="store_true", help="time a local step on the CPU instead")
+    parser.add_argument("--tokens", type=int, default=512, help="of a batch; a multiple of 256")
+    args = parser.parse_args()
+    if args.cpu:
+        time_local_steps(args.tokens)
+        return
+    table = count_methods([name for name in step_counts.METHODS if args.only in name], args.shrink)
+    if args.save:
+        table.save()
 
 
 if __name__ == "__main__":
