@@ -104,7 +104,7 @@ def test_every_path_has_only_known_rates():
         for one in pair
         for step in one.blocking | one.staged | one.per_worker
     }
-    assert steps <= {*FREE, "own_pass", "own_compress", "host_compress"}
+    assert steps <= {*FREE, "own_pass", "own_compress", "own_message", "host_compress"}
 
 
 def test_only_the_last_backward_pass_of_an_all_reduce_overlaps():
