@@ -138,12 +138,16 @@ def to_device(x: NDArray, device: Any) -> torch.Tensor:
     return host.pin_memory().to(device, non_blocking=True)  # pinned memory is not copied again
 
 
+def _suits_pinned_memory(x: object) -> bool:
+    return is_tensor(x) and x.device.type == "cuda" and x.nbytes <= MAX_PINNED_BYTES
+
+
 def to_numpy(x: Array) -> NDArray:
     """Return ``x`` as a NumPy array, waiting for the device. Host memory is not copied."""
     if not is_tensor(x):
         array: NDArray = x
         return array
-    if x.device.type == "cuda" and x.nbytes <= MAX_PINNED_BYTES:
+    if _suits_pinned_memory(x):
         return to_numpy_together(x)[0]
     array = x.cpu().numpy()
     return array
@@ -151,9 +155,11 @@ def to_numpy(x: Array) -> NDArray:
 
 def to_numpy_together(*values: Any) -> list[NDArray]:
     """Return ``to_numpy`` of arrays, or of tensors on one device, for which it waits only once."""
-    if not all(is_tensor(x) and x.is_cuda and x.nbytes <= MAX_PINNED_BYTES for x in values):
+    if not all(map(_suits_pinned_memory, values)):
         return [to_numpy(x) for x in values]
-    copies = [allocate_host(x.shape, x.dtype, x.device).copy_(x, non_blocking=True) for x in values]
+    copies = [allocate_host(x.shape, x.dtype, x.device) for x in values]
+    for copy, x in zip(copies, values, strict=True):
+        copy.copy_(x, non_blocking=True)
     sys.modules["torch"].cuda.current_stream(values[0].device).synchronize()
     return [copy.numpy() for copy in copies]
 

@@ -127,7 +127,7 @@ def add_values(target: Array, values: Array, scale: float) -> None:
         target += values
     elif is_tensor(target) and is_tensor(values) and type(scale) is np.float64:
         target.add_(values, alpha=scale)
-    elif is_tensor(target) and scale == -1:
+    elif is_tensor(target) and is_tensor(values) and scale == -1:
         target -= values
     elif is_tensor(target) or target.ndim != 2 or target.size <= CHUNK:
         target += scale * values
