@@ -88,7 +88,7 @@ def test_each_release_has_every_kind_of_run(release):
     assert kinds | {"zmq", "zmq-gossip", "torch", "python-class"} <= EXPECTED[release].keys()
 
 
-@pytest.mark.each(5)
+@pytest.mark.each(11)
 @pytest.mark.parametrize(("release", "name"), VIRTUAL)
 def test_every_stored_run_opens_with_its_last_model(stored, release, name):
     expected, folder = EXPECTED[release][name]["stored"], stored(release, f"runs/{name}")
@@ -127,7 +127,7 @@ def test_a_stored_run_replays_and_continues(stored, release, name):
     assert len(continued.trace) == expected["continued"]["arrivals"]
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(9)
 @pytest.mark.parametrize(("release", "name"), mark_real_runs_wide(MIDWAY))
 def test_a_run_stopped_midway_reaches_the_same_model_despite_corrections(stored, release, name):
     """A correction of the clock or of rounding does not excuse state that a migration lost."""
@@ -158,7 +158,7 @@ def test_a_run_with_ties_opens_and_continues(stored, release, name):
     assert len(continued.trace) == expected["continued"]["arrivals"]
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(11)
 @pytest.mark.parametrize(("release", "name"), TIE_FREE)
 def test_rounding_decides_no_choice_of_top_k(stored, monkeypatch, release, name):
     """Otherwise a comparison with the stored model would pass only on some processors."""
