@@ -68,7 +68,7 @@ def test_an_outage_kills_the_script_which_returns_on_time(method, tmp_path):
 
 
 def test_a_stalled_machine_holds_up_nobody_and_falls_back_into_phase(tmp_path):
-    """Its sixth batch ends in the middle of the others' batches."""
+    """The third machine's sixth batch ends in the middle of the others' batches."""
     rows = [
         f"{worker},{1.25 if (worker, batch) == (2, 5) else 0.1}"
         for worker in range(3)
