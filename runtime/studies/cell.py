@@ -54,12 +54,15 @@ class CellJob(NamedTuple):
         folder: Its run folder, or None to keep none.
         metric: The metric that the study is judged by. Its curve is kept even if that costs
             further computation.
+        has_earlier_rates: Whether the study has runs of a release that charged all quantising on a
+            GPU at ``gpu_quantise``. A script's new runs must be comparable with them.
     """
 
     cell: str
     table: Table
     folder: str | None
     metric: str = "loss"
+    has_earlier_rates: bool = False
 
 
 def run_cell(job: CellJob) -> bytes:

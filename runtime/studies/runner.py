@@ -38,6 +38,7 @@ from offbeat.runtime.studies.stored import (
 from offbeat.runtime.studies.study import Cell, Study
 
 NAMED_GPU = re.compile(r"\bcuda\b")  # in the settings of a task
+EARLIER_RATES = re.compile(r"0\.\d\.")  # the versions before 0.10.0
 
 Progress = Callable[[int, int, int], None]  # receives the cells done, to do in all, and failed
 
@@ -95,6 +96,8 @@ def run_study(
         logged: set[str] = set()
         while missing:
             work = [_make_job(study, cell, folder, folders) for cell in missing]
+            if any(EARLIER_RATES.match(line.get("version", "")) for line in done.values()):
+                work = [job._replace(has_earlier_rates=True) for job in work]
             failed = sum("error" in done.get(key, {}) for key in study.planned)
             progress(0, len(work), failed)
             with closing(_run_jobs(study, work, engine, jobs, logged)) as lines:

@@ -31,6 +31,7 @@ from offbeat.runtime.studies.script_inputs import (
     describe_weights,
     find_shared_checkpoint,
 )
+from offbeat.workers.fleet.fleet import Fleet
 
 OUTPUT = "output.log"  # in a cell's run folder
 SCRIPT_LOG = "script-log.jsonl"  # likewise
@@ -46,6 +47,16 @@ MEMORY_MARGIN = 1.25
 ERROR_LINE = re.compile(r"(?:^|: )((?:[\w.]+(?:Error|Exception)|\S+: error): .*)")
 OWN_LINE = re.compile(r"(?:\[\w+\] )?offbeat: (.*)")  # from the driver, or from a machine
 MAX_ERROR_LENGTH = 500
+
+
+def write_fleet_text(job: CellJob) -> str:
+    """Return the cell's fleet, with the rates that the study's stored runs were charged."""
+    text: str = job.table["fleet"]
+    rates = parse_fleet(text).rates
+    # Those releases read rates only from a file.
+    if not job.has_earlier_rates or rates is None or "rates" in Fleet.parse_options(text):
+        return text
+    return f"{text} rates={{gpu_quantise={rates.gpu_quantise!r}}}"
 
 
 class Launch:
@@ -65,7 +76,7 @@ class Launch:
         table, fleet = job.table, parse_fleet(job.table["fleet"])
         self.workers = fleet.workers
         command = [sys.executable, "-P", "-c", RUN_OFFBEAT.format(pid=os.getpid())]
-        command += ["launch", "--fleet", table["fleet"]]
+        command += ["launch", "--fleet", write_fleet_text(job)]
         for key, text in table.get(LAUNCH, {}).items():
             command.append(f"--{key.replace('_', '-')}={text}")
         command += ["--seed", str(table["seed"])] if needs_emulation(fleet) else []

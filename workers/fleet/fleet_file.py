@@ -11,7 +11,6 @@ from offbeat.workers.fleet.links import LINKS
 from offbeat.workers.fleet.units import quote_quantities
 
 __all__: list[str] = []
-from offbeat.workers.fleet.rates import Rates
 
 FILE_KEY = "file"
 LINK_SETTINGS = "latency_s", "bandwidth", "jitter_s", "loss"  # settings that apply to every link
@@ -31,8 +30,6 @@ def expand_file(options: Mapping[str, Any]) -> dict[str, Any]:
     if FILE_KEY not in given:
         return given
     stored = _read_table(given.pop(FILE_KEY))
-    if isinstance(stored.get("rates"), Mapping):  # so that a file of 0.9.0 charges what it did
-        stored["rates"] = {"gpu_quantise": Rates().gpu_quantise, **stored["rates"]}
     for key in ("costs", "rates"):
         if isinstance(given.get(key), Mapping) and isinstance(stored.get(key), Mapping):
             given[key] = {**stored[key], **given[key]}

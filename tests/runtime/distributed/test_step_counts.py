@@ -5,6 +5,8 @@ import torch
 from step_counts import OperationCounter, count_step
 
 from offbeat.runtime.calibration.rates import make_pair_exchange
+from offbeat.runtime.studies.cell import CellJob
+from offbeat.runtime.studies.script_cell import write_fleet_text
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.rates import Rates
 
@@ -59,10 +61,15 @@ def test_the_assumed_rate_of_messages_follows_from_their_memory_traffic(compress
     assert getattr(Rates(), rate) == pytest.approx(x.nbytes / seconds, rel=0.05)
 
 
-def test_a_fleet_without_the_rates_of_messages_charges_them_as_it_did(tmp_path):
+@pytest.mark.parametrize(("is_earlier", "rates"), [(True, (8e9, 8e9)), (False, (14.5e9, 10.5e9))])
+def test_a_stored_study_keeps_its_rates(is_earlier, rates, tmp_path):
     (file := tmp_path / "fleet.toml").write_text("[fleet]\nworkers = 2\nrates = {gloo = 2e9}\n")
-    stored = Fleet.parse(str(file)).rates
-    assert stored.gpu_integers == stored.gpu_one_bit == 8e9
+    job = CellJob("a", {"fleet": str(file)}, None, has_earlier_rates=is_earlier)
+    charged = Fleet.parse(write_fleet_text(job)).rates
+    assert (charged.gloo, charged.gpu_integers, charged.gpu_one_bit) == (2e9, *rates)
+
+
+def test_messages_take_a_given_rate_of_quantising():
     given = Fleet(rates={"gpu_quantise": "2GB/s", "gpu_one_bit": 1e9}).rates
     assert (given.gpu_integers, given.gpu_one_bit) == (2e9, 1e9)
     assert Fleet(rates={}).rates == Rates()
