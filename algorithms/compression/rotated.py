@@ -17,6 +17,7 @@ then 16 bytes of signs for each. D is the seed's BLAKE2b digest of 16 bytes. The
 byte comes first, and a bit of 1 means +1. The last block is padded with zeros.
 """
 
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -26,7 +27,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import add_values, allocate_like, move_like
+from offbeat.algorithms.compression.arrays import add_values, allocate_like, cast, move_like
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.compiled import (
     BLOCK,
@@ -95,15 +96,21 @@ class DeviceConstants(NamedTuple):
     byte_signs: "torch.Tensor"
 
 
-@cache
+_constants = threading.local()  # since each thread may have a stream of its own
+
+
 def _load_constants(device: "torch.device", dtype: np.dtype) -> DeviceConstants:
-    """Copy the constants to ``device`` and wait for that, so that any stream may read them."""
+    """Return this thread's constants, which the ``device`` computes at their first use."""
     import torch
 
-    bit_values = 1 << np.arange(8, dtype=np.uint8)
-    byte_signs = _unpack_signs(np.arange(256, dtype=np.uint8), dtype).reshape(256, 8)
-    arrays = _make_host_hadamard(dtype), bit_values, byte_signs
-    return DeviceConstants(*(torch.from_numpy(array).to(device) for array in arrays))
+    known: dict[object, DeviceConstants] = vars(_constants).setdefault("by_kind", {})
+    if (device, dtype) not in known:
+        numbers = torch.arange(256, dtype=torch.int32, device=device)
+        bit_values = numbers.new_ones(8) << numbers[:8]
+        byte_signs = cast((numbers[:, None] & bit_values) != 0, dtype) * 2 - 1
+        hadamard = _apply_hadamard(byte_signs.new_ones(BLOCK).diag())
+        known[device, dtype] = DeviceConstants(hadamard, cast(bit_values, np.uint8), byte_signs)
+    return known[device, dtype]
 
 
 def _pack_signs(values: Any) -> Any:
