@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import math
 import sys
+import threading
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +25,8 @@ from offbeat.core.array_types import Array, ArrayT
 if TYPE_CHECKING:
     import torch
     from typing_extensions import TypeIs
+
+T = TypeVar("T")
 
 BLOCK = 8192  # entries; BLAS would use threads for a longer dot product, which is slower here
 PIECE = 2**15  # entries per piece, so that temporaries stay in the CPU cache
@@ -179,6 +182,19 @@ def copy_tensors(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
             target.copy_(source)
     for group in groups.values():
         torch._foreach_copy_([target for target, _ in group], [source for _, source in group])
+
+
+def cache_device_constants(make: Callable[..., T]) -> Callable[..., T]:
+    """Cache the tensors that ``make`` returns in each thread, which may have its own stream."""
+    own = threading.local()
+
+    def load(*arguments: object) -> T:
+        known: dict[object, T] = vars(own).setdefault("known", {})
+        if arguments not in known:
+            known[arguments] = make(*arguments)
+        return known[arguments]
+
+    return load
 
 
 def choose_device_piece(size: int, smallest: int) -> int:

@@ -17,7 +17,6 @@ then 16 bytes of signs for each. D is the seed's BLAKE2b digest of 16 bytes. The
 byte comes first, and a bit of 1 means +1. The last block is padded with zeros.
 """
 
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -50,6 +49,7 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import (
+    cache_device_constants,
     choose_device_piece,
     dtype_of,
     get_namespace,
@@ -96,21 +96,16 @@ class DeviceConstants(NamedTuple):
     byte_signs: "torch.Tensor"
 
 
-_constants = threading.local()  # since each thread may have a stream of its own
-
-
+@cache_device_constants
 def _load_constants(device: "torch.device", dtype: np.dtype) -> DeviceConstants:
-    """Return this thread's constants, which the ``device`` computes at their first use."""
+    """Return the constants, which the ``device`` computes at their first use."""
     import torch
 
-    known: dict[object, DeviceConstants] = vars(_constants).setdefault("by_kind", {})
-    if (device, dtype) not in known:
-        numbers = torch.arange(256, dtype=torch.int32, device=device)
-        bit_values = numbers.new_ones(8) << numbers[:8]
-        byte_signs = cast((numbers[:, None] & bit_values) != 0, dtype) * 2 - 1
-        hadamard = _apply_hadamard(byte_signs.new_ones(BLOCK).diag())
-        known[device, dtype] = DeviceConstants(hadamard, cast(bit_values, np.uint8), byte_signs)
-    return known[device, dtype]
+    numbers = torch.arange(256, dtype=torch.int32, device=device)
+    bit_values = numbers.new_ones(8) << numbers[:8]
+    byte_signs = cast((numbers[:, None] & bit_values) != 0, dtype) * 2 - 1
+    hadamard = _apply_hadamard(byte_signs.new_ones(BLOCK).diag())
+    return DeviceConstants(hadamard, cast(bit_values, np.uint8), byte_signs)
 
 
 def _pack_signs(values: Any) -> Any:
