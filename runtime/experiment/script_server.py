@@ -225,7 +225,7 @@ class ScriptServer:
             self._models[number] = step, np.array(like.x) if kept is None else kept
 
     def cancel(self, worker: int) -> int:
-        """Forget the worker's jobs. It finishes the batch that it has begun, which is left out."""
+        """Forget the worker's jobs. It finishes its current batch, which is left out."""
         queue = self._queues[self._workers[self._check_worker(worker)]]
         count = len(queue)
         while queue:

@@ -53,7 +53,7 @@ class Faulty:
 
 
 class Straggling(Faulty):
-    """Of two workers, the second ends its first job only once the first has begun ``lead`` jobs."""
+    """The second of two workers ends its first job only after the first starts ``lead`` jobs."""
 
     def __init__(self, marks, lead):
         super().__init__(marks, {}, workers=2)

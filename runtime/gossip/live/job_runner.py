@@ -95,7 +95,7 @@ class JobRunner:
         return bool(self._requests)
 
     def is_computing(self, i: int) -> bool:
-        """Return whether a job of node ``i`` has begun, and its result is not known yet."""
+        """Return whether a job of node ``i`` has started, and its result is not known yet."""
         return i in self._start_s
 
     def identify_running_job(self) -> tuple[int, float] | None:

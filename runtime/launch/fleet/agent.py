@@ -93,7 +93,7 @@ class JournalReader:
     """Reads the lines that a script appends to the journal at ``path``.
 
     A journal that has grown too large is replaced by an empty file, so that it cannot fill the
-    disk. The previous file stays open, because a write that has begun may still go there.
+    disk. The previous file stays open, because a write that has started may still go there.
     """
 
     def __init__(self, path: Path) -> None:
