@@ -4,8 +4,8 @@
     python benchmarks/step_cost.py --cpu [--tokens 512]
 
 The first counts what would make a GPU slow, on the first of four ranks with AdamW and simulated
-GPUs. That needs up to 30 GB. ``--shrink`` divides the tensors and all pieces alike, which keeps the
-counts. The second times a local step in which no round ends, and needs transformers.
+GPUs. That needs up to 30 GB. ``--shrink`` divides the tensors and all pieces alike, which nearly
+keeps the counts. The second times a local step in which no round ends, and needs transformers.
 """
 
 import argparse
