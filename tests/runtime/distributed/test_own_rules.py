@@ -16,6 +16,7 @@ from gossip_script import compute_loss, make_batch, read_weights
 from strict_group import open_strict_group, simulate_cuda
 
 import offbeat
+from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.instances import copy_instance
 
 WIDE = pytest.mark.wide
@@ -44,6 +45,12 @@ FURTHER = [
     {"method": name_rule("Mixing"), **OWN_STEP},
     {"method": name_rule("clipped"), **OWN_STEP},
 ]
+
+
+@pytest.fixture(autouse=True)
+def restore_registry(monkeypatch):
+    """Loading the example registers its method, which other files' tests must not see."""
+    monkeypatch.setattr(ALGORITHMS, "_factories", {name: ALGORITHMS[name] for name in ALGORITHMS})
 
 
 def name_stage(stage):
