@@ -122,7 +122,7 @@ class Race:
     ) -> None:
         self.length, self.seeds = options.length, seeds
         self.metric, self.sign = options.metric or "", 1
-        self._read_line = read_line
+        self.read_line = read_line
         self.entrants = [
             Entrant(axes, seeds if is_baseline(axes) else seeds[:1]) for axes in methods
         ]
@@ -190,7 +190,7 @@ class Race:
         return MIN_GAIN if self.winner is None else self.find_gain(self.winner)
 
     def _read_runs(self, entrant: Entrant) -> None:
-        lines = {seed: self._read_line(entrant.axes, seed) for seed in entrant.seeds}
+        lines = {seed: self.read_line(entrant.axes, seed) for seed in entrant.seeds}
         entrant.lines = {
             seed: fail_without_metric(line, self.metric) if self.metric else line
             for seed, line in lines.items()
