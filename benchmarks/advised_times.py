@@ -8,13 +8,18 @@ import argparse
 import shlex
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
 from common import RESULTS, SAVE, save_rows, where
 
 import offbeat
+from offbeat.runtime.advice import script_study
 from offbeat.runtime.cli.advise_script import STUDY_FILE
+from offbeat.runtime.report.race_verdict import get_recorded, is_hook, name_entrant
+from offbeat.runtime.run.loop_folder import TRAINING_LOOP
+from offbeat.runtime.studies.race import LENGTH, Entrant, Race
 
 ROOT = Path(__file__).parents[1]
 SCRIPT = "examples/language_model.py"
@@ -26,7 +31,7 @@ STEPS = 400
 CLUSTERS = {
     "straggler": ("4 2ms stragglers=1x3 bandwidth=10Gbit/s", ["--accumulate", "4"]),
     "slow links": ("4 8ms bandwidth=1Gbit/s", []),
-    "own text": ("8 8ms bandwidth=200Mbit/s latency=0.5ms", ["--own-text"]),
+    "own text": ("8 8ms bandwidth=200Mbit/s latency_s=0.5ms", ["--own-text"]),
 }
 
 
@@ -40,32 +45,62 @@ def list_arguments(cluster: str, steps: int, rates: str, folder: Path) -> list[s
     ]
 
 
+def race_hooks(folder: Path) -> Race:
+    """Return the race of PyTorch's hooks alone, which reuses the runs in the folder.
+
+    Among all methods, a hook gets further seeds and longer runs only if it can be first. Here it
+    also tries further rates if its best one is at the edge of the candidates.
+    """
+    table = tomllib.loads((folder / STUDY_FILE).read_text())
+    choices = script_study.DDP | script_study.HOOKS
+    table["zip"] = [
+        {
+            "label": {"method": list(choices)},
+            "algorithm": [choice.algorithm for choice in choices.values()],
+            "balance": [False] * len(choices),
+            "local_steps": [""] * len(choices),
+        }
+    ]
+    table["tune"]["widen"] = True
+    return offbeat.study(table, folder, retry=True).study.race
+
+
+def compare_at_equal_steps(race: Race, entrant: Entrant) -> float:
+    """Return by what share a method's loss exceeds DDP's after DDP's steps, on the first seed."""
+    seed = race.seeds[0]
+    line = race.read_line(entrant.axes | {LENGTH: race.length}, seed)
+    return line["final"][race.metric] / race.ddp.average(race.metric, [seed]) - 1
+
+
+def describe_entrant(race: Race, entrant: Entrant) -> dict[str, Any]:
+    """Return a method's row, from the last runs that the race has given it."""
+    if entrant.errors:
+        raise SystemExit(f"{name_entrant(entrant)} has failed on these seeds: {entrant.errors}")
+    return {
+        "method": name_entrant(entrant),
+        "algorithm": entrant.axes["algorithm"],
+        "balance": "micro-batches" if entrant.axes["balance"] else "",
+        "local_steps": get_recorded(entrant).get(TRAINING_LOOP, {}).get("local_steps", 1),
+        "lr": entrant.axes["lr"],
+        "steps": entrant.axes["length"],
+        "seeds": len(entrant.seeds),
+        "seconds": f"{entrant.average('time_s'):.2f}",
+        "gain": f"{race.find_gain(entrant):.3f}",
+        "loss": f"{entrant.average(race.metric):.4f}",
+        "ddp_loss": f"{race.ddp.average(race.metric, entrant.seeds):.4f}",
+        "limit": f"{race.limit:.4f}",
+        "ends_well": "yes" if race.ends_well(entrant) else "no",
+        "excess_at_equal_steps": f"{compare_at_equal_steps(race, entrant):.4f}",
+    }
+
+
 def read_rows(cluster: str, folder: Path) -> list[dict[str, Any]]:
-    """Return a row for each method, from the last runs that the race has given it."""
-    race = offbeat.study(folder / STUDY_FILE, folder).study.race
-    rows = []
-    for entrant in race.entrants:
-        outcome = "as good" if race.ends_well(entrant) else "ends worse"
-        outcome = "failed" if entrant.errors else "advised" if entrant is race.winner else outcome
-        rows.append(
-            {
-                "cluster": cluster,
-                "method": entrant.axes["label.method"],
-                "algorithm": entrant.axes["algorithm"],
-                "balance": "micro-batches" if entrant.axes["balance"] else "",
-                "local_steps": entrant.axes["local_steps"],
-                "lr": entrant.axes["lr"],
-                "steps": entrant.axes["length"],
-                "seeds": len(entrant.seeds),
-                "outcome": outcome,
-                "seconds": f"{entrant.average('time_s'):.2f}",
-                "gain": f"{race.find_gain(entrant):.3f}",
-                "loss": f"{entrant.average(race.metric):.4f}",
-                "ddp_loss": f"{race.ddp.average(race.metric, entrant.seeds):.4f}",
-                "limit": f"{race.limit:.4f}",
-            }
-        )
-    return rows
+    """Return a row for each method. The hooks have the results of their own race."""
+    hooks = race_hooks(folder)
+    race = offbeat.study(folder / STUDY_FILE, folder).study.race  # last, so that its report stays
+    rows = [describe_entrant(race, one) for one in race.entrants if not is_hook(one)]
+    rows += [describe_entrant(hooks, one) for one in hooks.rivals]
+    return [{"cluster": cluster} | row for row in rows]
 
 
 def main() -> None:
