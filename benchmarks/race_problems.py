@@ -219,7 +219,7 @@ class Problem(NamedTuple):
 
 
 ADAMW = {"betas": (0.9, 0.99)}
-PROBLEMS = {  # those of the quick race, ``preset_loss.py`` and ``time_to_loss.py``
+PROBLEMS = {  # the problems of the quick race and of ``preset_loss.py``
     "transformer": Problem(
         OneBlockTransformer, partial(load_text, SHORT_CONTEXT), 16, "AdamW", ADAMW, 0.04
     ),

@@ -3,7 +3,6 @@
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import matplotlib.pyplot as plt
@@ -21,6 +20,7 @@ from offbeat.workers.tasks import logistic
 
 WIDE = 7.2  # inches
 ARROW = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, "lw": 1}
+CHARTED_METHODS = "AsGrad", "delayed Nesterov", "MoTEF", "async DiLoCo"
 
 
 def run_three_workers(
@@ -217,22 +217,28 @@ def draw_script_timelines(runs: Path) -> Panels:
 
 
 def draw_gains(panels: Panels) -> None:
-    """Draw each method's gain over DDP on each cluster of ``time_to_loss.py``."""
-    times = results.TimesToLoss()
+    """Draw the methods' gains over DDP on each cluster of ``advised_times.py``."""
     for cluster, title in results.CLUSTERS.items():
-        gains = {method: times.list_gains(cluster, method) for method in times.methods}
-        longest = max(max(seeds, default=0) for seeds in gains.values())
-        with panel(panels, 3.8, 2.3) as axes:
-            for row, (method, seeds) in enumerate(gains.items()):
-                gain, text = median(seeds or [0]), "missed the target" if seeds else "not run"
-                is_winner = method in times.list_winners(cluster)
-                colour = SOFT if method == results.DDP else COLOURS[0 if is_winner else 5]
-                axes.barh(row, gain, 0.7, color=colour, alpha=1 if is_winner else 0.45)
-                text = f"{gain:.1f}x" if gain else text
+        times = results.AdvisedTimes(cluster)
+        bars = {"DDP": times.rows[results.BASELINE]}
+        bars[f"DDP, {times.best_hook['method']}"] = times.best_hook
+        bars["int4 all-reduce"] = times.rows["all-reduce"]
+        bars |= {method: times.rows[method] for method in CHARTED_METHODS}
+        longest = max(float(row["gain"]) for row in bars.values())
+        with panel(panels, 3.8, 2.4) as axes:
+            for position, (label, row) in enumerate(bars.items()):
+                gain, is_winner = float(row["gain"]), row is times.winner
+                colour = SOFT if label.startswith("DDP") else COLOURS[0 if is_winner else 5]
+                style = {"color": colour, "alpha": 1 if is_winner else 0.45}
+                text = f"{gain:.1f}x"
+                if row["ends_well"] == "no":
+                    style = {"fill": False, "edgecolor": colour}
+                    text += f", loss {results.format_excess_loss(row)}"
+                axes.barh(position, gain, 0.7, **style)
                 weight = "bold" if is_winner else "normal"
-                axes.text(gain + longest / 40, row, text, va="center", weight=weight)
-            axes.set(xlim=(0, 1.2 * longest), xticks=[], xlabel="times sooner to DDP's loss")
-            axes.set_yticks(range(len(gains)), list(gains))
+                axes.text(gain + longest / 40, position, text, va="center", weight=weight)
+            axes.set(xlim=(0, 2 * longest), xticks=[], xlabel="times sooner; hollow: ends worse")
+            axes.set_yticks(range(len(bars)), list(bars))
             axes.invert_yaxis()
             axes.tick_params(axis="y", length=0)
             axes.spines["bottom"].set_visible(False)

@@ -4,17 +4,16 @@ import csv
 import json
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from statistics import median
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 DDP = "DDP"
-TIE = 1.05  # the ratio of two times below which they count as equal, as in a study's verdict
-CLUSTERS = {  # those of time_to_loss.py, as the README describes them
+BASELINE = "ddp"  # its name in advised_times.py
+CLUSTERS = {  # the clusters of advised_times.py, as the README describes them
     "straggler": "4 workers, one 3 times slower",
     "slow links": "4 workers on slow links",
-    "16 workers": "16 workers on very slow links, non-IID data",
+    "own text": "8 workers on very slow links, with different text",
 }
 
 Row = dict[str, str]
@@ -41,98 +40,76 @@ def tabulate_saved(script: str) -> str:
     return f"`{command.removeprefix('# ')}`, on {hardware}:\n\n{format_table(headings, rows)}"
 
 
-class TimesToLoss:
-    """The results of ``time_to_loss.py``.
+class AdvisedTimes:
+    """One cluster's results of ``advised_times.py``.
 
     Attributes:
-        runs: The run of each seed, by cluster and method.
-        methods: The names of the methods, beginning with DDP.
+        rows: Each method's row, by its name.
     """
 
-    def __init__(self) -> None:
-        self.runs: dict[tuple[str, str], list[Row]] = defaultdict(list)
-        for row in read_csv("time_to_loss.csv"):
-            self.runs[row["cluster"], row["method"]].append(row)
-        self.methods = list(dict.fromkeys(method for _, method in self.runs))
+    def __init__(self, cluster: str) -> None:
+        rows = read_csv("advised_times.csv")
+        self.rows = {row["method"]: row for row in rows if row["cluster"] == cluster}
 
-    def list_gains(self, cluster: str, method: str) -> list[float]:
-        """Return DDP's median time to the target over that of each seed; 0 if a seed misses it."""
-        ddp_s = self.find_median(cluster, DDP, "seconds_to_target")
-        runs = self.runs[cluster, method]
-        return [ddp_s / float(run["seconds_to_target"] or math.inf) for run in runs]
+    def find_soonest(self, methods: Iterable[str]) -> Row:
+        """Return the soonest of these methods that ends as well as DDP over all seeds."""
+        rows = [self.rows[method] for method in methods]
+        return max(filter(self.is_confirmed, rows), key=lambda row: float(row["gain"]))
 
-    def find_median(self, cluster: str, method: str, column: str) -> float:
-        """Return the median over the seeds. A run that has missed the target counts as infinite."""
-        return median(float(run[column] or math.inf) for run in self.runs[cluster, method])
+    def is_confirmed(self, row: Row) -> bool:
+        """Return whether a method has run on all seeds, and ends as well as DDP."""
+        return row["seeds"] == self.rows[BASELINE]["seeds"] and row["ends_well"] == "yes"
 
-    def list_winners(self, cluster: str) -> list[str]:
-        """Return the method with the best median gain, and those that tie with it."""
-        gains = {one: median(self.list_gains(cluster, one) or [0]) for one in self.methods}
-        ranked = sorted(self.methods, key=lambda method: -gains[method])
-        return [method for method in ranked if TIE * gains[method] >= gains[ranked[0]]]
+    @property
+    def winner(self) -> Row:
+        """The advised method."""
+        return self.find_soonest(self.rows)
 
-    def tabulate(self, heading: str, describe: Callable[[str, str], str]) -> str:
-        """Return a table whose cells are ``describe(cluster, method)``."""
-        rows = []
-        for method in self.methods:
-            cells = [
-                describe(cluster, method) if self.runs[cluster, method] else "not run"
-                for cluster in CLUSTERS
-            ]
-            rows.append([method, *cells])
-        return format_table([heading, *CLUSTERS], rows)
+    @property
+    def best_hook(self) -> Row:
+        """The soonest of PyTorch's hooks that ends as well as DDP."""
+        return self.find_soonest(method for method in self.rows if method.endswith("hook"))
 
 
-def format_gain(gain: float) -> str:
-    """Return a gain of ``TimesToLoss.list_gains`` as text."""
-    return f"{gain:.1f}" if gain else "missed"
+def format_excess_loss(row: Row) -> str:
+    """Return a method's loss relative to DDP's on the same seeds."""
+    return f"{float(row['loss']) / float(row['ddp_loss']) - 1:+z.1%}"
 
 
 def tabulate_gains() -> str:
-    """Return the median gains in the time to DDP's loss, with their range over the seeds."""
-    times = TimesToLoss()
+    """Return each method's gain over DDP and its loss, also after DDP's steps if it has more."""
 
-    def describe_gain(cluster: str, method: str) -> str:
-        gains = times.list_gains(cluster, method)
-        if not median(gains):
-            return f"missed in {gains.count(0)} of {len(gains)}"
-        middle, least, most = map(format_gain, (median(gains), min(gains), max(gains)))
-        middle = f"**{middle}**" if method in times.list_winners(cluster) else middle
-        return middle if least == most else f"{middle} ({least} to {most})"
+    def describe_method(times: AdvisedTimes, method: str) -> str:
+        if (row := times.rows.get(method)) is None:
+            return "not run"
+        if method == BASELINE:
+            return f"1.0, {float(row['loss']):.3f}"
+        gain = f"{float(row['gain']):.1f}"
+        gain = f"**{gain}**" if row is times.winner else gain
+        text = f"{gain}, {format_excess_loss(row)}"
+        if row["steps"] != (steps := times.rows[BASELINE]["steps"]):
+            excess = float(row["excess_at_equal_steps"])
+            text += f" after {row['steps']} steps; {excess:+.1%} after {steps}"
+        return f"({text})" if row["seeds"] == "1" else text
 
-    return times.tabulate("Times sooner than DDP", describe_gain)
-
-
-def tabulate_steps_to_loss() -> str:
-    """Return the median steps to DDP's loss, and the seconds of a step."""
-    times = TimesToLoss()
-
-    def describe_steps(cluster: str, method: str) -> str:
-        steps = times.find_median(cluster, method, "steps_to_target")
-        if math.isinf(steps):
-            return f"missed, at {times.find_median(cluster, method, 'last_loss'):.2f}"
-        return f"{steps:.0f} of {times.find_median(cluster, method, 'step_s'):.2f} s"
-
-    return times.tabulate("Steps to the target", describe_steps)
+    columns = [AdvisedTimes(cluster) for cluster in CLUSTERS]
+    methods = dict.fromkeys(method for times in columns for method in times.rows)
+    rows = [[one, *(describe_method(times, one) for times in columns)] for one in methods]
+    return format_table(["Times sooner, loss", *CLUSTERS], rows)
 
 
 def tabulate_winners() -> str:
-    """Return the README's table: each cluster's winner, and its speed in ``emulation.py``."""
-    times, rows = TimesToLoss(), []
-    speeds = {(row["cluster"], row["method"]): row for row in read_csv("emulation.csv")}
+    """Return the README's table: each cluster's winner, against DDP and its best hook."""
+    rows = []
     for cluster, description in CLUSTERS.items():
-        method = times.list_winners(cluster)[0]
-        run = times.runs[cluster, method][0]
-        usage = f"`{run['algorithm']}`" + (" with `balance`" if run["balance"] else "")
-        if speed := speeds.get((cluster, run["algorithm"])):
-            cells = [f"{float(speed[key]):.1f}x" for key in ("emulated_gain", "real_gain")]
-        else:
-            ddp_s, own_s = (times.find_median(cluster, one, "step_s") for one in (DDP, method))
-            cells = [f"{ddp_s / own_s:.1f}x", "not run"]
-        gain = median(times.list_gains(cluster, method))
-        rows.append([description, usage, f"**{gain:.1f}x**", *cells])
-    headings = "Sooner to DDP's loss, emulated", "Faster steps, emulated", "Faster steps, real"
-    return format_table(["Cluster", "Use", *headings], rows)
+        times = AdvisedTimes(cluster)
+        winner, hook = times.winner, times.best_hook
+        usage = f"`{winner['algorithm']}`" + (" with `balance`" if winner["balance"] else "")
+        gain = float(winner["gain"])
+        over_hook = f"{gain / float(hook['gain']):.1f}x ({hook['method'].removesuffix(' hook')})"
+        rows.append([description, usage, winner["steps"], f"**{gain:.1f}x**", over_hook])
+    headings = "Cluster", "Advice", "Steps", "Sooner than DDP", "Sooner than its best hook"
+    return format_table(headings, rows)
 
 
 def read_real_runs(name: str = "real_size.jsonl") -> list[dict]:

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 from test_docs import blocks, find_unprinted_lines
 
+from offbeat.runtime.advice.script_study import complete_fleet_text
 from offbeat.runtime.cli.new import new
+from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.report.report import collect_data
 
 README = Path(__file__).parents[2] / "README.md"
@@ -34,23 +36,30 @@ def read_losses(output):
 
 def test_each_marked_command_has_its_output_and_a_test():
     commands = [command for command, _ in COMMAND_AND_OUTPUT.findall(README.read_text())]
-    for word, command in zip(("advise", "--engine ray", "--hosts"), commands, strict=True):
+    words = "calibrate", "advise", "--engine ray", "launch --hosts"
+    for word, command in zip(words, commands, strict=True):
         assert word in command
 
 
-@pytest.mark.soak
+@pytest.mark.wide
+def test_the_measured_fleet_is_one_that_advise_takes(tmp_path):
+    run_command(tmp_path, "calibrate")
+    fleet = parse_fleet(complete_fleet_text(str(tmp_path / "fleet.toml"), device=None))
+    assert (fleet.workers, fleet.parameters, fleet.device) == (3, 4810, "cpu")
+
+
+@pytest.mark.wide
 def test_the_advice_for_the_starter_is_the_one_shown(tmp_path):
     run_command(tmp_path, "advise")
     assert (tmp_path / "runs" / "train-advice" / "report.html").exists()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "method",
     [
-        "asgrad --balance --non-iid",
-        "delayed-nesterov-auto",
-        "motef-auto --topology ring --balance",
+        pytest.param("asgrad --balance --non-iid", marks=pytest.mark.soak),
+        pytest.param("delayed-nesterov-auto", marks=pytest.mark.wide),
+        pytest.param("motef-auto --topology ring --balance", marks=pytest.mark.soak),
     ],
 )
 def test_the_core_methods_learn_on_emulated_ray_actors(method, tmp_path):
@@ -74,7 +83,7 @@ def test_the_core_methods_learn_on_emulated_ray_actors(method, tmp_path):
     ],
 )
 def test_three_machines_finish_with_one_model(method, tmp_path):
-    output = run_command(tmp_path, "--hosts", method)
+    output = run_command(tmp_path, "launch --hosts", method)
     assert re.search(r"offbeat: step [\d,]+ after [\d.]+ s, loss ", output)
     logs = "".join(path.read_text() for path in tmp_path.glob("runs/a/logs/*.log"))
     assert read_losses(logs) == 3 * read_losses(output)
