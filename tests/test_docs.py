@@ -264,8 +264,8 @@ def test_python_blocks_are_valid_syntax():
 
 def split_numbers(line):
     """Return a line's words and numbers, in order."""
-    parts = re.findall(r"\d+(?:\.\d+)?|[^\d\s]+", line)
-    return [float(part) if part[0].isdigit() else part for part in parts]
+    parts = re.findall(r"\d+(?:,\d{3}\b)*(?:\.\d+)?|[^\d\s]+", line)
+    return [float(part.replace(",", "")) if part[0].isdigit() else part for part in parts]
 
 
 def find_unprinted_lines(text, output):
@@ -289,6 +289,12 @@ def find_unprinted_lines(text, output):
 def test_wrong_output_is_detected():
     text = "<!-- output: checked -->\n```text\nring 50 s\nstar 50 s\npath 56 s\n```\n"
     assert find_unprinted_lines(text, "ring   50 s\nstar 56 s") == ["star 50 s", "path 56 s"]
+
+
+def test_a_number_with_a_thousands_separator_is_compared_as_a_whole():
+    text = "<!-- output: checked -->\n```text\nstep 1,000.\n```\n"
+    assert find_unprinted_lines(text, "step 1,001.") == []
+    assert find_unprinted_lines(text, "step 1,100.") == ["step 1,000."]
 
 
 def read_summary(run):
