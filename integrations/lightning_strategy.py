@@ -229,7 +229,11 @@ class DistributedStrategy(DDPStrategy):
         changed = self._count_changed_ranks()
         self._is_swapped = changed > 0
         if changed in (0, self.world_size):  # else only some ranks keep a moving average
+            replica = self.optimizers[0]._replica
+            is_outermost = replica.own_parameters is None
             self._validation.enter_context(self._averaged())
+            if is_outermost and replica.own_parameters is not None:
+                replica.keeps_edits = True  # ``on_validation_end`` does that
         self._sample = self._sample_weights()
 
     def _precede_validation_end(self) -> None:

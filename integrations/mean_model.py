@@ -49,7 +49,7 @@ def show_mean(
     is_outermost = replica.own_parameters is None
     scope.enter_context(_keep_edits(model, averaged))
     if is_outermost:
-        replica.leave_averaged = scope.close
+        replica.leave_averaged, replica.keeps_edits = scope.close, True
 
 
 @contextmanager

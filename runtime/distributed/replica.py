@@ -57,6 +57,7 @@ class Replica:
     Attributes:
         own_parameters: This rank's parameters, while the model holds the mean.
         leave_averaged: Ends an ``averaged`` block that a trainer has put around the user's hook.
+        keeps_edits: Whether a trainer takes care of what hooks have changed in the open block.
         step_lock: Held during a step, so that a prefetcher's thread cannot end the epoch in it.
         script_thread: The identifier of the thread that has created the optimiser.
     """
@@ -97,6 +98,7 @@ class Replica:
         self.loop: BatchLoop = BatchLoop(context, stepper, self.meetings, monitor, backend)
         self.own_parameters: Tensor | None = None
         self.leave_averaged: Callable[[], None] | None = None
+        self.keeps_edits = False
         self.is_closed = False
         self.step_lock = threading.RLock()
         self.script_thread = threading.get_ident()
@@ -348,7 +350,7 @@ class Replica:
                     restoring.close()
                     self._edits.finish()
             finally:
-                self.leave_averaged = None
+                self.leave_averaged, self.keeps_edits = None, False
 
     def _swap_in_mean(self, restoring: ExitStack) -> Tensor:
         """Load the mean until ``restoring`` is closed, and return this rank's own parameters."""
@@ -364,7 +366,7 @@ class Replica:
         restoring.enter_context(parameters.keeping_gradients())
         self._load_mean(frozen)
         self._average_between_machines()
-        restoring.enter_context(self._edits.watching(lambda: self.leave_averaged is not None))
+        restoring.enter_context(self._edits.watching(lambda: self.keeps_edits))
         return own
 
     @property

@@ -131,6 +131,8 @@ class BlockEdits:
             if new.shape != old.shape:
                 self._report(f"the block has resized a parameter to {list(new.shape)}.")
                 tensor.data = old
+            elif (new.dtype, new.device) == (old.dtype, old.device) and torch.equal(new, old):
+                continue  # nothing to undo, and the script may have given ``old`` to its average
             elif _is_rounded_copy(new, old):
                 tensor.data = old
             else:

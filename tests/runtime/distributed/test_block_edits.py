@@ -174,6 +174,22 @@ def test_training_continues_as_if_the_block_had_done_nothing(pool, method):
             assert_warned(warnings, warning)
 
 
+def shares_memory_after_a_swap_of_equal_weights(rank):
+    model = nn.Linear(6, 6)
+    inner = torch.optim.SGD(model.parameters(), 0.1)
+    with offbeat.DistributedOptimizer(model, inner, "dsgd", "ring") as optimizer:
+        nn.init.ones_(model.weight)
+        average = model.weight.detach().clone()
+        average, model.weight.data = model.weight.data, average
+        with optimizer.averaged():
+            average, model.weight.data = model.weight.data, average
+        return average.data_ptr() == model.weight.data_ptr()
+
+
+def test_an_average_that_still_equals_the_weights_keeps_its_own_memory(pool):
+    assert not any(pool.run(shares_memory_after_a_swap_of_equal_weights))
+
+
 @pytest.mark.each(3)
 @pytest.mark.parametrize("name", HARMFUL)
 def test_an_edit_that_is_only_half_undone_stops_the_next_step(pool, name):
