@@ -683,6 +683,12 @@ def drop_mapped_pages(mapping: mmap.mmap) -> None:
         mapping.madvise(mmap.MADV_DONTNEED)
 
 
+def release_freed_memory() -> None:
+    """Ask glibc to return freed memory to the system, also from the middle of its heaps."""
+    if (malloc_trim := _find_c_function("malloc_trim")) is not None:
+        malloc_trim(0)
+
+
 def retain_freed_memory() -> bool:
     """Ask glibc to keep freed memory for reuse from now on; return whether it agreed.
 

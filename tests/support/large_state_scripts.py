@@ -38,7 +38,12 @@ class Table:
 
 
 class KeepingTable(Table):
+    """Keeps what it loads. Its first parts stay, or their reused memory could hide a copy."""
+
+    first_parts = None
+
     def load(self, state):
+        self.first_parts = self.first_parts or self.parts
         self.parts = state["parts"]
 
 

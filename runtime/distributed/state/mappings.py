@@ -38,6 +38,30 @@ def map_file(path: str | Path) -> NDArray[np.uint8]:
     return data
 
 
+def _find_source(tensor: torch.Tensor) -> tuple[mmap.mmap, _Source] | None:
+    """Return the mapping and the file that hold a host tensor's values, if there are any."""
+    if tensor.layout == torch.strided and tensor.is_contiguous() and tensor.numel():
+        for mapping, source in list(_sources.items()):
+            if tensor.data_ptr() in source.addresses:
+                return mapping, source
+    return None
+
+
+def _view_in_mapping(tensor: torch.Tensor, source: _Source, mapping: mmap.mmap) -> torch.Tensor:
+    """Return the same values as a view of another ``mapping`` of their file."""
+    start = tensor.data_ptr() - source.addresses.start
+    data = np.frombuffer(mapping, np.uint8, tensor.nbytes, start)
+    return torch.from_numpy(data).view(tensor.dtype).reshape(tensor.shape)
+
+
+def copy_from_file(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy of a host tensor, and leave no pages of its file in the resident memory."""
+    if (found := _find_source(tensor)) is None:
+        return tensor.clone()
+    _, source = found
+    return _view_in_mapping(tensor, source, _map_privately(source.file)).clone()
+
+
 class Loan:
     """Lends views of mapped files through second mappings, which the borrower may even edit."""
 
@@ -46,16 +70,13 @@ class Loan:
 
     def lend(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a host tensor's values, which take no memory if they are in a mapped file."""
-        if tensor.layout == torch.strided and tensor.is_contiguous() and tensor.numel():
-            for first, source in list(_sources.items()):
-                if tensor.data_ptr() in source.addresses:
-                    if source not in self._mappings:
-                        system.drop_mapped_pages(first)  # or they would count twice
-                        self._mappings[source] = _map_privately(source.file)
-                    start = tensor.data_ptr() - source.addresses.start
-                    data = np.frombuffer(self._mappings[source], np.uint8, tensor.nbytes, start)
-                    return torch.from_numpy(data).view(tensor.dtype).reshape(tensor.shape)
-        return tensor.clone()
+        if (found := _find_source(tensor)) is None:
+            return tensor.clone()
+        first, source = found
+        if source not in self._mappings:
+            system.drop_mapped_pages(first)  # or they would count twice
+            self._mappings[source] = _map_privately(source.file)
+        return _view_in_mapping(tensor, source, self._mappings[source])
 
     def end(self) -> bool:
         """Drop the second mappings, and return whether the borrower still holds a part of one."""

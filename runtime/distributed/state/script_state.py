@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from offbeat.core import system
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.parameter_vector import get_local
 from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
@@ -25,7 +26,7 @@ from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.loop_history import LoopHistory
-from offbeat.runtime.distributed.state.mappings import Loan
+from offbeat.runtime.distributed.state.mappings import Loan, copy_from_file
 from offbeat.runtime.distributed.state.model_state import ModelState
 from offbeat.runtime.distributed.state.quantised_shards import (
     find_quantised_shards,
@@ -477,8 +478,8 @@ class ScriptState:
         if has_shards:
             is_kept = any(gather_on_host(is_kept))  # loading shards is collective
         if is_kept:
-            load(lambda tensor: loan.lend(tensor).clone())
-            loan.end()
+            system.release_freed_memory()  # glibc often puts the copies beside the dropped tensors
+            load(copy_from_file)
 
     def reset_bad_moments(self) -> None:
         """Delete the optimiser state of each parameter for which that state is not finite."""
