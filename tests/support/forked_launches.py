@@ -6,6 +6,8 @@ The supervisor, the links and the files are the real ones; only the command line
     python forked_launches.py MODULE.FUNCTION OPTIONS
 """
 
+import atexit
+import gc
 import json
 import os
 import subprocess
@@ -56,10 +58,18 @@ def print_logs(folder):
         print(f"-- {path.name}\n{path.read_text()[-2500:]}")
 
 
+def end_gloo_threads():
+    """PyTorch aborts if one of these threads frees a tensor while Python shuts down."""
+    gc.collect()  # a trainer's DistributedDataParallel would keep the group and its threads alive
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "supervise":
         script, max_restarts = [__file__, *sys.argv[3:]], int(sys.argv[2])
         os._exit(Supervisor(script, read_launch_settings(), max_restarts, StartMethod.FORK).run())
     module, name = sys.argv[1].split(".")
     dist.init_process_group("gloo")
+    atexit.register(end_gloo_threads)  # after the handlers that an open optimiser registers
     getattr(import_module(module), name)(read_launch_settings().name, **json.loads(sys.argv[2]))
