@@ -26,8 +26,10 @@ elif [ "$status" -eq 0 ]; then
     echo "stay.sh: done; delete the stateful sets once you have copied the results"
     touch {{ done }}
     sleep infinity &
-    child=$! signalled=''
-    [ -z "$stopping" ] || stop
+    child=$!
+    # Until the child has become sleep, it has this shell's trap and would lose a SIGTERM.
+    trap 'kill -KILL "$child" 2>/dev/null; exit 0' TERM
+    [ -z "$stopping" ] || kill -KILL "$child" 2>/dev/null
     wait "$child"
     exit 0
 fi
