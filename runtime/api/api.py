@@ -755,6 +755,7 @@ def _run_loop(
         notes=[*notes, *experiment.notes, *engine.notes, *engine.evaluations.describe()],
         folder=folder,
         _trace=records.trace() if folder is None else None,
+        _trace_prefix=records.trace_prefix,
     )
     if warning := describe_divergence(row.get("loss") for row in result.rows):
         result.notes.append(warning)

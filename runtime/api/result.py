@@ -25,7 +25,7 @@ from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.run.best import NO_BEST, BestModel
-from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace, read_trace_chunks
+from offbeat.runtime.run.records import TRACE_COLUMNS, FilePrefix, read_trace, read_trace_chunks
 from offbeat.runtime.run.weights import load_loop_model
 from offbeat.workers.tasks import TorchTask
 
@@ -73,6 +73,7 @@ class Result:
     folder: Path | None
     best: BestModel | None = None
     _trace: NDArray | None
+    _trace_prefix: FilePrefix | None = None  # a resumed run appends to the same file
     _buffers: NDArray | None = None  # the mean of the workers' buffers
     _loop_model: LoopModel | None = None  # if the workers were users' training loops
 
@@ -96,7 +97,7 @@ class Result:
             return self._trace
         if self.folder is None or not self.experiment.record.trace:
             return np.empty((0, len(TRACE_COLUMNS)))
-        return read_trace(self.folder / "trace.jsonl")
+        return read_trace(self.folder / "trace.jsonl", self._trace_prefix)
 
     def read_trace_chunks(self) -> Iterator[NDArray]:
         """Yield ``trace`` in consecutive pieces, without loading all of it from the run folder."""
@@ -104,7 +105,7 @@ class Result:
             for first in range(0, len(self._trace), CHUNK_ROWS):
                 yield self._trace[first : first + CHUNK_ROWS]
         elif self.folder is not None and self.experiment.record.trace:
-            yield from read_trace_chunks(self.folder / "trace.jsonl")
+            yield from read_trace_chunks(self.folder / "trace.jsonl", self._trace_prefix)
 
     @property
     def rows(self) -> list[dict[str, float]]:

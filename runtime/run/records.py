@@ -47,6 +47,13 @@ class Trace(NamedTuple):
     """When timers fired under a real clock; None if the run's own time determines that."""
 
 
+class FilePrefix(NamedTuple):
+    """Identifies the first ``length`` bytes of a file that may grow later."""
+
+    length: int
+    digest: str
+
+
 def job_times(trace: NDArray) -> dict[tuple[int, int], tuple[float, float, float]]:
     """Map each (worker, job) of a trace ``[k, 7]`` to its start, end and arrival."""
     whole = (get_column(trace, name).astype(int).tolist() for name in ("worker", "job"))
@@ -116,6 +123,10 @@ class AppendOnlyFile:
         """The digest of all that was written."""
         return self._hash.hexdigest()
 
+    def describe_prefix(self) -> FilePrefix:
+        """Return the length and the digest of all that was written, without syncing."""
+        return FilePrefix(self._file.tell() + len(self._buffer), self.digest)
+
     def close(self) -> None:
         """Close the file. What the last checkpoint relies on has been synced already."""
         with suppress(OSError):  # a full disk was reported when it was first hit
@@ -167,6 +178,7 @@ class Records:
         self._taus: list[NDArray] = []  # staleness values that are not yet in the histogram
         self.events: list[dict[str, Any]] = []  # outages
         self.lost = 0  # results after the checkpoint that was restored
+        self.trace_prefix: FilePrefix | None = None  # trace.jsonl up to the last arrival
         self._keep = trace
         self._chunks: list[NDArray] = []
         self._files: dict[str, AppendOnlyFile] = {}
@@ -180,6 +192,11 @@ class Records:
             file.check(0, None)
             file.cut(0)
         self._write("trace.jsonl", json.dumps(TRACE_COLUMNS) + "\n")
+        self._update_trace_prefix()
+
+    def _update_trace_prefix(self) -> None:
+        if "trace.jsonl" in self._files:
+            self.trace_prefix = self._files["trace.jsonl"].describe_prefix()
 
     @property
     def arrivals(self) -> int:
@@ -233,6 +250,7 @@ class Records:
             )
             rows = zip(*(values.tolist() for values in columns), strict=True)
             self._write("trace.jsonl", ENCODER.encode_lines(rows).decode())
+            self._update_trace_prefix()
         elif self._keep:
             self._chunks.append(table)
         self.flushed += len(table)
@@ -399,6 +417,7 @@ class Records:
             file.check(lengths.get(name, 0), digests.get(name))
         cut = {name: file.cut(lengths.get(name, 0)) for name, file in self._files.items()}
         self.lost = cut.get("trace.jsonl", 0)
+        self._update_trace_prefix()
         if "metrics.jsonl" in self._files:
             self.metrics = read_lines(self._files["metrics.jsonl"].path)
 
@@ -452,12 +471,15 @@ def read_lines(path: Path) -> list[Any]:
         raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
-def read_trace_chunks(path: Path) -> Iterator[NDArray]:
+def read_trace_chunks(path: Path, prefix: FilePrefix | None = None) -> Iterator[NDArray]:
     """Yield the arrivals of a trace.jsonl as arrays ``[k, 7]``, in bounded memory.
 
-    A last line that a running job has not finished writing is left out.
+    A last line that a running job has not finished writing is left out. With a ``prefix``, only
+    that part is read, and StorageError is raised if the file no longer begins with it.
     """
-    for lines in _read_line_chunks(path):
+    if prefix is not None:
+        _check_trace_prefix(path, prefix)
+    for lines in _read_line_chunks(path, None if prefix is None else prefix.length):
         arrivals = b"".join(line for line in lines if not line.startswith(b"{"))
         try:
             yield _to_table(ARRIVAL_DECODER.decode_lines(arrivals))
@@ -465,6 +487,18 @@ def read_trace_chunks(path: Path) -> Iterator[NDArray]:
             raise StorageError(
                 f"{path}: has rows that are not arrivals; it was cut or changed"
             ) from None
+
+
+def _check_trace_prefix(path: Path, prefix: FilePrefix) -> None:
+    try:
+        digest = hash_prefix(path, prefix.length).hexdigest()
+    except OSError as error:
+        raise StorageError(f"{path}: cannot be read ({error.strerror})") from None
+    if digest != prefix.digest:
+        raise StorageError(
+            f"{path}: no longer has this result's trace, because the file was cut or replaced. "
+            "Give each run a folder of its own, and keep that folder while you use the result."
+        )
 
 
 def read_trace_events(path: Path) -> Iterator[dict[str, Any]]:
@@ -476,12 +510,15 @@ def read_trace_events(path: Path) -> Iterator[dict[str, Any]]:
             raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
-def _read_line_chunks(path: Path) -> Iterator[list[bytes]]:
-    """Yield the complete lines below the header."""
+def _read_line_chunks(path: Path, length: int | None = None) -> Iterator[list[bytes]]:
+    """Yield the complete lines below the header, within the first ``length`` bytes."""
     try:
         with path.open("rb") as file:
             file.readline()
             while lines := file.readlines(CHUNK_BYTES):
+                if length is not None and (excess := file.tell() - length) > 0:
+                    yield b"".join(lines)[:-excess].splitlines(keepends=True)
+                    return
                 if not lines[-1].endswith(b"\n"):
                     yield lines[:-1]
                     return
@@ -490,9 +527,9 @@ def _read_line_chunks(path: Path) -> Iterator[list[bytes]]:
         raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
-def read_trace(path: Path) -> NDArray:
-    """Return all arrivals of a trace.jsonl as an array ``[arrivals, 7]``."""
-    return np.concatenate([np.empty((0, len(TRACE_COLUMNS))), *read_trace_chunks(path)])
+def read_trace(path: Path, prefix: FilePrefix | None = None) -> NDArray:
+    """Return all arrivals of a trace.jsonl, or of its ``prefix``, as an array ``[arrivals, 7]``."""
+    return np.concatenate([np.empty((0, len(TRACE_COLUMNS))), *read_trace_chunks(path, prefix)])
 
 
 def read_timers(path: Path) -> list[dict[str, Any]]:

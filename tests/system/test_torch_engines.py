@@ -162,6 +162,7 @@ def test_a_schedule_follows_a_live_run_that_is_extended_and_replayed(
         expected = -(1 + np.cos(np.pi * np.minimum(began_s / 100, 1))).sum() / 2
     assert live.x[0] == pytest.approx(expected, rel=0.2)  # without a decay it is doubled
     extended = offbeat.resume(folder, overrides=[f"stop.{stop}=150"])
+    assert len(extended.trace) > len(live.trace)
     min_descent = 0.1
     if stop == "seconds":  # a round's rate is at least the cosine at the next round's beginning
         next_began_s = extended.trace[extended.trace[:, 1] == 0, 5][len(began_s) + 1 :]

@@ -1,5 +1,6 @@
 """Timelines are computed from a stream of the trace, in memory that does not grow with the run."""
 
+import shutil
 import tracemalloc
 from functools import partial
 
@@ -50,6 +51,33 @@ def test_a_line_that_is_still_being_written_is_left_out(tmp_path):
     with (tmp_path / "trace.jsonl").open("a") as file:
         file.write("[11.0,1,")
     np.testing.assert_array_equal(records.read_trace(tmp_path / "trace.jsonl"), whole)
+
+
+@pytest.mark.parametrize(("algorithm", "topology"), [("pure", None), ("dsgd", "ring")])
+@pytest.mark.parametrize("chunk_bytes", [1, 200, 2**20])
+def test_a_result_keeps_its_own_trace_after_the_run_is_extended(
+    algorithm, topology, chunk_bytes, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(records, "CHUNK_BYTES", chunk_bytes)
+    run = partial(offbeat.run, "quadratic(2)", algorithm, "3 1..3", topology)
+    first = run(stop={"steps": 10}, folder=tmp_path)
+    loaded = offbeat.resume(tmp_path)
+    second = offbeat.resume(tmp_path, overrides=["stop.steps=20"])
+    third = offbeat.resume(tmp_path, overrides=["stop.steps=30"])
+    for result, steps in [(first, 10), (loaded, 10), (second, 20), (third, 30)]:
+        expected = run(stop={"steps": steps}).trace
+        np.testing.assert_array_equal(np.concatenate([*result.read_trace_chunks()]), expected)
+        np.testing.assert_array_equal(result.trace, expected)
+
+
+@pytest.mark.parametrize("steps", [5, 20])
+def test_a_result_refuses_the_trace_of_a_later_run_in_its_folder(steps, tmp_path):
+    run = partial(offbeat.run, "quadratic(2)", "pure", folder=tmp_path / "run")
+    first = run(2, stop={"steps": 10})
+    shutil.rmtree(tmp_path / "run")
+    run(3, stop={"steps": steps})
+    with pytest.raises(offbeat.StorageError, match="no longer has this result's trace"):
+        len(first.trace)
 
 
 @pytest.mark.wide
