@@ -42,7 +42,9 @@ class Stalling(Task):
 
     def gradient(self, x, worker, draw):
         if draw[0] >= 3:
-            (HERE / f"at-{{worker[0]}}-{{os.getpid()}}").write_text(str(draw[0]))
+            pending = HERE / f"pending-{{worker[0]}}-{{os.getpid()}}"
+            pending.write_text(str(draw[0]))
+            pending.replace(HERE / f"at-{{worker[0]}}-{{os.getpid()}}")  # never seen empty
             self.stall()
         if worker[0] == 1 and (marker := HERE / f"fail-once-{{draw[0]}}").exists():
             marker.unlink()
@@ -239,7 +241,7 @@ class StallingRun:
         """Wait until a process is two jobs further than any of its worker's has been so far."""
 
         def read_draw(path):
-            return int(path.read_text() or 0)  # it is empty while it is written
+            return int(path.read_text())
 
         furthest = max(map(read_draw, self.folder.glob(f"at-{worker}-*")))
         own = self.folder / f"at-{worker}-{pid}"

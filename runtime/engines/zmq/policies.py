@@ -259,7 +259,8 @@ class StandalonePolicy(DrivenPolicy):
     def _check_process(self, report: NodeReport) -> None:
         """Replace this process if its job has hung or failed, or else raise the node's error."""
         why = ""
-        if report.error is not None and report.has_process_failed and self._jobs_done:
+        has_finished_job = self._jobs_done > 0 or bool(report.rows)
+        if report.error is not None and report.has_process_failed and has_finished_job:
             why = f"its job failed:\n{report.error[1]}"
         elif self._watchdog.is_due():
             if self._jobs_done:

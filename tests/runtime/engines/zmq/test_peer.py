@@ -4,16 +4,19 @@ import json
 import socket
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 import zmq
 from loops import together
 from peering import LIMIT_S, Ring, made, table
 
-from offbeat.core.errors import ConfigError
+from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.cli.status import StatusClient, build_status_table
+from offbeat.runtime.engines.zmq import policies
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
+from offbeat.runtime.gossip.live.messages import NodeReport
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.messages import Stage
@@ -76,6 +79,25 @@ def test_a_peer_resumes_only_its_own_run(tmp_path):
     peer.close()
     assert (folder / "trace.jsonl").read_bytes().splitlines() == before.splitlines()[:1]
     assert (folder / "trace-1.jsonl").read_bytes() == before
+
+
+@pytest.mark.parametrize("finished_jobs", [0, 1])
+def test_a_failed_peer_is_replaced_only_after_a_finished_job(finished_jobs, tmp_path, monkeypatch):
+    """The finished job and the failure can arrive in the same report."""
+    reasons = []
+    monkeypatch.setattr(policies, "replace_process", reasons.append)
+    report = NodeReport()
+    report.rows = [(1.0, 0, 1, 0, 0, 0.0, 1.0)] * finished_jobs
+    report.error = ("", "CUDA error")
+    settings = {**table(STEPS, "dsgd(lr=0.1)"), "fleet": "2 0.2"}
+    seats = [PeerAddress(*seat) for seat in Ring(settings, tmp_path, n=2).seats]
+    peer = PeerProcess(made(settings), seats, 0, tmp_path / seats[0].name)
+    try:
+        with pytest.raises(ComputeError, match="CUDA error"):
+            peer.policy.watch(SimpleNamespace(report=lambda wait_s: report))
+    finally:
+        peer.close()
+    assert reasons == ["its job failed:\nCUDA error"] * finished_jobs
 
 
 ASKED = 10_000  # more replies than the buffers between two processes hold
