@@ -66,6 +66,8 @@ def test_each_worker_takes_the_longest_file_of_its_kind():
     assert choose_file(["waits", "new"], durations, is_for_waiting=False) == "new"
     assert choose_file(["computes", "new"], durations, is_for_waiting=True) is None
     assert choose_file(["waits"], durations, is_for_waiting=False) == "waits"
+    starved = {"computes": Duration(seconds=200, processor_s=48)}  # beside four other workers
+    assert choose_file(["computes"], starved, is_for_waiting=True) is None
 
 
 def test_the_longest_files_are_collected_first(request):

@@ -25,7 +25,9 @@ STORED = Path(__file__).parents[2] / STORED_NAME
 ALL = "all"  # the name of a run without --suite
 PART_S = 10.0  # an interrupted run loses at most so much of a file's measurement
 WHOLE_RUNS = pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED
-WAITING_LOAD = 0.35  # of a core, below which a file mostly waits
+# The share of a core below which a file mostly waits. The files are measured side by side, where
+# one that only computes may get as little as a quarter of a core, so this must be lower.
+WAITING_LOAD = 0.2
 COMPUTING_WORKERS = count_usable_cores() + 1  # since even the other files wait at times
 
 
