@@ -54,6 +54,9 @@ def warn_of_edges(study: Study, rows: Iterable[Row]) -> list[str]:
         name = label_setting({key: row[key] for key in varied})
         for key, edge in study.find_edges(row).items():
             names_by_edge.setdefault((key, edge, row[key]), {})[name] = None
+    grid, widen = "[tune]", "widen = true"
+    if study.race_options is not None:  # advise --script writes such a study from its options
+        grid, widen = "--tune, or to [tune] in a study file", "--set tune.widen=true"
     warnings = []
     for (key, edge, value), names in names_by_edge.items():
         listed = "; ".join(list(names)[:MAX_NAMED_SETTINGS])
@@ -64,8 +67,8 @@ def warn_of_edges(study: Study, rows: Iterable[Row]) -> list[str]:
         may_widen = study.tune is not None and not study.tune.widen and is_rate(key)
         warnings.append(
             f"The best {key} is at the edge of the grid{where}: {value:g} is the {edge} "
-            f"candidate. Add {direction} values to [tune]."
-            + (" With widen = true, the study does that itself." if may_widen else "")
+            f"candidate. Add {direction} values to {grid}."
+            + (f" With {widen}, the study does that itself." if may_widen else "")
         )
     return warnings
 

@@ -244,6 +244,15 @@ def test_all_methods_are_tuned_by_their_last_value_and_ddp_too(cluster):
         assert set(cluster.list_values(name, "lr")) == {"1", "0.1", "0.01"}
 
 
+def test_the_warning_of_a_rate_at_the_edge_names_options_that_work(cluster, caplog):
+    cluster.methods = {"ddp": lambda lr: (100, 1 + abs(float(lr) - 4))}
+    cluster.advise("--tune", "lr=1,2", "--", "--lr", "{lr}")
+    assert "2 is the largest candidate. Add larger values to --tune" in caplog.text
+    assert "With --set tune.widen=true" in caplog.text
+    cluster.advise("--tune", "lr=1,2", "--set", "tune.widen=true", "--", "--lr", "{lr}")
+    assert float(cluster.read_table()["ddp"]["lr"]) == 4
+
+
 @pytest.mark.parametrize(("device", "is_slow"), [("cuda", True), ("cpu", False)])
 def test_links_are_slow_only_if_quantising_saves_more_than_it_costs(device, is_slow, cluster):
     # Of 100 s, int4 saves 44. For 120 gradients of 400 MB it takes 6 s on a GPU, and 60 on a CPU.
