@@ -18,6 +18,7 @@ ARGUMENTS = {"minutes", "folder", "progress", "device", "on_safe_answer", "on_tr
 
 
 def advise(
+    context: typer.Context,
     task: Annotated[
         str,
         typer.Argument(
@@ -48,7 +49,11 @@ def advise(
         typer.Option("--set", metavar="KEY=VALUE", help="Override a setting, as stop.epochs=3."),
     ] = None,
     out: Annotated[
-        Path, typer.Option(help="The output folder. Trials that it has are not repeated.")
+        Path,
+        typer.Option(
+            help="The output folder. Trials that it has are not repeated. With --script train.py, "
+            "the default is runs/train-advice."
+        ),
     ] = Path(advising.FOLDER),
     device: Annotated[
         str | None,
@@ -112,7 +117,8 @@ def advise(
             )
         # Without a task, the parser takes the fleet for it, and the first argument for the fleet.
         words = [] if fleet is None else [fleet, *(arguments or ())]
-        folder = None if out == Path(advising.FOLDER) else out
+        out_source = context.get_parameter_source("out")
+        folder = None if out_source is None or out_source.name == "DEFAULT" else out
         request = make_request(
             script.expanduser(), words, task, device, length, tune or [], also or []
         )

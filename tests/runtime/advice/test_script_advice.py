@@ -253,6 +253,14 @@ def test_the_warning_of_a_rate_at_the_edge_names_options_that_work(cluster, capl
     assert float(cluster.read_table()["ddp"]["lr"]) == 4
 
 
+@pytest.mark.parametrize("folder", ["elsewhere", "runs/advice"])
+def test_the_results_are_in_the_folder_that_out_names(folder, cluster):
+    """Without --script, runs/advice is the default."""
+    cluster.advise("--out", folder)
+    assert Path(folder, "report.html").exists()
+    assert not FOLDER.exists()
+
+
 @pytest.mark.parametrize(("device", "is_slow"), [("cuda", True), ("cpu", False)])
 def test_links_are_slow_only_if_quantising_saves_more_than_it_costs(device, is_slow, cluster):
     # Of 100 s, int4 saves 44. For 120 gradients of 400 MB it takes 6 s on a GPU, and 60 on a CPU.
