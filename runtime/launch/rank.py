@@ -56,17 +56,17 @@ def main() -> None:
     rank = int(os.environ["RANK"])
     if get_preloaded() is not None:
         _forget_shadowed_modules(Path(sys.argv[0]).resolve(), find_import_folder())
+    preload_modules(["torch.distributed"])
+    from torch.distributed import TCPStore
+
+    from offbeat.runtime.launch.unported import stop_if_unported
+
     if rank == 0:
-        preload_modules(["torch.distributed"])
-        from torch.distributed import TCPStore
-
-        from offbeat.runtime.launch.unported import warn_if_unported
-
-        warn_if_unported()
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
     launch = read_launch_settings()
     assert launch is not None
+    stop_if_unported(launch)
     install_breakpoint_hook(launch, rank)
     if (preloaded := get_preloaded()) is not None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()

@@ -1,29 +1,24 @@
-"""Ends a script under ``offbeat calibrate`` before it changes the user's files, or if unported.
+"""Ends a script under ``offbeat calibrate`` before it changes the user's files.
 
 The script works in a copy of its files, but an absolute path may lead to a real run's checkpoints.
 The guard sees Python's file operations, ``torch.save`` and safetensors. It cannot see the writes of
 subprocesses, or of other compiled libraries.
 """
 
-import math
 import os
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
-import psutil
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from offbeat.core.system import find_descriptor_path
-from offbeat.runtime.distributed.peers.fleet.timed import ScriptEnded, end_script, write_entry
+from offbeat.runtime.distributed.peers.fleet.timed import end_early
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
-from offbeat.runtime.distributed.place import before_wrapping
 
 MADE_FOLDERS = "made-folders"  # in the scratch folder
 DEVICE_FOLDERS = ("/dev", "/proc", "/sys")
@@ -38,10 +33,6 @@ CHANGED_PATHS = {
     "os.link": [(1, 3)],
     "os.symlink": [(1, 2)],
 }
-UNPORTED = (
-    "it takes optimiser steps without offbeat.DistributedOptimizer. Port it first. If those steps "
-    "only prepare the training, raise --seconds."
-)
 
 
 class WriteGuard:
@@ -124,21 +115,15 @@ def remove_made_folders(scratch: Path) -> None:
 
 
 def guard_timed_script(launch: LaunchSettings) -> None:
-    """Install both guards in a process that is about to run the script."""
-    assert launch.timing is not None
-    script_pid, limit_s = os.getpid(), 2 * launch.timing.seconds
-
-    def end_with_reason(reason: str) -> NoReturn:
-        write_entry(launch, ScriptEnded(reason))
-        if os.getpid() != script_pid:  # a loader's worker, or a process that saves
-            psutil.Process(script_pid).kill()
-        end_script()
+    """Install the guard in a process that is about to run the script."""
+    script_pid = os.getpid()
 
     def refuse_write(path: Path) -> None:
-        end_with_reason(
+        reason = (
             f"it was about to change {path}, and calibrate leaves the hosts' files as they are. "
             "Give the script a relative path for its outputs, or one with {out}."
         )
+        end_early(launch, reason, script_pid)
 
     guard = WriteGuard(Path(launch.folder).parent, Path(launch.scratch), refuse_write)
     guard.guard_saving(torch, "save", "f")
@@ -148,13 +133,3 @@ def guard_timed_script(launch: LaunchSettings) -> None:
 
         guard.guard_saving(safetensors, "serialize_file", "filename")
     sys.addaudithook(guard.on_event)
-
-    end_s = math.inf
-
-    def check_plain_step(*arguments: object) -> None:
-        nonlocal end_s
-        end_s = min(end_s, time.monotonic() + limit_s)
-        if time.monotonic() > end_s:
-            end_with_reason(UNPORTED)
-
-    before_wrapping.append(register_optimizer_step_post_hook(check_plain_step).remove)

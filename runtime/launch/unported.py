@@ -1,33 +1,52 @@
-"""Warns at its first step if a script under ``offbeat launch`` has no DistributedOptimizer."""
+"""Stops a script under ``--script`` at its first optimiser step, unless it has been ported."""
 
-import logging
+import sys
+from pathlib import Path
+from typing import Any
 
-from torch.optim.optimizer import register_optimizer_step_post_hook
+import torch
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.peers.disk.attempts import FINAL_CODE, write_line
+from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.place import before_wrapping
+from offbeat.runtime.launch.modules import MODULE_FLAG
 
-log = logging.getLogger("offbeat")
-
-ADVICE = """\
-offbeat: the script has taken an optimiser step without a DistributedOptimizer, so every machine \
-trains alone. To train together, change these lines:
-  - model = DistributedDataParallel(model)
-  - loader = DataLoader(data, batch_size, sampler=DistributedSampler(data))
-  - for batch in loader:
-  + optimizer = offbeat.DistributedOptimizer(model, optimizer, "allreduce")
-  + loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, batch_size))
-  + for batch in optimizer.epoch(loader):
-and call optimizer.close() after the loop. If this step only prepares the training, ignore this."""
+PROBLEM = (
+    "{script} takes an optimiser step without offbeat.DistributedOptimizer, so every machine would "
+    "train alone. To run a DDP script as it is, pass --ddp {script} in place of {option}. Or port "
+    'it: optimizer = offbeat.DistributedOptimizer(model, optimizer, "allreduce"), before any step.'
+)
 
 
-def warn_if_unported() -> None:
-    """Watch the steps of all torch optimisers, until the script wraps one."""
-    has_warned = False
+def _has_gradient(optimizer: Optimizer) -> bool:
+    """Return False for a step that only creates the state, as in torch.distributed.checkpoint."""
+    gradients = [p.grad for group in optimizer.param_groups for p in group["params"]]
+    return any(g is not None and (g.layout != torch.strided or g.any()) for g in gradients)
 
-    def warn(*arguments: object) -> None:
-        nonlocal has_warned
-        if not has_warned:
-            log.warning("%s", ADVICE)
-        has_warned = True
 
-    before_wrapping.append(register_optimizer_step_post_hook(warn).remove)
+def stop_if_unported(launch: LaunchSettings) -> None:
+    """Watch the steps of all torch optimisers, until the script in ``sys.argv`` wraps one."""
+    script, option = sys.argv[0], "--script"
+    if script == MODULE_FLAG:
+        script, option = sys.argv[1], "--module"
+    problem = PROBLEM.format(script=script, option=option)
+
+    def check_step(optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        has_closure = any(map(callable, [*arguments[1:], *named.values()]))
+        if not (has_closure or _has_gradient(optimizer)):
+            return
+        if launch.timing is not None:
+            from offbeat.runtime.distributed.peers.fleet.timed import end_early
+
+            end_early(launch, problem)
+        sys.stderr.write(f"offbeat: {problem}\n")
+        # The supervisor then fails even if the script catches SystemExit.
+        write_line(Path(launch.scratch, FINAL_CODE), ConfigError.exit_code)
+        try:
+            raise ConfigError(problem)
+        except ConfigError as error:  # which the script's "except Exception" would swallow
+            raise SystemExit(error.exit_code) from error
+
+    before_wrapping.append(register_optimizer_step_pre_hook(check_step).remove)

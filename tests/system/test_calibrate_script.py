@@ -41,6 +41,7 @@ model = torch.nn.Linear(4, 3)
 model.bias.requires_grad = False
 optimizer = torch.optim.SGD(model.parameters(), 0.05)
 while case == "unported":
+    model(torch.ones(4)).sum().backward()
     optimizer.step()
 optimizer = offbeat.DistributedOptimizer(model, optimizer, "motef-auto", "ring:3")
 assert (optimizer.rank, optimizer.world_size) == (rank, size)
@@ -172,7 +173,7 @@ def test_it_times_micro_batches_without_warm_up_and_evaluations(calibrate):
     [
         ("crashes", 5, "a mistake in the script"),
         ("short", 2, "has ended after 2 of the 4 steps"),
-        ("unported", 2, "steps without offbeat.DistributedOptimizer"),
+        ("unported", 2, "pass --ddp train.py in place of --script"),
         ("saves", 2, "was about to change"),
         ("safetensors", 2, "was about to change"),
     ],

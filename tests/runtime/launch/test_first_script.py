@@ -32,7 +32,36 @@ def step(optimizer):
 UNPORTED = """
 wrapped = torch.nn.parallel.DistributedDataParallel(model)
 for _ in range(3):
+    try:
+        step(sgd)
+    except Exception:
+        print("swallowed")
+    finally:
+        print("the weight is", model.weight.item())
+"""
+CATCHES_EVERYTHING = """
+try:
+    sgd.step(lambda: model.weight.sum().backward())
+except BaseException:
+    print("the weight is", model.weight.item())
+"""
+ONLY_SECOND_PROCESS = """
+if torch.distributed.get_rank() == 1:
     step(sgd)
+torch.distributed.barrier()
+"""
+STEPS_WITHOUT_GRADIENTS = """
+from torch.distributed.checkpoint.state_dict import get_state_dict
+
+sgd.step()
+adam = torch.optim.Adam(model.parameters())
+assert get_state_dict(model, adam)[1]["state"]
+optimizer = offbeat.DistributedOptimizer(model, sgd, "allreduce")
+for _ in optimizer.batches(lambda: None):
+    step(optimizer)
+optimizer.close()
+step(sgd)
+print("the weight is", model.weight.item())
 """
 NEW_LOADERS = """
 def train(last_epoch, state=None):
@@ -104,18 +133,38 @@ trainer.fit(Module(), DataLoader(range(4)), DataLoader(range(4)))
 """
 
 
-def run_script(folder, body, code=0):
+def run_script(folder, body, *options, code=0):
     (folder / "train.py").write_text(PRELUDE + body)
-    with launch_fleet(folder, "--fleet", "2 100ms", script="train.py", arguments=[]) as run:
+    with launch_fleet(
+        folder, "--fleet", "2 100ms", *options, script="train.py", arguments=[]
+    ) as run:
         run.check_end(code)
     return run
 
 
+@pytest.mark.parametrize(
+    "body",
+    [UNPORTED, pytest.param(CATCHES_EVERYTHING, marks=pytest.mark.wide)],
+    ids=["except Exception", "except BaseException"],
+)
+def test_an_unported_script_stops_before_its_first_step(body, tmp_path):
+    output = run_script(tmp_path, body, code=ConfigError.exit_code).output
+    assert output.count("pass --ddp train.py in place of --script") == 1
+    assert output.count("the weight is") == output.count("the weight is 8.0") == 1
+    assert "swallowed" not in output
+
+
 @pytest.mark.wide
-def test_an_unported_script_is_told_once_which_lines_to_change(tmp_path):
-    output = run_script(tmp_path, UNPORTED, code=ConfigError.exit_code).output
-    assert output.count("every machine trains alone") == 1
-    assert "+ optimizer = offbeat.DistributedOptimizer(" in output
+def test_every_process_of_an_unported_script_is_watched(tmp_path):
+    run = run_script(
+        tmp_path, ONLY_SECOND_PROCESS, "--nproc-per-node=2", code=ConfigError.exit_code
+    )
+    assert "pass --ddp train.py" in run.output
+
+
+@pytest.mark.wide
+def test_steps_without_gradients_may_precede_the_wrapper_and_any_may_follow(tmp_path):
+    assert "the weight is 2.0" in run_script(tmp_path, STEPS_WITHOUT_GRADIENTS).output
 
 
 @pytest.mark.wide
@@ -123,7 +172,7 @@ def test_a_loader_that_each_epoch_makes_again_resumes_without_a_warning(tmp_path
     output = run_script(tmp_path, NEW_LOADERS).output
     assert "trained to step 24" in output
     assert "loader:" not in output
-    assert "trains alone" not in output
+    assert "train alone" not in output
 
 
 @pytest.mark.wide

@@ -88,6 +88,14 @@ def end_script() -> NoReturn:
         os._exit(ENDED_CODE)
 
 
+def end_early(launch: LaunchSettings, reason: str, script_pid: int | None = None) -> NoReturn:
+    """End a script that cannot be timed, also from a loader's worker or a process that saves."""
+    write_entry(launch, ScriptEnded(reason))
+    if script_pid not in (None, os.getpid()):
+        psutil.Process(script_pid).kill()
+    end_script()
+
+
 class ShareRecorder:
     """Writes the shares of all the script's ``DistributedOptimizer`` objects.
 
