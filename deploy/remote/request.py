@@ -12,7 +12,7 @@ from offbeat.core.registry import FILE_REFERENCE
 from offbeat.deploy.remote.placement import NodeShare
 from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS
-from offbeat.runtime.launch.modules import name_script
+from offbeat.runtime.launch.modules import MODULE_FLAG
 
 __all__: list[str] = []
 
@@ -30,7 +30,9 @@ class HostsRequest:
         processes: The value of ``--nproc-per-node``.
         grace_s: From SIGTERM to SIGKILL, if the user has set it.
         forwarded: The options that each machine's ``offbeat launch`` gets, such as
-            ``{"timeout_s": 20}``. True is a flag, and None or False leaves the option out.
+            ``{"timeout_s": 20}``. True is a flag, a list repeats the option, and None or False
+            leaves it out.
+        is_unchanged: Whether the script was given with ``--ddp``.
         include: Further paths or patterns to copy.
         exclude: Patterns of paths to leave here.
         variables: The values of ``--env``.
@@ -44,6 +46,7 @@ class HostsRequest:
     processes: int
     grace_s: float | None
     forwarded: Mapping[str, object]
+    is_unchanged: bool = False
     include: Sequence[str] = ()
     exclude: Sequence[str] = ()
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -67,11 +70,13 @@ class HostsRequest:
                 option = f"--{key.replace('_', '-')}"
                 if key in METHOD_OPTIONS:
                     value = FILE_REFERENCE.sub(name_in_copy, str(value))
-                words.append(option if value is True else f"{option}={value}")
-        if self.module:
-            words += name_script(self.script, self.module)
+                values = value if isinstance(value, list | tuple) else [value]
+                words += [option if one is True else f"{option}={one}" for one in values]
+        script = self.module or os.path.relpath(self.script.resolve(), workdir or self.root)
+        if self.is_unchanged:
+            words += ["--ddp", script]
         else:
-            words += ["--script", os.path.relpath(self.script.resolve(), workdir or self.root)]
+            words += [MODULE_FLAG if self.module else "--script", script]
         return [*words, "--", *self.arguments]
 
     def build_node_command(
