@@ -70,6 +70,9 @@ class RunFollower:
         has_fetched_all: Whether every node has ended, and its files have arrived.
     """
 
+    _max_restarts = MAX_RESTARTS  # of a node whose host has rebooted
+    _stop_note = "; each saves its state first"
+
     def __init__(
         self,
         launcher: Launcher,
@@ -205,7 +208,7 @@ class RunFollower:
         elif state == SUCCEEDED:
             self._is_training_over = True
             self._note_absent_nodes(node)
-        elif state == DEAD and has_run_to_join and self._restarts[node] < MAX_RESTARTS:
+        elif state == DEAD and has_run_to_join and self._restarts[node] < self._max_restarts:
             show_line(f"{node} is not running, and is started again.")
             self._restarts[node] += 1
             self._call("start", node)
@@ -255,7 +258,7 @@ class RunFollower:
         """Send all nodes SIGTERM at once, and follow them while they save."""
         self._stopping = set(self._list_nodes(*ALIVE))
         if self._stopping:
-            show_line(f"stopping {', '.join(sorted(self._stopping))}; each saves its state first.")
+            show_line(f"stopping {', '.join(sorted(self._stopping))}{self._stop_note}.")
         calls: dict[str, threading.Thread] = {}
         while running := self._list_nodes(*ALIVE):
             for node in running:  # again, if a login has failed
@@ -345,6 +348,10 @@ class RunFollower:
                 f"the files of {', '.join(lacking)} were not fetched, and the script may still be "
                 "running there. Run the command again once ssh works."
             )
+        return self._judge_end(has_arrived)
+
+    def _judge_end(self, has_arrived: Mapping[str, bool]) -> int:
+        """Explain how the run has ended, and return the command's exit code."""
         has_model = self._secure_model()
         members = [node for node in self._states if node not in self._absent]
         if absent := sorted(self._absent.difference(self._list_nodes(SUCCEEDED))):
