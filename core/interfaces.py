@@ -44,6 +44,16 @@ def follow_nccl_interface() -> Iterator[None]:
             os.environ[GLOO_VARIABLE] = before
 
 
+def find_interface(address: str) -> str:
+    """Return the network interface of this computer that has an IP address; "" if none has."""
+    owners = (
+        name
+        for name, addresses in psutil.net_if_addrs().items()
+        if any(one.address == address for one in addresses)
+    )
+    return next(owners, "")
+
+
 def find_nccl_interface() -> str | None:
     """Return the interface that ``NCCL_SOCKET_IFNAME`` selects here, if it is set and selects any.
 

@@ -5,6 +5,7 @@ import os
 import sys
 from contextlib import nullcontext
 from functools import partial
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -388,6 +389,10 @@ def main() -> None:
         handlers=[RichHandler(console=console, show_path=False)],
     )
     show_deprecations()
+    # "--ddp -m package.train" is torchrun's spelling of "--ddp package.train".
+    for index, pair in enumerate(pairwise(takewhile("--".__ne__, sys.argv))):
+        if pair in (("--ddp", "-m"), ("--ddp", "--module")):
+            del sys.argv[index + 1]
     try:
         app()
     except OffbeatError as error:

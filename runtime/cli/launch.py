@@ -20,27 +20,35 @@ from offbeat.runtime.distributed.peers.launch_settings import (
 )
 from offbeat.runtime.join.placement import ADDRESS, Placement
 from offbeat.runtime.launch.machine_settings import make_launch_settings
-from offbeat.runtime.launch.method_options import check_method_options
-from offbeat.runtime.launch.modules import find_script, name_script
+from offbeat.runtime.launch.method_options import check_method_options, uses_own_backend
+from offbeat.runtime.launch.modules import find_ddp_script, find_script, name_script
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
-from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor
+from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor, choose_max_restarts
 from offbeat.runtime.network.hosts import read_hosts
 from offbeat.runtime.network.routes.direct import is_direct
+from offbeat.runtime.run.printed_metrics import check_metrics
 
 RUNNER = "offbeat.runtime.launch.script"
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+PANEL = "For --ddp and DistributedOptimizer"
 
 
 def _for_host_file(text: str, least: float | None = None) -> Any:
-    return typer.Option(help=text, min=least, rich_help_panel="For DistributedOptimizer")
+    return typer.Option(help=text, min=least, rich_help_panel=PANEL)
 
 
 def launch(
-    script: Annotated[Path | None, typer.Option(help="The training script.")] = None,
+    ddp: Annotated[
+        str | None,
+        typer.Option(help="An unchanged script for torchrun: train.py, or a module's name."),
+    ] = None,
+    script: Annotated[
+        Path | None, typer.Option(help="A script with DistributedOptimizer or offbeat.join.")
+    ] = None,
     address: Annotated[
         str | None,
         typer.Argument(
-            help="For DistributedOptimizer, the host file. For offbeat.join, the server "
+            help="For --ddp and DistributedOptimizer, the host file. For offbeat.join, the server "
             "(tcp://host:5555) or a gossip experiment's file. Leave it out to start all machines."
         ),
     ] = None,
@@ -107,7 +115,9 @@ def launch(
     max_restarts: Annotated[
         int | None,
         _for_host_file(
-            f"Restarts in a row after which the run has not advanced ({MAX_RESTARTS}).", 0
+            f"Restarts in a row after which the run has not advanced ({MAX_RESTARTS}). With --ddp, "
+            "restarts of all ranks (0).",
+            0,
         ),
     ] = None,
     grace_s: Annotated[
@@ -132,7 +142,7 @@ def launch(
         typer.Option(
             "--continue",
             help="Train on from the saved state, although request_stop() has finished the run.",
-            rich_help_panel="For DistributedOptimizer",
+            rich_help_panel=PANEL,
         ),
     ] = False,
     seed: Annotated[
@@ -140,13 +150,27 @@ def launch(
         _for_host_file("The seed of a fleet's speeds, jitter and outages (0).", 0),
     ] = None,
     algorithm: Annotated[
-        str | None, _for_host_file("A method in place of the script's, such as ddp or motef-pairs.")
+        str | None,
+        _for_host_file(
+            "A method in place of the script's, such as ddp or motef-pairs (with --ddp: allreduce)."
+        ),
     ] = None,
     topology: Annotated[
         str | None, _for_host_file("A graph in place of the script's, such as ring.")
     ] = None,
     balance: Annotated[
-        str | None, _for_host_file("micro-batches or none, in place of the script's balance.")
+        str | None,
+        _for_host_file(
+            "Give slow ranks less of each step: batch-size with --ddp, micro-batches with "
+            "--script, or none."
+        ),
+    ] = None,
+    metric: Annotated[
+        list[str] | None,
+        _for_host_file(
+            "With --ddp, record the number that rank 0 prints after this text or regular "
+            "expression. It may be repeated."
+        ),
     ] = None,
     local_steps: Annotated[
         int | None, _for_host_file("A number of local steps in place of the script's.", 1)
@@ -171,7 +195,7 @@ def launch(
         typer.Option(
             "--dry-run",
             help="With --hosts, list the files that would be copied, and start nothing.",
-            rich_help_panel="For DistributedOptimizer",
+            rich_help_panel=PANEL,
         ),
     ] = False,
     time_batches: Annotated[
@@ -179,7 +203,23 @@ def launch(
     ] = None,
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
-    script = find_script(script, module)
+    if ddp is None:
+        script = find_script(script, module)
+    else:
+        _check_ddp_options(
+            script=script,
+            module=module or None,
+            min_replicas=min_replicas,
+            save_every_s=save_every_s,
+            **{"continue": continues or None},
+        )
+        script, module = find_ddp_script(ddp)
+    if metric and ddp is None:
+        raise ConfigError(
+            "--metric is for --ddp. In a script with DistributedOptimizer, call "
+            "optimizer.record(val_loss=...) inside optimizer.averaged()."
+        )
+    check_metrics(metric or ())
     paths = [str(Path(one).expanduser().absolute()) if one else "" for one in (folder, hosts, out)]
     options = {
         "min_replicas": min_replicas,
@@ -193,8 +233,11 @@ def launch(
         "topology": topology,
         "balance": balance,
         "local_steps": local_steps,
+        "metric": metric or None,
     }
     given = {key: value for key, value in options.items() if value is not None}
+    if ddp is not None:
+        given["is_unchanged"] = True
     check_method_options(given)
     release_torch_threads()
     # Without an address, the parser takes the script's first argument for one.
@@ -229,6 +272,7 @@ def launch(
             include=include or (),
             exclude=exclude or (),
             variables=parse_variables(env or ()),
+            is_unchanged=ddp is not None,
         )
         raise typer.Exit(list_project(request) if dry_run else run_on_hosts(request))
     copying = {"include": include, "exclude": exclude, "env": env, "dry-run": dry_run}
@@ -288,16 +332,31 @@ def launch(
         given |= {"keys": paths[0], "folder": paths[2]}
         settings = make_launch_settings(listed, name, nproc_per_node, **given)
         processes, node = settings.processes[settings.index], listed.node(name)
-        print(describe_ranks(settings), file=sys.stderr, flush=True)
-        _show_gpus(node.device if device == "cpu" else device, processes)
+        if ddp is None:
+            print(describe_ranks(settings), file=sys.stderr, flush=True)
+            _show_gpus(node.device if device == "cpu" else device, processes)
+        elif device != "cpu":
+            raise ConfigError(
+                "--device cannot be combined with --ddp, whose script chooses its GPU by "
+                f"LOCAL_RANK. To offer it only some, set {VISIBLE_GPUS}."
+            )
+        elif listed.through and uses_own_backend(settings):
+            raise ConfigError(
+                "--algorithm ddp is PyTorch's own, which cannot pass a relay. Use allreduce."
+            )
         words = [*name_script(script, module), *map(_expand_home, arguments or ())]
-        restarts = MAX_RESTARTS if max_restarts is None else max_restarts
+        restarts = choose_max_restarts(max_restarts, settings)
         start_method = choose_start_method(start_method, is_local_fleet=False)
         if time_batches is not None:
             from offbeat.runtime.launch.timing import time_script
 
             raise typer.Exit(time_script(words, settings, listed, time_batches))
         raise typer.Exit(Supervisor(words, settings, restarts, start_method).run())
+    if ddp is not None:
+        raise ConfigError(
+            f'--ddp: "{address}" is not a host file. Pass one, or --fleet 4, or --hosts gpu1,gpu2, '
+            "and put the script's arguments after --."
+        )
     if unused := [*given, *(key for key, value in supervision.items() if value is not None)]:
         option = unused[0].replace("_", "-")
         raise ConfigError(
@@ -314,6 +373,17 @@ def launch(
         flags = ["--local-addr=127.0.0.1", f"--nproc-per-node={nproc_per_node}"]
         command = [*torchrun, *flags, "--", *command]
     os.execv(sys.executable, command)
+
+
+def _check_ddp_options(**unused: object) -> None:
+    """Raise ConfigError for an option that has no meaning for an unchanged script."""
+    for key in (key for key, value in unused.items() if value is not None):
+        reason = (
+            "it names the script itself. Keep one of them"
+            if key in ("script", "module")
+            else "such a script needs all ranks, and resumes from its own checkpoints. Leave it out"
+        )
+        raise ConfigError(f"--{key.replace('_', '-')} cannot be combined with --ddp: {reason}.")
 
 
 def _check_can_continue(address: str | None, fleet: str | None) -> None:

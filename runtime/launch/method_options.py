@@ -6,7 +6,17 @@ from pathlib import Path
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import FILE_REFERENCE, parse_call
-from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE
+from offbeat.runtime.distributed.peers.launch_settings import (
+    DEFAULT_METHOD,
+    NO_BALANCE,
+    LaunchSettings,
+)
+from offbeat.runtime.experiment.unchanged import (
+    BATCH_SIZE,
+    check_method,
+    is_torch_ddp,
+    parse_balance,
+)
 from offbeat.topologies import TOPOLOGIES
 
 METHOD_OPTIONS = ("algorithm", "topology", "balance", "local_steps")
@@ -17,6 +27,11 @@ def list_method_files(options: Mapping[str, object]) -> list[Path]:
     texts = (str(options.get(key) or "") for key in METHOD_OPTIONS)
     names = [name for text in texts for name, _ in FILE_REFERENCE.findall(text)]
     return [Path(name.strip()).expanduser().absolute() for name in names]
+
+
+def uses_own_backend(launch: LaunchSettings) -> bool:
+    """Return whether an unchanged script's own back end connects the machines, as under torchrun."""
+    return is_torch_ddp(launch.algorithm) and not launch.emulation
 
 
 def check_method_options(options: Mapping[str, object]) -> None:
@@ -31,7 +46,12 @@ def check_method_options(options: Mapping[str, object]) -> None:
         ALGORITHMS.parse(algorithm)
     if topology and ".py:" not in topology:
         TOPOLOGIES[parse_call(topology, "topology")[0]]  # its options depend on the machines
-    if balance not in ("", "micro-batches", NO_BALANCE):
+    if options.get("is_unchanged"):
+        check_method(algorithm or DEFAULT_METHOD, balance not in ("", NO_BALANCE))
+        parse_balance(balance)
+    elif balance.startswith(BATCH_SIZE):
+        raise ConfigError(f"balance: {BATCH_SIZE} is for --ddp. With --script, use micro-batches.")
+    elif balance not in ("", "micro-batches", NO_BALANCE):
         raise ConfigError(f'balance must be micro-batches or {NO_BALANCE}, not "{balance}".')
     if steps and not (steps.isdecimal() and int(steps) > 0):
         raise ConfigError(f'local_steps must be a whole number of at least 1, not "{steps}".')

@@ -17,11 +17,27 @@ def find_script(script: Path | None, module: str) -> Path:
     if module:
         return _find_module_file(module)
     if script is None:
-        raise ConfigError("name the training script: --script train.py, or --module package.train")
+        raise ConfigError(
+            "name the training script: --ddp train.py for an unchanged one, and --script train.py "
+            "or --module package.train for one with DistributedOptimizer."
+        )
     script = script.expanduser()
     if not script.is_file():
         raise ConfigError(f"--script: there is no file {script}")
     return script
+
+
+def find_ddp_script(text: str) -> tuple[Path, str]:
+    """Return the file that ``--ddp`` names, and its module's name if it is given as a module."""
+    path = Path(text).expanduser()
+    if path.is_file():
+        return path, ""
+    if text.endswith(".py") or not all(map(str.isidentifier, text.split("."))):
+        raise ConfigError(
+            f"--ddp: there is no file {path}. Pass the script alone, as train.py or as a module "
+            "such as package.train, and put its arguments after --."
+        )
+    return _find_module_file(text, "--ddp"), text
 
 
 def name_script(script: Path, module: str) -> list[str]:
@@ -29,7 +45,7 @@ def name_script(script: Path, module: str) -> list[str]:
     return [MODULE_FLAG, module] if module else [str(script)]
 
 
-def _find_module_file(module: str) -> Path:
+def _find_module_file(module: str, option: str = "--module") -> Path:
     """Search the working directory and the installed packages, without running any user code."""
     first, *others = module.split(".")
     spec = None
@@ -45,8 +61,8 @@ def _find_module_file(module: str) -> Path:
         spec = PathFinder.find_spec("__main__", list(spec.submodule_search_locations))
     if spec is None or spec.origin is None:
         raise ConfigError(
-            f'--module: there is no runnable module "{module}" in {os.getcwd()} or among the '
+            f'{option}: there is no runnable module "{module}" in {os.getcwd()} or among the '
             "installed packages. Write it as for python -m, such as package.train, or pass a file "
-            "with --script."
+            f"with {'--ddp' if option == '--ddp' else '--script'}."
         )
     return Path(spec.origin)

@@ -1,9 +1,11 @@
 """Starts the processes of one machine for ``offbeat launch``, and again if one of them fails.
 
 They get the variables of torchrun, for a process group of this machine alone. That group unpickles
-what it receives, so its store and its connections are on the loopback interface only.
+what it receives, so its store and its connections are on the loopback interface only. An unchanged
+script gets the ranks of the whole run, and ``unchanged.py`` connects it with the other machines.
 """
 
+import itertools
 import logging
 import os
 import signal
@@ -15,11 +17,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 
-import psutil
 from msgspec.structs import replace
 
 from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES, StorageError
+from offbeat.core.interfaces import find_interface
 from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.forking.preloading import preload_modules
@@ -31,6 +33,7 @@ from offbeat.runtime.forking.programs import (
     spawn_program,
 )
 from offbeat.runtime.launch import early_variables
+from offbeat.runtime.launch.method_options import uses_own_backend
 from offbeat.runtime.launch.run_folder import claim_run_folder
 from offbeat.runtime.launch.start_method import PRELOADED, StartMethod
 
@@ -47,6 +50,13 @@ PROGRESS_BATCHES = 5  # that a script must finish between two failures, and reac
 def describe_exit(code: int) -> str:
     """Return how a child process has ended, given its return code."""
     return f"signal {-code}" if code < 0 else f"exit code {code}"
+
+
+def choose_max_restarts(given: int | None, launch: LaunchSettings) -> int:
+    """Return ``--max-restarts``. For an unchanged script it is 0 by default, as under torchrun."""
+    if given is not None:
+        return given
+    return 0 if launch.is_unchanged else MAX_RESTARTS
 
 
 class Supervisor:
@@ -86,6 +96,8 @@ class Supervisor:
             return self._run_until_done(Path(scratch))
 
     def _run_until_done(self, scratch: Path) -> int:
+        if self._launch.is_unchanged:
+            return self._run_like_torchrun(scratch)
         restarts = failures = batches = 0
         furthest = 0, -1  # the stage and the step of a finished batch
         while True:
@@ -114,6 +126,22 @@ class Supervisor:
                 return max(code, 1)
             log.warning("the script has ended with %s, and is started again", why)
             restarts += 1
+
+    def _run_like_torchrun(self, scratch: Path) -> int:
+        """Count every restart. A failure ends all machines, so they all restart equally often."""
+        for restarts in itertools.count():
+            (scratch / ATTEMPT).unlink(missing_ok=True)  # no model outlasts a restart
+            code = self._run_once(restarts)
+            if self._is_stopping:
+                return INTERRUPTED
+            code = read_line(scratch / FINAL_CODE, int) or code
+            if code in (0, *FINAL_CODES):
+                break
+            if restarts == self._max_restarts:
+                log.error("the script has ended with %s", describe_exit(code))
+                return max(code, 1)
+            log.warning("the script has ended with %s, and all ranks restart", describe_exit(code))
+        return code
 
     def _is_final(self, code: int) -> bool:
         return code in (0, INTERRUPTED, *FINAL_CODES)
@@ -154,22 +182,19 @@ class Supervisor:
                 child.wait()
 
     def _start_children(self, restarts: int) -> None:
-        interface = next(
-            name
-            for name, addresses in psutil.net_if_addrs().items()
-            if any(one.address == LOOPBACK for one in addresses)
-        )
+        interface = find_interface(LOOPBACK)
+        network = {"GLOO_SOCKET_IFNAME": interface, "NCCL_SOCKET_IFNAME": interface}
+        if self._launch.is_unchanged:
+            network = {} if uses_own_backend(self._launch) else network
+            network["TORCHELASTIC_RUN_ID"] = self._launch.run or "none"  # by which Lightning knows
+            network["TORCHELASTIC_MAX_RESTARTS"] = str(self._max_restarts)
         with socket.create_server((LOOPBACK, 0)) as listener:
             variables = {
                 **os.environ,
                 **self._launch.to_environment(),
-                "GLOO_SOCKET_IFNAME": interface,
-                "NCCL_SOCKET_IFNAME": interface,
+                **network,
                 "MASTER_ADDR": LOOPBACK,
                 "MASTER_PORT": str(listener.getsockname()[1]),
-                "WORLD_SIZE": str(self._count),
-                "LOCAL_WORLD_SIZE": str(self._count),
-                "GROUP_RANK": "0",
                 "TORCHELASTIC_USE_AGENT_STORE": "True",  # so that the script opens no port
                 "TORCHELASTIC_RESTART_COUNT": str(restarts),
             }
@@ -177,7 +202,7 @@ class Supervisor:
             store = listener.fileno()
             arguments = [str(os.getpid()), str(store), *self._arguments]
             for rank in range(self._count):
-                own = variables | {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+                own = variables | self._launch.describe_process(rank)
                 own = early_variables.add_to_environment(own, Path(self._launch.scratch), rank)
                 descriptors = STANDARD_STREAMS if rank else {**STANDARD_STREAMS, store: store}
                 self._children.append(start(Program(RUNNER, arguments, own), descriptors))

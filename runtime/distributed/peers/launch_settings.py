@@ -13,6 +13,7 @@ TIMEOUT_S = 10.0
 HANG_TIMEOUT_S = 300.0
 SAVE_EVERY_S = 300.0
 NO_BALANCE = "none"
+DEFAULT_METHOD = "allreduce"  # of an unchanged script
 
 
 class TimingSettings(msgspec.Struct, frozen=True):
@@ -57,6 +58,11 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     topology: str = ""
     balance: str = ""
     local_steps: int = 0
+    # With --ddp, the script is a plain one for torchrun, whose process group spans all machines.
+    is_unchanged: bool = False
+    metric: list[str] = []  # the texts after which its first rank prints an evaluation
+    computers: list[str] = []  # the address of each machine's host
+    maps_devices: bool = False  # whether CUDA stands for the devices that this computer has
 
     @property
     def name(self) -> str:
@@ -79,6 +85,34 @@ class LaunchSettings(msgspec.Struct, frozen=True):
         run = self.timing or self
         return run.first_rank, run.world_size
 
+    @property
+    def process_index(self) -> int:
+        """The calling process's place among those of its machine."""
+        if self.is_unchanged:  # LOCAL_RANK then counts all machines on the computer
+            return int(os.environ["RANK"]) - self.first_rank
+        return int(os.environ["LOCAL_RANK"])
+
+    def describe_process(self, index: int) -> dict[str, str]:
+        """Return torchrun's variables for this machine's process with that ``index``."""
+        rank, size = index, self.processes[self.index]
+        place = {"LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": size, "GROUP_RANK": 0}
+        if self.is_unchanged:
+            rank, size, own = self.first_rank + index, self.world_size, self.computers[self.index]
+            pairs = zip(self.computers, self.processes, strict=True)
+            counts = [count * (computer == own) for computer, count in pairs]
+            nodes = list(dict.fromkeys(self.computers))
+            place = {
+                "LOCAL_RANK": sum(counts[: self.index]) + index,
+                "LOCAL_WORLD_SIZE": sum(counts),
+                "GROUP_RANK": nodes.index(own),
+                "GROUP_WORLD_SIZE": len(nodes),
+                "ROLE_RANK": rank,
+                "ROLE_WORLD_SIZE": size,
+            }
+        return {
+            key: str(value) for key, value in (place | {"RANK": rank, "WORLD_SIZE": size}).items()
+        }
+
     def read_endpoints(self) -> list[str]:
         """Return the machines' addresses. A driver may have moved one to another host."""
         if not self.has_driver:
@@ -88,7 +122,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     def to_environment(self) -> dict[str, str]:
         """Return the variables that ``read_launch_settings`` and ``find_place`` read."""
         first_rank, world_size = self.script_place
-        place = {FIRST_RANK: str(first_rank), RUN_SIZE: str(world_size)}
+        place = {FIRST_RANK: str(0 if self.is_unchanged else first_rank), RUN_SIZE: str(world_size)}
         return place | {RUN_NAME: self.run, VARIABLE: msgspec.json.encode(self).decode()}
 
 

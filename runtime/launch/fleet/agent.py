@@ -45,6 +45,7 @@ from offbeat.runtime.network.hosts import Host, Hosts
 
 log = logging.getLogger("offbeat")
 
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 MAX_JOURNAL_BYTES = 2**24  # after this size, the script begins a new journal file
 MAX_OUTPUT_BYTES = 2**20  # in one read, which is all that a pipe can hold
 
@@ -56,6 +57,7 @@ class Site(NamedTuple):
     port: int
     cores: int
     free_bytes: int
+    gpus: str = ""  # its CUDA_VISIBLE_DEVICES, which Ray sets
 
 
 class Assignment(NamedTuple):
@@ -141,9 +143,8 @@ class MachineAgent:
 
     def describe_site(self) -> Site:
         """Return where the machine will listen, and what its host offers."""
-        return Site(
-            self._address, self._port, system.count_usable_cores(), system.find_free_memory()
-        )
+        cores, gpus = system.count_usable_cores(), os.environ.get(VISIBLE_GPUS, "")
+        return Site(self._address, self._port, cores, system.find_free_memory(), gpus)
 
     def start(self, assignment: Assignment, shares_input: bool = False) -> None:
         """Start the script, which waits for ``allow_start`` before it joins the others.

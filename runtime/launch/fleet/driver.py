@@ -10,13 +10,19 @@ from enum import IntEnum, auto
 from pathlib import Path
 
 from offbeat.core import system
-from offbeat.core.errors import ConfigError, OffbeatError, StorageError
+from offbeat.core.errors import ComputeError, ConfigError, OffbeatError, StorageError
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.engines.ray.job import read_user_variable
 from offbeat.runtime.forking.server import ForkServer
 from offbeat.runtime.launch.fleet import supervised
-from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, MachineUpdate, Site
+from offbeat.runtime.launch.fleet.agent import (
+    VISIBLE_GPUS,
+    Assignment,
+    MachineAgent,
+    MachineUpdate,
+    Site,
+)
 from offbeat.runtime.launch.fleet.display import Display, describe_summary
 from offbeat.runtime.launch.fleet.emulator import Emulator
 from offbeat.runtime.launch.fleet.folder import FINISHED, LOGS, FleetFolder
@@ -198,6 +204,8 @@ class FleetDriver:
 
         Each has LOCAL_RANK 0, so otherwise all would download a data set into one file at once.
         """
+        if self._plan.is_unchanged:  # it has torchrun's LOCAL_RANK, and its barriers need all
+            return True
         address = self._sites[index].address
         first = min(one for one, site in self._sites.items() if site.address == address)
         is_prepared = self._has_started or self.phases[first] >= Phase.OPENED
@@ -213,6 +221,13 @@ class FleetDriver:
         options = {**plan.options, **({"metrics": ""} if index else {})}  # one port
         if self._emulator is not None:
             options["emulation"] = str(self._emulator.folder)
+        variables = make_thread_variables(plan, cores)
+        if plan.is_unchanged:
+            options["maps_devices"] = plan.is_local
+            # LOCAL_RANK counts the host's machines, so each must see the GPUs of all.
+            beside = [site for site in sites.values() if site.address == self._sites[index].address]
+            gpus = dict.fromkeys(gpu for site in beside for gpu in site.gpus.split(",") if gpu)
+            variables |= {VISIBLE_GPUS: ",".join(gpus)} if gpus else {}
         return Assignment(
             name=plan.names[index],
             sites=sites,
@@ -222,8 +237,8 @@ class FleetDriver:
             processes=plan.processes,
             max_restarts=plan.max_restarts,
             options=options,
-            variables=make_thread_variables(plan, cores),
-            has_lost_model=self.records.step > 0,
+            variables=variables,
+            has_lost_model=self.records.step > 0 and not plan.is_unchanged,
             start_method=plan.start_method,
             fork_server=self._fork_server,
         )
@@ -236,7 +251,8 @@ class FleetDriver:
         if self._plan.is_local and self.records.step < GROWING_STEPS and now_s > self._memory_due_s:
             self._memory_due_s = now_s + MEMORY_S
             check_memory_left(self._plan)
-        if now_s > self._hint_due_s and not self._has_started and max(self.phases) is Phase.STARTED:
+        is_unwrapped = max(self.phases) is Phase.STARTED and not self._plan.is_unchanged
+        if now_s > self._hint_due_s and not self._has_started and is_unwrapped:
             self._hint_due_s = math.inf
             self._display.show_line(
                 f"offbeat: {self._plan.script} has not created a DistributedOptimizer yet. If it "
@@ -283,6 +299,10 @@ class FleetDriver:
         self.phases[index], death = Phase.UNPLACED, journal.Died(0.0, why)
         self.records.add(index, death, self._find_time_s(index, death, 0.0))
         name = self._plan.names[index]
+        if self._plan.is_unchanged and not self._plan.max_restarts:
+            self._failure = f"{name} is lost ({why}), which has ended all ranks."
+            self._stop(ComputeError.exit_code)
+            return
         self._display.show_line(
             f"offbeat: {name} is lost ({why}), and restarts where Ray has room."
         )
@@ -296,6 +316,10 @@ class FleetDriver:
         if self._code == INTERRUPTED and code == StorageError.exit_code:
             self._code, self._failure = code, f"{name} has failed to save. Its output is in {path}."
             self._display.show_last_output(index)
+        # The other ranks of an unchanged script may end before the one whose failure ends them.
+        is_cause = self._code == ComputeError.exit_code and code not in (0, self._code, INTERRUPTED)
+        if is_cause and self._plan.is_unchanged:
+            self._code = 0
         if self._code or (not code and self._has_started):
             return
         if code:

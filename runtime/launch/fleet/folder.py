@@ -54,7 +54,7 @@ class FleetFolder:
         self._plan = plan
         self.path = plan.out
         self.states = FleetStates(plan.out, plan.options.get("run", ""))
-        self._keeps_state = plan.options.get("save_every_s") != 0
+        self._keeps_state = plan.options.get("save_every_s") != 0 and not plan.is_unchanged
         found = [name for name in FILES_OF_OTHER_RUNS if (self.path / name).exists()]
         self.has_records = bool(found)
         if found and (obstacle := self._find_obstacle()):
@@ -81,6 +81,8 @@ class FleetFolder:
 
     def _find_obstacle(self) -> str:
         """Return why the folder's run cannot be continued; "" if it can."""
+        if self._plan.is_unchanged:
+            return "--ddp cannot continue, since the script resumes from its own checkpoints"
         if not self.states.path.is_dir():
             return "has no saved state of a fleet"
         with suppress(FileNotFoundError, ValueError):  # its driver was killed
@@ -140,6 +142,8 @@ class FleetFolder:
             "machines": "processes" if plan.engine is None else "Ray actors",
             "nproc_per_node": plan.processes,
         }
+        if plan.is_unchanged:
+            table["launch"]["ddp"] = True
         text = stamp_settings(tomli_w.dumps(table))
         self.replace("experiment.toml", text.encode(errors="replace"))
         (self.path / SUMMARY).unlink(missing_ok=True)  # that of an earlier launch

@@ -67,7 +67,8 @@ class FleetPlan:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
         check_machines(self.fleet.workers, self.options.get("min_replicas", 1), has_mailbox=False)
         majority = self.fleet.workers // 2 + 1
-        check_can_finish(self.fleet, self.options.get("min_replicas", majority))
+        least = 1 if self.is_unchanged else self.options.get("min_replicas", majority)
+        check_can_finish(self.fleet, least)  # an unchanged script ends with its first outage
         if self.pace is not None and not 0 < self.pace < math.inf:
             raise ConfigError(f"--pace must be a positive number such as 4, not {self.pace:g}.")
         if self.pace is not None and not needs_emulation(self.fleet):
@@ -82,6 +83,11 @@ class FleetPlan:
             )
         self.names = [f"w{index}" for index in range(self.fleet.workers)]
         self.start_method = choose_start_method(self.given_start_method, self.is_local)
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the script was given as ``--ddp``."""
+        return bool(self.options.get("is_unchanged"))
 
     @property
     def command(self) -> list[str]:

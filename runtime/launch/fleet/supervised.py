@@ -17,7 +17,7 @@ from offbeat.runtime.distributed.peers.disk.attempts import CURRENT_BATCH
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.reporting.journal import Died, Journal
 from offbeat.runtime.launch.start_method import StartMethod
-from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor, describe_exit
+from offbeat.runtime.launch.supervisor import Supervisor, choose_max_restarts, describe_exit
 
 KILLED = "killed"  # the file exists if the driver has killed the script
 INPUT_VARIABLE = "OFFBEAT_INPUT"  # the descriptor that becomes the script's standard input
@@ -35,7 +35,7 @@ class FleetSupervisor(Supervisor):
         max_restarts: int | None,
         start_method: StartMethod,
     ) -> None:
-        limit = MAX_RESTARTS if max_restarts is None else max_restarts
+        limit = choose_max_restarts(max_restarts, launch)
         super().__init__(arguments, launch, limit, start_method)
         self._journal = Journal()  # a forked script must find the module's own journal closed
         self._journal.open(Path(launch.scratch))
@@ -53,7 +53,8 @@ class FleetSupervisor(Supervisor):
             self._journal.note(Died, why, True)
         while True:
             self._last_code = super()._run_once(restarts + self._kills)
-            if self._is_stopping or not self._last_code or not (scratch / KILLED).exists():
+            is_killed = (scratch / KILLED).exists() and not self._launch.is_unchanged
+            if self._is_stopping or not self._last_code or not is_killed:
                 return self._last_code
             for path in [scratch / KILLED, *scratch.rglob(CURRENT_BATCH)]:  # no batch is to blame
                 path.unlink()
