@@ -3,7 +3,6 @@
 import hashlib
 import logging
 import math
-import re
 from collections.abc import Mapping, Sequence
 from numbers import Real
 from typing import Any, NamedTuple
@@ -52,6 +51,7 @@ from offbeat.runtime.experiment.training import (
     has_outer_rounds,
     is_all_reduce_sgd,
 )
+from offbeat.runtime.experiment.unchanged import is_torch_ddp
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 from offbeat.topologies import TOPOLOGIES, Topology
@@ -318,7 +318,7 @@ def make_setup(
         server_method=server_method,
         method_needs=needs,
         method_notes=[text for text in notes if text and text.startswith(name)],
-        is_ddp=(is_named_ddp(algorithm) or bool(hook)) and method.exact and not options.balance,
+        is_ddp=(is_torch_ddp(algorithm) or bool(hook)) and method.exact and not options.balance,
         hook=hook,
         max_grad_norm=find_max_grad_norm(method, options),
     )
@@ -327,13 +327,6 @@ def make_setup(
     if options.fragments > 1:  # else the settings are those of earlier releases' states
         settings["fragments"] = options.fragments
     return setup
-
-
-def is_named_ddp(algorithm: object) -> bool:
-    """Return whether a spec string or a table has that alias, which the built method forgets."""
-    if isinstance(algorithm, Mapping):
-        algorithm = algorithm.get("name")
-    return isinstance(algorithm, str) and bool(re.match(r"(?i)\s*ddp\s*($|[(:])", algorithm))
 
 
 def find_max_grad_norm(method: object, options: Options) -> float | None:

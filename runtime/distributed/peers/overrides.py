@@ -15,7 +15,6 @@ from offbeat.runtime.distributed.settings import (
     MethodArguments,
     Options,
     find_max_grad_norm,
-    is_named_ddp,
     make_topology,
 )
 from offbeat.runtime.experiment import training
@@ -26,6 +25,7 @@ from offbeat.runtime.experiment.fitting import (
     get_own_topology,
     needs_topology,
 )
+from offbeat.runtime.experiment.unchanged import is_torch_ddp
 from offbeat.topologies.matchings import find_pairing_obstacle
 
 
@@ -93,7 +93,7 @@ def apply_launch_options(
         dropped += lost
     if options.local_steps == 1 and not _takes_local_steps(previous):  # the only possible value
         options = options._replace(local_steps=DEFAULT_LOCAL_STEPS)
-    is_ddp = is_named_ddp(launch.algorithm) or find_hook(method) is not None
+    is_ddp = is_torch_ddp(launch.algorithm) or find_hook(method) is not None
     for key in _list_unusable_options(method, previous, options, is_ddp):
         notes.append(f"{name} cannot use {key}={getattr(options, key)!r}, and runs without it.")
         if getattr(options, key) == getattr(script.options, key):  # else it came from a flag
