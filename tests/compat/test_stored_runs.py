@@ -38,6 +38,7 @@ FORMATS = {  # of each release's checkpoints, the oldest first
     "0.8.0.dev": 6,
     "c7681b32": 6,
     "f6812d40": 6,
+    "4edfb115": 6,
 }
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
 VIRTUAL = [run for run in RUNS if "real" not in EXPECTED[run[0]][run[1]]]

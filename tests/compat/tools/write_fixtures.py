@@ -1,4 +1,4 @@
-"""Write the compatibility fixtures of a release: its stored runs and its public surface.
+"""Write the compatibility fixtures of a release: its stored runs, studies and keys.
 
     python tests/compat/tools/write_fixtures.py NAME [REVISION] [--only RUN ...]
 
@@ -81,11 +81,6 @@ def write_fixtures(name, revision, only):
         options = {"cwd": stored, "env": environment | {"HOME": str(stored)}, "check": True}
         subprocess.run([sys.executable, TOOLS / "stored_runs.py", *only], **options)
         destination.mkdir(parents=True, exist_ok=True)
-        if not only:
-            surface = subprocess.run(
-                [sys.executable, TOOLS / "surface.py"], stdout=subprocess.PIPE, **options
-            )
-            (destination / "surface.json").write_bytes(surface.stdout)
         shutil.move(stored / "expected.json", destination / "expected.json")
         make_relocatable(stored, stored)
         pack(stored, destination)
