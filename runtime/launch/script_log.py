@@ -21,8 +21,10 @@ from typing import Any
 import msgspec
 
 import offbeat
-from offbeat.core.errors import ComputeError
+from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.reporting.journal import journal
+from offbeat.runtime.launch.project_view import VIEW, ProjectView
 
 LOG_VARIABLE = "OFFBEAT_SCRIPT_LOG"  # the log's path
 MAX_HASHED_BYTES = 2**22  # of each file, from its beginning
@@ -101,6 +103,7 @@ class FileWatcher:
             *(os.path.join(os.path.expanduser(one), "") for one in folders if one),
             os.path.join(tempfile.gettempdir(), "torchinductor_"),
         )
+        self._view = os.path.join(os.path.dirname(log_path), VIEW, "")
         self._is_restart = os.environ["TORCHELASTIC_RESTART_COUNT"] != "0"
         self._seen = {(log_path, True, False)}
         self._missing: set[str] = set()
@@ -129,7 +132,9 @@ class FileWatcher:
             with suppress(ValueError):  # it is not the cache of a source file
                 path = importlib.util.source_from_cache(path)
         access = path, is_written, is_writable
-        if access in self._seen or path.startswith(self._ignored):
+        if access in self._seen:
+            return
+        if path.startswith(self._ignored) and not path.startswith(self._view):
             return
         if path in self._missing and not (is_written or os.path.isfile(path)):
             return
@@ -152,11 +157,33 @@ class FileWatcher:
 
 
 def watch_files(own_folders: list[str]) -> None:
-    """Log the files that this process and its forks open, except in offbeat's ``own_folders``."""
-    if log_path := os.environ.get(LOG_VARIABLE):
-        watcher = FileWatcher(log_path, [*own_folders, os.path.dirname(log_path)])
+    """Log the files that this process and its forks open, except in offbeat's ``own_folders``.
+
+    If the study has made a view of the project for this run, keep their writes within it.
+    """
+    if not (log_path := os.environ.get(LOG_VARIABLE)):
+        return
+    view = ProjectView(Path(log_path).parent)
+    launch = read_launch_settings()
+    is_unchanged = launch is not None and launch.is_unchanged
+    if is_unchanged:  # it has a temporary folder of its own
+        own_folders = [*own_folders, tempfile.gettempdir()]
+    watcher = FileWatcher(log_path, [*own_folders, os.path.dirname(log_path)])
+    journal.on_weights = watcher.on_weights
+    if not view.root.exists():
         sys.addaudithook(watcher.on_event)
-        journal.on_weights = watcher.on_weights
+        return
+    from offbeat.runtime.launch.view_guard import ViewGuard
+
+    guard = ViewGuard(view, own_folders, is_strict=is_unchanged)
+    guard.install()
+
+    def guard_and_log(event: str, arguments: tuple[Any, ...]) -> None:
+        if not guard.is_copying:
+            guard.on_event(event, arguments)
+            watcher.on_event(event, arguments)
+
+    sys.addaudithook(guard_and_log)
 
 
 def log_failure(error: BaseException) -> None:
@@ -167,5 +194,8 @@ def log_failure(error: BaseException) -> None:
         if not error.code or not isinstance(error.__context__, Exception):
             return
         error = error.__context__
+    if isinstance(error, ConfigError):  # its lines are written for the user
+        _write_entry(log_path, ScriptFailed(str(error), is_consequence=False))
+        return
     text = f"{type(error).__name__}: {error}".removesuffix(": ")
     _write_entry(log_path, ScriptFailed(" ".join(text.split()), isinstance(error, ComputeError)))
