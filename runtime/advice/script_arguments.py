@@ -1,4 +1,4 @@
-"""``--length`` and ``--tune`` of ``offbeat advise --script``, and their placeholders."""
+"""``--length`` and ``--tune`` of ``offbeat advise`` for a script, and their placeholders."""
 
 import math
 import re
@@ -80,7 +80,7 @@ def write_command(words: Sequence[str], names: Collection[str]) -> str:
             )
     if LENGTH not in names and f"{{{LENGTH}}}" in command:
         raise ConfigError(
-            "--script: its arguments have {length}, which has no value. Pass that of your DDP run "
+            "the script's arguments have {length}, which has no value. Pass that of your DDP run "
             "before --, as in --length 4."
         )
     known = (SEED, OUT, *names)

@@ -1,7 +1,8 @@
-"""The study with which ``offbeat advise --script`` compares the methods for a user's script.
+"""The study with which ``offbeat advise`` compares the methods for a ported or unchanged script.
 
 A first run with ``ddp`` shows whether the links are slow, whether the script accumulates gradients,
-and whether each worker has its own data. The other methods' settings follow from that.
+and whether each worker has its own data. The other methods' settings follow from that. Of an
+unchanged script it also shows whether its batches can be resized, and whether only ``ddp`` runs it.
 """
 
 import json
@@ -24,10 +25,12 @@ from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.experiment.memory import count_neighbours
 from offbeat.runtime.experiment.script_methods import find_script_obstacle
 from offbeat.runtime.experiment.training import can_divide_steps, has_gradient_jobs
+from offbeat.runtime.experiment.unchanged import check_method
+from offbeat.runtime.run.printed_metrics import check_metrics, name_metric
 from offbeat.runtime.studies import race, script_metrics
 from offbeat.runtime.studies.lines import Line, Table, get_curve
 from offbeat.runtime.studies.plan import format_gigabytes
-from offbeat.runtime.studies.script_command import PLACEHOLDER
+from offbeat.runtime.studies.script_command import METRIC, PLACEHOLDER, is_unchanged_cell
 from offbeat.runtime.studies.study_table import Grid
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
@@ -37,7 +40,7 @@ INT4_SHARE = 1 / 8  # of the bytes of float32
 
 
 class Choice(NamedTuple):
-    """A method with its options, whether it divides micro-batches, and its local steps if not 0."""
+    """A method with its options, whether it balances its steps, and its local steps if not 0."""
 
     algorithm: str
     is_balanced: bool = False
@@ -55,12 +58,13 @@ class Request(NamedTuple):
     """The validated options of the command.
 
     Attributes:
-        script: The script's file.
+        script: The script's file, or with ``--ddp`` perhaps its module.
         command: The script with its arguments, as a study spells them.
         fleet: The fleet's text, with its rates and its device.
         length: The value of ``{length}`` for DDP, if there is one.
         candidates: The values to try for each other placeholder.
         further: The spec strings of the user's own entrants.
+        metrics: The texts of ``--metric``; None for a ported script.
     """
 
     script: Path
@@ -69,6 +73,7 @@ class Request(NamedTuple):
     length: float | None
     candidates: Grid
     further: Sequence[str] = ()
+    metrics: Sequence[str] | None = None
 
 
 def make_request(
@@ -79,6 +84,7 @@ def make_request(
     length: str | None = None,
     tune: Sequence[str] = (),
     also: Sequence[str] = (),
+    metrics: Sequence[str] | None = None,
 ) -> Request:
     """Return the request of these options, or raise ConfigError."""
     first_length = None if length is None else parse_length(length)
@@ -91,7 +97,10 @@ def make_request(
             make_part(ALGORITHMS, text), parse_fleet(fleet).workers
         ):
             raise ConfigError(f"--also: {obstacle}")
-    return Request(script, command, fleet, first_length, candidates, also)
+        if metrics is not None:
+            check_method(text, is_balanced=False)
+    check_metrics(metrics or [])
+    return Request(script, command, fleet, first_length, candidates, also, metrics)
 
 
 def complete_fleet_text(text: str, device: str | None) -> str:
@@ -145,10 +154,14 @@ def make_study_table(
     )
     has_seed = any(found[1] == "seed" for found in PLACEHOLDER.finditer(request.command))
     options = {"metric": metric, race.LENGTH: request.length}
+    experiment: Table = {"script": request.command}
+    if request.metrics is not None:
+        experiment = {"ddp": request.command, METRIC: list(request.metrics)}
+    name = request.script.stem if request.script.expanduser().is_file() else request.script.name
     table = {
-        "name": f"{request.script.stem}-advice",
+        "name": f"{name}-advice",
         "seeds": race.RANGE_SEEDS if has_seed else 1,
-        "experiment": {"script": request.command, "fleet": fleet},
+        "experiment": experiment | {"fleet": fleet},
         "zip": [columns],
         race.SECTION: {key: value for key, value in options.items() if value is not None},
     }
@@ -163,12 +176,15 @@ def choose_metric(line: Line, given: str | None) -> str:
     Raises:
         ConfigError: The run has failed or diverged, or has no evaluation that can compare them.
     """
+    option = "--ddp" if is_unchanged_cell(line["settings"]) else "--script"
     if "error" in line:
-        raise ConfigError(f"--script: its first run, with ddp, has failed: {line['error']}")
+        raise ConfigError(f"{option}: its first run, with ddp, has failed: {line['error']}")
+    if given is None and (texts := line["settings"].get(METRIC)):
+        given = name_metric(texts[0])
     names = script_metrics.list_evaluated_names(line)
     if not names:
         raise ConfigError(
-            "--script: it records no evaluation, so the methods' results cannot be compared. "
+            f"{option}: it records no evaluation, so the methods' results cannot be compared. "
             f"{script_metrics.RECORD_EVALUATIONS}"
         )
     if given is not None and given not in names:
@@ -178,19 +194,19 @@ def choose_metric(line: Line, given: str | None) -> str:
     if metric not in names or metric not in line["better"]:
         name = given or names[0]
         raise ConfigError(
-            f'--script: it is not known whether a higher or lower "{name}" is better. Pass '
+            f'{option}: it is not known whether a higher or lower "{name}" is better. Pass '
             f"--set better.{name}=higher or lower."
         )
     assert metric is not None
     if line["final"].get(metric) is None:
         raise ConfigError(
-            f"--script: with ddp, its last {metric} is not finite, so there is no result to match. "
+            f"{option}: with ddp, its last {metric} is not finite, so there is no result to match. "
             "Lower the learning rate, or try several with --tune."
         )
     evaluated, steps = get_curve(line, metric)["step"][-1], line["final"]["step"]
     if evaluated < steps / 2:
         raise ConfigError(
-            f"--script: it last evaluates {metric} at step {evaluated:,} of {steps:,}, so the "
+            f"{option}: it last evaluates {metric} at step {evaluated:,} of {steps:,}, so the "
             "methods' results cannot be compared. Evaluate after the last step too."
         )
     return metric
@@ -201,11 +217,15 @@ def choose_methods(
 ) -> dict[str, Choice]:
     """Return the methods by their labels, each with the settings that suit the run of ``ddp``."""
     summary = json.loads((ddp_folder / "summary.json").read_bytes())
-    workers = summary["workers"]
+    if summary.get("needs_ddp"):
+        return DDP
+    workers, is_unchanged = summary["workers"], "resize_obstacle" in summary
     has_slow_links = _gains_by_int4(fleet, summary, is_encrypted=False)
     is_quantised = _gains_by_int4(fleet, summary, is_encrypted=True)  # as launch sends
     accumulates = sum(worker["batches"] for worker in workers) >= 1.5 * summary["gradients"]
-    balances = accumulates and has_unequal_workers(fleet)
+    can_divide = not summary["resize_obstacle"] if is_unchanged else accumulates
+    balances = can_divide and has_unequal_workers(fleet)
+    resizes = balances and is_unchanged  # there, every method waits for a straggler's steps
 
     def add_options(name: str, *further: str) -> str:
         options = [*(["compressor=int4"] if is_quantised else []), *further]
@@ -218,16 +238,18 @@ def choose_methods(
         "all-reduce": Choice(add_options("allreduce"), balances),
         "async all-reduce": Choice(add_options("async-allreduce", *overlap), balances),
         "AsGrad": Choice(add_options("asgrad"), balances),
-        "delayed Nesterov": Choice(add_options("delayed-nesterov-auto")),
+        "delayed Nesterov": Choice(add_options("delayed-nesterov-auto"), resizes),
         "MoTEF": Choice("motef-pairs", balances),
-        "async DiLoCo": Choice(diloco, local_steps=_choose_local_steps(summary, is_quantised)),
+        "async DiLoCo": Choice(diloco, resizes, _choose_local_steps(summary, is_quantised)),
     }
+    if is_unchanged:
+        del choices["async all-reduce"]
     if summary["has_own_data"]:  # which may or may not be alike
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
         choices["corrected Nesterov"] = Choice(corrected, balances)
     for text in further:
         method = make_part(ALGORITHMS, text)
-        can_balance = can_divide_steps(method) or has_gradient_jobs(method)
+        can_balance = is_unchanged or can_divide_steps(method) or has_gradient_jobs(method)
         label = FILE_REFERENCE.sub(r"\2", text)
         label = text if label in choices else label
         choices[f"{label} as given" if label in choices else label] = Choice(

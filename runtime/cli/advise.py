@@ -12,6 +12,7 @@ from offbeat.runtime.api.shown import ProgressBar, build_table
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
+from offbeat.runtime.launch.modules import find_ddp_script
 
 SHOWN = 5  # the best methods; the page has all
 ARGUMENTS = {"minutes", "folder", "progress", "device", "on_safe_answer", "on_trials"}
@@ -23,8 +24,8 @@ def advise(
         str,
         typer.Argument(
             help="A file such as model.py, whose make() returns (model, loss, dataset); another "
-            "task; an experiment file; or a count of parameters, such as 7B. With --script, "
-            "leave it out."
+            "task; an experiment file; or a count of parameters, such as 7B. With --ddp or "
+            "--script, leave it out."
         ),
     ],
     fleet: Annotated[
@@ -51,7 +52,7 @@ def advise(
     out: Annotated[
         Path,
         typer.Option(
-            help="The output folder. Trials that it has are not repeated. With --script train.py, "
+            help="The output folder. Trials that it has are not repeated. For a script train.py, "
             "the default is runs/train-advice."
         ),
     ] = Path(advising.FOLDER),
@@ -59,7 +60,23 @@ def advise(
         str | None,
         typer.Option(
             help="What the cluster trains on, such as cuda. By default as this machine, and cuda "
-            "for a count of parameters. With --script, the fleet's device comes first."
+            "for a count of parameters. For a script, the fleet's device comes first."
+        ),
+    ] = None,
+    ddp: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SCRIPT",
+            help="An unchanged script or module that trains under torchrun, to emulate with each "
+            "method.",
+        ),
+    ] = None,
+    metric: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="TEXT",
+            help='With --ddp, the text before a number in rank 0\'s output, such as "val loss", or '
+            "a regular expression. It may be repeated, and the first compares the methods.",
         ),
     ] = None,
     script: Annotated[
@@ -70,7 +87,7 @@ def advise(
         str | None,
         typer.Option(
             metavar="NUMBER",
-            help="With --script, the value of {length} in its arguments, such as your epochs. A "
+            help="For a script, the value of {length} in its arguments, such as your epochs. A "
             "method that ends worse than DDP gets longer runs.",
         ),
     ] = None,
@@ -78,7 +95,7 @@ def advise(
         list[str] | None,
         typer.Option(
             metavar="NAME=A,B",
-            help="With --script, the candidates for {NAME} in its arguments, which all methods "
+            help="For a script, the candidates for {NAME} in its arguments, which all methods "
             "try. Repeat it for several names.",
         ),
     ] = None,
@@ -86,7 +103,7 @@ def advise(
         list[str] | None,
         typer.Option(
             metavar="METHOD",
-            help='With --script, a further method to race, such as "rule.py:MyRule". It may be '
+            help='For a script, a further method to race, such as "rule.py:MyRule". It may be '
             "repeated.",
         ),
     ] = None,
@@ -100,6 +117,19 @@ def advise(
 ) -> None:
     """Find the method and settings that train your model soonest on your cluster."""
     release_torch_threads()
+    if ddp is not None and script is not None:
+        raise ConfigError(
+            "--ddp is for an unchanged script, and --script for a ported one. Keep one."
+        )
+    if metric and ddp is None:
+        raise ConfigError(
+            "--metric reads the output of an unchanged script. Pass that with --ddp. For a ported "
+            "one, choose an evaluation with --set advice.metric=NAME."
+        )
+    option = "--script"
+    if ddp is not None:
+        path, module = find_ddp_script(ddp)
+        option, script = "--ddp", Path(module or path)
     if script is not None:
         from offbeat.runtime.advice.script_study import make_request
         from offbeat.runtime.cli.advise_script import advise_script
@@ -108,34 +138,35 @@ def advise(
         unused["minutes"] = None if minutes == advising.MINUTES else str(minutes)
         if options := [key for key, value in unused.items() if value is not None]:
             raise ConfigError(
-                f"--{options[0]} cannot be combined with --script, which decides that itself. If "
+                f"--{options[0]} cannot be combined with {option}, which decides that itself. If "
                 "it is an argument of the script, put it after --."
             )
         if task.startswith("-"):
             raise ConfigError(
-                '--script needs a fleet before --, such as "16 1s bandwidth=1Gbit/s".'
+                f'{option} needs a fleet before --, such as "16 1s bandwidth=1Gbit/s".'
             )
         # Without a task, the parser takes the fleet for it, and the first argument for the fleet.
         words = [] if fleet is None else [fleet, *(arguments or ())]
         out_source = context.get_parameter_source("out")
         folder = None if out_source is None or out_source.name == "DEFAULT" else out
+        metrics = None if ddp is None else metric or []
         request = make_request(
-            script.expanduser(), words, task, device, length, tune or [], also or []
+            script.expanduser(), words, task, device, length, tune or [], also or [], metrics
         )
         advise_script(request, folder, overrides or [])
         return
     if length is not None or tune:
         raise ConfigError(
-            f"{'--tune' if tune else '--length'} is for --script. For a model, pass --steps and "
-            "--optimizer; advise tunes the other methods itself."
+            f"{'--tune' if tune else '--length'} is for --script or --ddp. For a model, pass "
+            "--steps and --optimizer; advise tunes the other methods itself."
         )
     if also:
         raise ConfigError(
-            "--also is for --script. For a model, compare methods with offbeat study."
+            "--also is for --script or --ddp. For a model, compare methods with offbeat study."
         )
     if arguments:
         raise ConfigError(
-            f'"{arguments[0]}" has no use. Put the fleet in quotes, or pass --script for a script.'
+            f'"{arguments[0]}" has no use. Put the fleet in quotes, or pass a script with --ddp.'
         )
     table = advising.read_settings(task)
     stop = None if steps is None else {"steps": steps}

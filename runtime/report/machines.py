@@ -5,10 +5,12 @@ machines left, joined or began to gossip on a new graph.
 
     list_marks                 marks on the curves, where machines left or returned
     tabulate_machines          tables of the machines, their waits for neighbours, and the events
+    tabulate_collectives       a table of an unchanged script's own collectives
     describe_distinct_graphs   an animation of the gossip graph, with a frame for each change
 """
 
 import json
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -28,6 +30,7 @@ from offbeat.runtime.run.loop_folder import (
     read_machines,
 )
 from offbeat.runtime.run.loop_graphs import GRAPH, read_graph
+from offbeat.runtime.studies.lines import Line
 from offbeat.runtime.studies.table import Row
 
 MAX_MARKS = 20  # in one picture; the table of events has the others
@@ -113,6 +116,28 @@ def _make_mark(change: MembershipChange, evaluations: list[Row]) -> MachineMark:
 
 
 # -- Tables --------------------------------------------------------------------------------------
+
+
+def tabulate_collectives(run: str, line: Line) -> list[MachineTable]:
+    """Return the table of the collectives that an unchanged script calls itself, if it does."""
+    total_s = line["final"].get("time_s") or math.inf
+    rows = [
+        [
+            one["line"],
+            one["call"],
+            one["calls"],
+            round(one["seconds"], 2),
+            round(100 * one["seconds"] / total_s, 1),
+        ]
+        for one in line.get("collectives", ())
+    ]
+    columns = [("line", TEXT), ("call", TEXT), ("calls", NUMBER), ("seconds", NUMBER)]
+    table = MachineTable(
+        title=f"The script's own collectives on rank 0 of {run}",
+        columns=[*columns, ("share of the run %", NUMBER)],
+        rows=rows,
+    )
+    return [table] if rows else []
 
 
 def tabulate_machines(folder: Path, max_events: int, run: str = "") -> list[MachineTable]:

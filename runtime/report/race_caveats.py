@@ -7,6 +7,8 @@ from statistics import fmean
 
 from offbeat.runtime.report.race_verdict import (
     RaceVerdict,
+    end_sentence,
+    get_first_line,
     get_recorded,
     join_names,
     name_entrant,
@@ -15,6 +17,7 @@ from offbeat.runtime.studies.lines import get_curve
 from offbeat.runtime.studies.race import LENGTH, LENGTH_FACTORS, MARGIN, Entrant, Race
 
 MIN_EVALUATED_SHARE = 0.98  # of a run's steps, up to its last evaluation
+NOTABLE_SHARE = 0.1  # of a run's time, in the script's own collectives
 NEAR_ZERO = 0.01  # of the distance from DDP's first evaluation to its result
 
 
@@ -27,9 +30,10 @@ def list_race_caveats(verdict: RaceVerdict) -> list[str]:
         *_suggest_options(race, is_tuned=verdict.study.tune is not None),
         *_describe_length_limits(race),
         *_describe_failures(race),
+        *(_describe_port_gains(race) if verdict.is_unchanged else []),
         *_question_metric(race),
         *_describe_seeds(race),
-        *_describe_costs(race),
+        *_describe_costs(race, verdict.is_unchanged),
     ]
 
 
@@ -87,6 +91,30 @@ def _describe_failures(race: Race) -> list[str]:
     return caveats
 
 
+def _describe_port_gains(race: Race) -> list[str]:
+    """Return what the race of an unchanged script leaves out, and what slows its methods."""
+    ddp = get_first_line(race.ddp)
+    caveats = [
+        "async-allreduce is left out, since every rank of an unchanged script takes every step. "
+        "It needs a port to offbeat.DistributedOptimizer, which also survives a lost machine."
+    ]
+    if reason := ddp.get("resize_obstacle"):
+        caveats.append(
+            f"--balance batch-size is left out, so all methods wait for any straggler. "
+            f"{end_sentence(reason)} After a port, fast workers can take more batches."
+        )
+    line = get_first_line(advised := race.winner or race.ddp)
+    calls = line.get("collectives", [])
+    share = sum(call["seconds"] for call in calls) / (line["final"]["time_s"] or math.inf)
+    if share > NOTABLE_SHARE:
+        caveats.append(
+            f"With {name_entrant(advised)}, rank 0 spends {share:.0%} of the time in the script's "
+            f"own collectives, most of it in {calls[0]['call']} at {calls[0]['line']}. All ranks "
+            "wait for each other there, so call it less often."
+        )
+    return caveats
+
+
 def _question_metric(race: Race) -> list[str]:
     """Return the reasons for which the last evaluation may be a poor measure of a model."""
     caveats = []
@@ -104,7 +132,7 @@ def _question_metric(race: Race) -> list[str]:
             "margin. The range of several seeds would be a better one."
         )
     for entrant in filter(None, [race.ddp, race.winner]):
-        line = entrant.lines[entrant.seeds[0]]
+        line = get_first_line(entrant)
         evaluated, steps = get_curve(line, race.metric)["step"][-1], line["final"]["step"]
         if evaluated < MIN_EVALUATED_SHARE * steps:
             caveats.append(
@@ -123,7 +151,7 @@ def _describe_seeds(race: Race) -> list[str]:
     ]
 
 
-def _describe_costs(race: Race) -> list[str]:
+def _describe_costs(race: Race, is_unchanged: bool) -> list[str]:
     caveats = []
     fleet = get_recorded(race.ddp).get("fleet", {})
     text = str(fleet.get("spec", ""))
@@ -133,7 +161,8 @@ def _describe_costs(race: Race) -> list[str]:
         if found[1] != "cpu":
             caveat += " The default rates of a GPU are assumed, and not measured."
         if "rates={}" in text:
-            caveat += " offbeat calibrate --script measures your cluster."
+            option = "--ddp" if is_unchanged else "--script"
+            caveat += f" offbeat calibrate {option} measures your cluster."
         caveats.append(caveat)
     timing = (
         "ddp and its hooks are timed as under torchrun, and the others as under offbeat launch."

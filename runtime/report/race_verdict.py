@@ -5,6 +5,7 @@ The terminal and the report both show these texts.
 
 import json
 import math
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -12,14 +13,16 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology
 from offbeat.runtime.run.loop_folder import TRAINING_LOOP
-from offbeat.runtime.studies.lines import Table
+from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.race import MARGIN, RANGE_SEEDS, Entrant, Race
+from offbeat.runtime.studies.script_command import OWN_FOLDER, list_launch_options
 from offbeat.runtime.studies.search import Setting
 from offbeat.runtime.studies.study import Study
 from offbeat.runtime.studies.table import format_axis_value
 
 DIGITS = 4  # of a result, unless more are needed to tell it from DDP's
 MAX_DIGITS = 10
+OUT_FOLDER = "runs/advised"  # for {out} in an advised command
 
 
 class ResultTable(NamedTuple):
@@ -40,6 +43,22 @@ def join_names(names: Sequence[str]) -> str:
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
+def end_sentence(reason: str) -> str:
+    """Return a reason from a run's summary as a sentence."""
+    return f"{reason[:1].upper()}{reason[1:].rstrip('.')}."
+
+
+def describe_own_models(lines: Mapping[str, Sequence[Line]]) -> str:
+    """Return which of these named settings are judged by one rank's model; "" if none is."""
+    names = [name for name, own in lines.items() if any(one.get("is_own_model") for one in own)]
+    if not names:
+        return ""
+    return (
+        f"For {join_names(names)}, this judges rank 0's own model, which the script evaluates and "
+        "saves. It has the ranks' mean only at the end of a DataLoader's epoch."
+    )
+
+
 def name_entrant(entrant: Entrant) -> str:
     """Return a method's label."""
     return str(entrant.axes.get("label.method") or format_algorithm(entrant.axes))
@@ -51,12 +70,17 @@ def format_algorithm(axes: Setting) -> str:
 
 
 def _is_balanced(axes: Setting) -> bool:
-    return axes.get("balance") in (True, "micro-batches")
+    return axes.get("balance") not in (None, False, "", "none")
 
 
 def get_recorded(entrant: Entrant) -> Table:
     """Return the settings that a method's first successful run has recorded, if there is one."""
     return next((line["recorded"] for line in entrant.lines.values() if "recorded" in line), {})
+
+
+def get_first_line(entrant: Entrant) -> Line:
+    """Return the line of a method's first run."""
+    return entrant.lines[entrant.seeds[0]]
 
 
 def describe_settings(entrant: Entrant) -> str:
@@ -97,6 +121,13 @@ def write_script_lines(axes: Setting, recorded: Mapping[str, object]) -> list[st
     return [f"optimizer = offbeat.DistributedOptimizer({', '.join(words)})"]
 
 
+def write_launch_line(table: Table) -> str:
+    """Return the command that repeats a cell of an unchanged script."""
+    words = ["offbeat", "launch", "--fleet", table["fleet"], *list_launch_options(table)]
+    arguments = [word.replace(OWN_FOLDER, OUT_FOLDER) for word in table["arguments"]]
+    return shlex.join([*words, "--", *arguments] if arguments else words)
+
+
 def is_hook(entrant: Entrant) -> bool:
     """Return whether a method is DDP with one of PyTorch's communication hooks."""
     return "hook" in get_recorded(entrant).get("algorithm", {})
@@ -113,19 +144,34 @@ class RaceVerdict:
         """Whether it advises a method or DDP."""
         return self.race.is_finished and self.race.has_result and bool(self.race.rivals)
 
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the script is run with ``--ddp``."""
+        return self.study.script is not None and self.study.script.is_unchanged
+
     def describe(self) -> str:
         """Return the verdict, with one line for each subject."""
         race = self.race
+        if race.is_finished and (reason := get_first_line(race.ddp).get("needs_ddp")):
+            lines = [
+                f"Keep DDP: no other method can run this script unchanged. {end_sentence(reason)}",
+                "They need a port to offbeat.DistributedOptimizer, and then advise --script.",
+            ]
+            return "\n".join([*lines, *self._describe_launch(race.ddp)])
         if not race.is_finished or (race.has_result and not race.rivals):
             return "There is no verdict yet, since runs are missing. Repeat the command to go on."
         if not race.has_result:
             return self._describe_missing_result()
+        describe_use = self._describe_launch if self.is_unchanged else self._describe_use
         lines = [
             self._describe_ddp() if race.winner is None else self._describe_winner(race.winner),
             self._describe_margin(),
-            *self._describe_use(race.winner or race.ddp),
+            describe_own_models(
+                {name_entrant(one): list(one.lines.values()) for one in self.sort_entrants()}
+            ),
+            *describe_use(race.winner or race.ddp),
         ]
-        return "\n".join(lines)
+        return "\n".join(filter(None, lines))
 
     def _describe_missing_result(self) -> str:
         for seed, error in self.race.ddp.errors.items():
@@ -194,6 +240,15 @@ class RaceVerdict:
         if len(race.seeds) < RANGE_SEEDS:
             return f"{text} With {RANGE_SEEDS} seeds, the range of ddp would decide."
         return f"{text} All seeds gave ddp the same run, so the script seems to ignore {{seed}}."
+
+    def _describe_launch(self, advised: Entrant) -> list[str]:
+        """Return the command that follows the advice for an unchanged script."""
+        assert self.study.script is not None
+        table = self.study.script.make_table(advised.axes, advised.seeds[0])
+        return [
+            "Run it as follows. On real machines, put --hosts gpu1,gpu2 in place of the fleet.",
+            f"  {write_launch_line(table)}",
+        ]
 
     def _describe_use(self, advised: Entrant) -> list[str]:
         """Return how to follow the advice, and which settings of the script it lacks."""

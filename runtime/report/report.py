@@ -20,7 +20,12 @@ from offbeat.runtime.report import sections
 from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
-from offbeat.runtime.report.machines import describe_distinct_graphs, list_marks, tabulate_machines
+from offbeat.runtime.report.machines import (
+    describe_distinct_graphs,
+    list_marks,
+    tabulate_collectives,
+    tabulate_machines,
+)
 from offbeat.runtime.report.race_caveats import list_race_caveats
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.sections import Column, ReportData
@@ -174,7 +179,8 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
             collection, layout, [*with_failures, *failures.values()] if runs else []
         ),
         machines=[
-            table for one, name in folders for table in tabulate_machines(one, MAX_EVENTS, name)
+            *(table for at in shown for table in tabulate_collectives(names[at], runs[at].line)),
+            *(table for one, name in folders for table in tabulate_machines(one, MAX_EVENTS, name)),
         ],
         marks=list_marks([folder for folder, _ in folders]),
     )

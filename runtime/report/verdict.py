@@ -12,7 +12,7 @@ import numpy as np
 
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.report.collection import RunCollection
-from offbeat.runtime.report.race_verdict import format_time, join_names
+from offbeat.runtime.report.race_verdict import describe_own_models, format_time, join_names
 from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.speedups import has_same_fleet, is_ddp
 from offbeat.runtime.report.targets import round_up
@@ -127,6 +127,9 @@ class Verdict:
             self._describe_seeds(leader),
             self._describe_stricter_targets(leader, ddp),
             self._describe_failures(),
+            describe_own_models(
+                {one.name: [run.line for run in one.runs] for one in self._contenders}
+            ),
         ]
         if median(values[0] for values in leader.list_values()) <= self._level:
             lines.append(

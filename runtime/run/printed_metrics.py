@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.metrics import COSTS
-from offbeat.runtime.run.printed_lines import LineWatcher
+from offbeat.runtime.run.printed_lines import MAX_LINE_CHARACTERS, TERMINAL_CODES, LineWatcher
 
 log = logging.getLogger("offbeat")
 
@@ -196,6 +196,15 @@ class Candidates:
             f"{_indent_lines(lines or [self._lines[label] for label in labels])}\n"
             f"Pass the text before the number, as in {_format_option(labels[0])}."
         )
+
+
+def describe_candidates(output: str) -> str:
+    """Return the lines of a script's stored output that a ``--metric`` could read."""
+    candidates = Candidates()
+    for line in TERMINAL_CODES.sub("", output).splitlines():
+        if not line.startswith("offbeat") and len(line) <= MAX_LINE_CHARACTERS:
+            candidates.add(line)
+    return candidates.describe()
 
 
 class MetricReader:

@@ -56,6 +56,7 @@ class CellJob(NamedTuple):
             further computation.
         has_earlier_rates: Whether the study has runs of a release that charged all quantising on a
             GPU at ``gpu_quantise``. A script's new runs must be comparable with them.
+        is_private: Whether a script runs in a private view of the project.
     """
 
     cell: str
@@ -63,6 +64,7 @@ class CellJob(NamedTuple):
     folder: str | None
     metric: str = "loss"
     has_earlier_rates: bool = False
+    is_private: bool = False
 
 
 def run_cell(job: CellJob) -> bytes:

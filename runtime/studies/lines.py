@@ -7,7 +7,10 @@ have ``method_notes``, on what its method has derived from the optimiser.
 
 The line of a script also has ``evaluations``, a second curve, and ``recorded``, the settings in
 its run folder. It may have its ``first_step``, checksums of its ``weights``, and the files that
-were its ``inputs`` and ``outputs``. A later line replaces an earlier one with the same key.
+were its ``inputs`` and ``outputs``, or that it has ``loaded`` as checkpoints. That of an unchanged
+script has the ``UNCHANGED_FIELDS`` of its summary.
+
+A later line replaces an earlier one with the same key.
 """
 
 import hashlib

@@ -18,6 +18,7 @@ from offbeat.runtime.studies.script_metrics import find_directions
 Row = dict[str, Any]
 
 SPECTRAL_GAP = "spectral_gap"  # in the experiment.toml of gossip
+UNCHANGED_FIELDS = ("collectives", "is_own_model", "resize_obstacle", "needs_ddp")
 
 
 def read_rows(path: Path) -> list[Row]:
@@ -53,6 +54,8 @@ def describe_loop_run(folder: Path, settings: Table, rows: Sequence[Row], final:
         "evaluations": {key: [one.get(key) for one in points] for key in evaluated},
         "better": find_directions([*evaluated, *names]),
     }
+    line |= {key: final[key] for key in UNCHANGED_FIELDS if key in final}
+    line["final"].pop("is_own_model", None)
     if SPECTRAL_GAP in settings:
         line["topology"] = {"n": settings["fleet"]["workers"], "gap": settings[SPECTRAL_GAP]}
     return line

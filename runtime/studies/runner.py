@@ -25,7 +25,12 @@ from offbeat.runtime.studies.lines import (
     encode_line,
     start_line,
 )
-from offbeat.runtime.studies.script_checks import OUTDATED, check_target, find_unfair_runs
+from offbeat.runtime.studies.script_checks import (
+    IS_MISTAKE,
+    OUTDATED,
+    check_target,
+    find_unfair_runs,
+)
 from offbeat.runtime.studies.shared_training import group_by_training, run_shared_training
 from offbeat.runtime.studies.stacks import group_into_stacks, run_stack
 from offbeat.runtime.studies.stored import (
@@ -102,8 +107,10 @@ def run_study(
             progress(0, len(work), failed)
             with closing(_run_jobs(study, work, engine, jobs, logged)) as lines:
                 for count, text in enumerate(lines, start=1):
-                    file.add(text)
                     line = study.add_directions(decode_line(text))
+                    if line.get(IS_MISTAKE) and not _has_result(study, done):
+                        raise ConfigError(line["error"])  # it is not stored, so it runs again
+                    file.add(text)
                     done[line["cell"]] = line
                     new_keys.add(line["cell"])
                     failed += "error" in line
@@ -126,6 +133,10 @@ def run_study(
             raise ConfigError(study.describe_missing_scores())
         log.warning("%s", study.describe_missing_scores())
     return [(cell, study.get_result(cell, done)) for cell in wanted]
+
+
+def _has_result(study: Study, done: Done) -> bool:
+    return any(key in done and "error" not in done[key] for key in study.planned)
 
 
 def _plan_fair_runs(
@@ -234,4 +245,5 @@ def _make_job(study: Study, cell: Cell, folder: Path, keeps_folder: bool) -> Cel
         if not keeps_folder:
             return CellJob(cell.key, table, None, study.judge.metric)
         table["record"] = table["record"] | {"trace": True}
-    return CellJob(cell.key, table, str(folder / FOLDERS / cell.key), study.judge.metric)
+    job = CellJob(cell.key, table, str(folder / FOLDERS / cell.key), study.judge.metric)
+    return job._replace(is_private=study.has_private_runs)

@@ -1,14 +1,17 @@
 """Runs the cells of a script's study, each as one ``offbeat launch --fleet``."""
 
+import getpass
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections import deque
 from collections.abc import Generator, Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from offbeat.core import system
@@ -19,17 +22,29 @@ from offbeat.runtime.emulation.fleets import needs_emulation, parse_fleet
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.launch.fleet.plan import FILES
+from offbeat.runtime.launch.project_view import ProjectView
 from offbeat.runtime.launch.script_log import LOG_VARIABLE, LogEntry, ScriptFailed, read_script_log
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.studies.cell import CellJob
 from offbeat.runtime.studies.lines import Line, encode_line, start_line
 from offbeat.runtime.studies.loop_line import describe_loop_run, drop_repeated_steps, read_rows
-from offbeat.runtime.studies.script_command import LAUNCH, OWN_FOLDER, STOP, replace_script_paths
+from offbeat.runtime.studies.script_checks import IS_MISTAKE
+from offbeat.runtime.studies.script_command import (
+    OWN_FOLDER,
+    SCRIPT,
+    STOP,
+    is_unchanged_cell,
+    list_launch_options,
+    replace_script_paths,
+)
 from offbeat.runtime.studies.script_inputs import (
+    DATA_SUFFIXES,
     KEEP_APART,
     describe_files,
     describe_weights,
+    find_continued_checkpoint,
     find_shared_checkpoint,
+    list_loaded_checkpoints,
 )
 from offbeat.workers.fleet.fleet import Fleet
 
@@ -41,12 +56,15 @@ RUN_OFFBEAT = (
     "import runpy; from offbeat.core import system; system.exit_with_parent({pid}); "
     "runpy.run_module('offbeat', run_name='__main__')"
 )
+KERNEL_CACHE = "TORCHINDUCTOR_CACHE_DIR"  # which all runs share, although it is temporary
 POLL_S = 0.1
 STOP_S = 30.0  # for a launch to end its workers, before it is killed
 MEMORY_MARGIN = 1.25
 ERROR_LINE = re.compile(r"(?:^|: )((?:[\w.]+(?:Error|Exception)|\S+: error): .*)")
 OWN_LINE = re.compile(r"(?:\[\w+\] )?offbeat: (.*)")  # from the driver, or from a machine
 MAX_ERROR_LENGTH = 500
+# These errors of a script do not depend on its run's settings.
+COMMON_MISTAKE = re.compile(r"without offbeat\.DistributedOptimizer|which all runs would share")
 
 
 def write_fleet_text(job: CellJob) -> str:
@@ -68,32 +86,62 @@ class Launch:
         self.started_s = time.monotonic()
         self.is_late = False
         clear_run_folder(self.folder)
-        self._log = self.folder.absolute() / SCRIPT_LOG
+        self._log = self.folder.resolve() / SCRIPT_LOG
         self._log.touch()
         self._began_ns = self._log.stat().st_mtime_ns  # on the file system's clock
         if not (self.folder.parent / FIRST_START).exists():
             (self.folder.parent / FIRST_START).touch()
-        table, fleet = job.table, parse_fleet(job.table["fleet"])
-        self.workers = fleet.workers
-        command = [sys.executable, "-P", "-c", RUN_OFFBEAT.format(pid=os.getpid())]
-        command += ["launch", "--fleet", write_fleet_text(job)]
-        for key, text in table.get(LAUNCH, {}).items():
-            command.append(f"--{key.replace('_', '-')}={text}")
-        command += ["--seed", str(table["seed"])] if needs_emulation(fleet) else []
-        command += ["--out", job.folder, "--save-every-s", "0", "--script", table["script"]]
-        (out := self.folder.absolute() / FILES).mkdir()
-        arguments = [word.replace(OWN_FOLDER, str(out)) for word in table["arguments"]]
+        self.workers = parse_fleet(job.table["fleet"]).workers
+        self._view: ProjectView | None = None
+        with ExitStack() as resources:
+            self.process = self._start(resources)
+            self._resources = resources.pop_all()
+
+    def _start(self, resources: ExitStack) -> subprocess.Popen[bytes]:
+        table, folder, directory = dict(self.job.table), self._log.parent, Path.cwd()
+        (folder / FILES).mkdir()
         variables = {LOG_VARIABLE: str(self._log)}
         if STOP in table:
             variables[STOP_AFTER_S] = str(table[STOP]["seconds"])
-        with (self.folder / OUTPUT).open("wb") as output:
-            self.process = subprocess.Popen(
+        if self.job.is_private:
+            script, beside = Path(table[SCRIPT]).expanduser(), []
+            if script.is_file():  # and not a module
+                beside = [script.parent.resolve(), script.resolve().parent]
+                table[SCRIPT] = os.path.relpath(beside[0] / script.name)
+            self._view = view = ProjectView(folder, [directory, *beside])
+            resources.callback(view.close, self._began_ns, folder / FILES)
+            view.build()
+            table["arguments"] = list(map(view.redirect, table["arguments"]))
+            directory = view.locate(directory)
+            variables["PWD"] = str(directory)
+            if "PYTHONPATH" in os.environ:
+                variables["PYTHONPATH"] = view.redirect(os.environ["PYTHONPATH"])
+        if is_unchanged_cell(table):
+            variables["TMPDIR"] = system.make_socket_folder()
+            resources.callback(shutil.rmtree, variables["TMPDIR"], ignore_errors=True)
+            kernels = Path(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")
+            variables[KERNEL_CACHE] = os.environ.get(KERNEL_CACHE, str(kernels))
+        command = [sys.executable, "-P", "-c", RUN_OFFBEAT.format(pid=os.getpid())]
+        command += ["launch", "--fleet", write_fleet_text(self.job), *list_launch_options(table)]
+        if needs_emulation(parse_fleet(table["fleet"])):
+            command += ["--seed", str(table["seed"])]
+        command += ["--out", str(folder)]
+        command += [] if is_unchanged_cell(table) else ["--save-every-s", "0"]
+        arguments = [word.replace(OWN_FOLDER, str(folder / FILES)) for word in table["arguments"]]
+        with (folder / OUTPUT).open("wb") as output:
+            return subprocess.Popen(
                 [*command, "--", *arguments],
+                cwd=directory,
                 env=os.environ | variables,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
             )
+
+    def close(self) -> None:
+        """End the command, keep the files that it has written in its view, and remove the rest."""
+        self.stop()
+        self._resources.close()
 
     @property
     def has_stepped(self) -> bool:
@@ -116,7 +164,7 @@ class Launch:
         line["wall_s"] = time.monotonic() - self.started_s
         entries = read_script_log(self._log)
         script = Path(os.path.abspath(os.path.expanduser(table["script"])))
-        line |= describe_files(entries, script, Path.cwd(), self._began_ns)
+        line |= describe_files(entries, script, Path.cwd(), self._began_ns, self._view)
         line |= describe_weights(entries, table["seed"])
         digests = self.job.table.get("files", {})
 
@@ -130,7 +178,7 @@ class Launch:
             if self.is_late:
                 line["error"] = f"took longer than {limit_s:g} s"
             elif self.process.returncode:
-                line["error"] = self._describe_failure(entries)
+                line |= self._describe_failure(entries)
             if "error" not in line:
                 line |= _read_results(self.folder)
         except OffbeatError as error:
@@ -138,25 +186,50 @@ class Launch:
         return line | self._check_start(line, entries)
 
     def _check_start(self, line: Line, entries: Sequence[LogEntry]) -> Line:
-        """Return an ``error`` if the run has loaded the checkpoint of another, and else nothing."""
+        """Return an ``error`` if the run has resumed a checkpoint, or else what it has loaded."""
+        view, loaded = self._view, list_loaded_checkpoints(entries)
         since_ns = None  # a run that begins at step 0 may well read data that another has cached
         if line.get("first_step") or not self.has_stepped:
             since_ns = (self.folder.parent / FIRST_START).stat().st_mtime_ns
-        if (path := find_shared_checkpoint(entries, since_ns)) is None:
+        shared = [read for read in loaded if view is None or not view.contains(read.path)]
+        if (path := find_shared_checkpoint(shared, since_ns)) is not None:
+            cause = f"has resumed from {path}, which a run of this study has written. {KEEP_APART}"
+            error = f"{line['error']}. It {cause}" if "error" in line else f"the run {cause}"
+            return {"error": error}
+        if view is None:
             return {}
-        cause = f"has resumed from {path}, which a run of this study has written. {KEEP_APART}"
-        return {"error": f"{line['error']}. It {cause}" if "error" in line else f"the run {cause}"}
+        loaded = [read for read in loaded if read.modified_ns < self._began_ns]
+        written = view.list_written(self._began_ns)
+        path = find_continued_checkpoint(loaded, written, self.job.table["arguments"])
+        weights = [read.path for read in loaded if not read.path.endswith(DATA_SUFFIXES)]
+        names = list(dict.fromkeys(os.path.relpath(view.find_original(one)) for one in weights))
+        if path is not None:
+            error = (
+                f"the script resumes from {os.path.relpath(view.find_original(path))}, which an "
+                "earlier run has left in the project. Move that run's checkpoints away, or give "
+                "the script an empty folder for them, as in --save-dir {out}."
+            )
+            return {"error": error, IS_MISTAKE: True}
+        if names and "error" in line and not self.has_stepped:
+            hint = f"It has loaded {names[0]}. If an earlier run has left that, move it away."
+            return {"error": f"{line['error']}\n{hint}"}
+        return {"loaded": names} if names else {}
 
-    def _describe_failure(self, entries: Sequence[LogEntry]) -> str:
+    def _describe_failure(self, entries: Sequence[LogEntry]) -> Line:
         path = self.folder / OUTPUT
         if raised := [entry for entry in entries if isinstance(entry, ScriptFailed)]:
-            why = min(raised, key=lambda entry: entry.is_consequence).error
+            first = min(raised, key=lambda entry: entry.is_consequence)
+            # A run that the study has cut short may only have ended before it printed the metric.
+            is_unmatched = first.error.startswith("--metric") and STOP not in self.job.table
+            if is_unmatched or COMMON_MISTAKE.search(first.error):
+                return {"error": first.error, IS_MISTAKE: True}
+            why = first.error
         else:  # the script's parser, a signal or the driver has ended it
             lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
             errors = [found[1] for line in lines if (found := ERROR_LINE.search(line))]
             ours = [found[1] for line in lines if (found := OWN_LINE.match(line))]
             why = (errors or ours or [f"exit code {self.process.returncode}"])[-1]
-        return f"{why[:MAX_ERROR_LENGTH]} (see {path})"
+        return {"error": f"{why[:MAX_ERROR_LENGTH]} (see {path})"}
 
 
 def clear_run_folder(folder: Path) -> None:
@@ -227,9 +300,11 @@ def run_script_cells(
                     launch.stop()
                 if launch.process.poll() is not None:
                     running.remove(launch)
-                    yield encode_line(launch.read_line(limit_s))
+                    with closing(launch):
+                        line = launch.read_line(limit_s)
+                    yield encode_line(line)
     finally:
         for launch in running:
             launch.process.terminate()
         for launch in running:
-            launch.stop()
+            launch.close()

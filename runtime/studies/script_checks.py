@@ -17,6 +17,7 @@ from offbeat.runtime.studies.study import Study
 from offbeat.runtime.studies.table import get_line_direction
 
 OUTDATED = "outdated"  # in a failed line: the changed file, for which the next study repeats it
+IS_MISTAKE = "is_mistake"  # in a failed line: other runs would fail alike
 TYPO_SIMILARITY = 0.85
 
 
@@ -102,6 +103,11 @@ def list_caveats(lines: Sequence[Line], stop_s: float | None) -> list[str]:
         )
     if step := min((line.get("first_step", 0) for line in lines), default=0):
         caveats.append(f"All runs have resumed a checkpoint, and are timed from step {step}.")
+    elif loaded := [name for line in lines for name in line.get("loaded", ())]:
+        caveats.append(
+            f"The script loads {loaded[0]} before it trains. If that is the checkpoint of an "
+            "earlier run, all runs have continued it; move it away to compare whole runs."
+        )
     if stop_s and (short := sum(line["final"]["time_s"] < stop_s for line in lines)):
         caveats.append(
             f"In {short} of {len(lines)} runs, the script has ended before the {stop_s:g} s of "

@@ -3,10 +3,13 @@
 An axis of such a study is a placeholder such as ``{lr}`` in either of them, a key of the fleet, or
 one of ``METHOD_OPTIONS``, which become options of ``offbeat launch``.
 The command is split into words before any value is inserted, so a value stays one argument.
+
+With ``ddp`` in place of ``script``, the script is unchanged. Its cells then also have ``metric``.
 """
 
 import json
 import math
+import os
 import re
 import shlex
 from collections.abc import Callable, Collection, Mapping
@@ -18,13 +21,17 @@ from typing import Any
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Reads, Spec
 from offbeat.runtime.experiment import files
+from offbeat.runtime.experiment.unchanged import BATCH_SIZE, is_torch_ddp
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS, check_method_options
+from offbeat.runtime.launch.modules import find_ddp_script
+from offbeat.runtime.run.printed_metrics import check_metrics
 from offbeat.runtime.studies.lines import Table
 from offbeat.topologies.saved import SAVED
 from offbeat.workers.fleet.fleet import INLINE_EXAMPLES, TRACE_PREFIX, Fleet
 from offbeat.workers.fleet.fleet_file import FILE_KEY
 
 SCRIPT, FLEET, SEED = "script", "fleet", "seed"
+DDP, METRIC = "ddp", "metric"
 LAUNCH, STOP, OUT = "launch", "stop", "out"
 OWN_FOLDER = "<the run's folder>"  # the value of {out} until the run starts, so that keys lack it
 PLACEHOLDER = re.compile(r"\{\{|\}\}|\{([A-Za-z_][\w.-]*)\}")
@@ -37,13 +44,41 @@ Digester = Callable[[str, Reads], str]  # returns the digest of the file at a pa
 
 def is_script_table(table: object) -> bool:
     """Return whether a study's experiment, or one of its cells, runs a script."""
-    return isinstance(table, Mapping) and SCRIPT in table
+    return isinstance(table, Mapping) and (SCRIPT in table or DDP in table)
+
+
+def is_unchanged_cell(table: Table) -> bool:
+    """Return whether a cell runs its script with ``--ddp``."""
+    return METRIC in table
+
+
+def _is_module(table: Table) -> bool:
+    """Return whether a cell's script is a module's name, without looking at the disk."""
+    text: str = table[SCRIPT]
+    is_name = all(map(str.isidentifier, text.split("."))) and not text.endswith(".py")
+    return is_unchanged_cell(table) and is_name
+
+
+def find_script_file(table: Table) -> Path:
+    """Return the absolute path of a cell's script, also if that is a module."""
+    path = find_ddp_script(table[SCRIPT])[0] if _is_module(table) else table[SCRIPT]
+    return Path(os.path.abspath(os.path.expanduser(path)))
+
+
+def list_launch_options(table: Table) -> list[str]:
+    """Return the options of ``offbeat launch`` for a cell's script, method and metrics."""
+    words = [f"--{DDP if is_unchanged_cell(table) else SCRIPT}", table[SCRIPT]]
+    for key, text in table.get(LAUNCH, {}).items():
+        if not (is_unchanged_cell(table) and text in ("", "none")):  # those are its defaults
+            words += [f"--{key.replace('_', '-')}", text]
+    return words + [word for text in table.get(METRIC, ()) for word in ("--metric", text)]
 
 
 class ScriptCommand:
     """The section ``[experiment]`` of such a study.
 
     Attributes:
+        is_unchanged: Whether the command is given as ``ddp``.
         placeholders: The names that the command and the fleet have in braces.
         stop_s: The seconds after which each run is stopped, if there are any.
 
@@ -52,13 +87,24 @@ class ScriptCommand:
     """
 
     def __init__(self, experiment: Mapping[str, Any]) -> None:
-        known = (SCRIPT, FLEET, STOP, *METHOD_OPTIONS)
+        self.is_unchanged = DDP in experiment
+        if self.is_unchanged and SCRIPT in experiment:
+            raise ConfigError(
+                "experiment: ddp is for an unchanged script, and script for a ported one. Keep one."
+            )
+        if METRIC in experiment and not self.is_unchanged:
+            raise ConfigError(
+                "experiment: metric is for ddp. A ported script records its own, so remove it."
+            )
+        own_keys = (DDP, METRIC) if self.is_unchanged else (SCRIPT,)
+        known = (*own_keys, FLEET, STOP, *METHOD_OPTIONS)
         if unknown := [key for key in experiment if key not in known]:
             raise ConfigError(
                 f"experiment: a study of a script has only {', '.join(known)}, not {unknown[0]}. "
                 f"Make that an argument of the script, and vary it in [grid] as {{{unknown[0]}}}."
             )
-        self._words = split_command(experiment[SCRIPT])
+        self._words = split_command(experiment[own_keys[0]])
+        self._metrics = _read_metrics(experiment.get(METRIC, []))
         self._fleet = experiment.get(FLEET)
         self._method = {key: experiment[key] for key in METHOD_OPTIONS if key in experiment}
         self.stop_s = _read_stop_s(experiment[STOP]) if STOP in experiment else None
@@ -122,10 +168,31 @@ class ScriptCommand:
         if given.get("local_steps") == "":  # the script's own
             del given["local_steps"]
         if method := {key: given[key] for key in METHOD_OPTIONS if key in given}:
-            table[LAUNCH] = {key: _format_option(key, one) for key, one in method.items()}
+            table[LAUNCH] = {key: self._format_option(key, method) for key in method}
+        if self.is_unchanged:
+            table[METRIC] = self._metrics
         if self.stop_s is not None:
             table[STOP] = {"seconds": self.stop_s}
         return table
+
+    def _format_option(self, key: str, method: Mapping[str, Any]) -> str:
+        value = method[key]
+        if key == "balance" and self.is_unchanged and is_torch_ddp(method.get("algorithm")):
+            return "none"  # so that it can be the baseline of methods that all balance
+        if key == "balance" and (value == "" or isinstance(value, bool)):
+            rule = BATCH_SIZE if self.is_unchanged else "micro-batches"
+            return rule if value else "none"  # a table calls "" no balance
+        return _format_value(key, value)
+
+
+def _read_metrics(given: object) -> list[str]:
+    texts = [given] if isinstance(given, str) else given
+    if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
+        raise ConfigError(
+            f'metric must be a text such as "val loss", or a list of them, not {given!r}.'
+        )
+    check_metrics(texts)
+    return texts
 
 
 def _read_stop_s(stop: object) -> float:
@@ -140,12 +207,6 @@ def _read_stop_s(stop: object) -> float:
             f"this is {stop!r}. For a number of steps, use an argument of the script."
         )
     return float(seconds)
-
-
-def _format_option(key: str, value: object) -> str:
-    if key == "balance" and (value == "" or isinstance(value, bool)):
-        return "micro-batches" if value else "none"  # a table calls "" no balance
-    return _format_value(key, value)
 
 
 def split_command(text: object) -> list[str]:
@@ -259,10 +320,13 @@ def replace_script_paths(table: Table, digest: Digester, known: Collection[str] 
         return str(files.rewrite_paths({key: text}, digest)[key])
 
     further = {STOP: table[STOP]} if STOP in table else {}
+    if is_unchanged_cell(table):
+        further[METRIC] = table[METRIC]
     if LAUNCH in table:
         further[LAUNCH] = {key: replace_option(key, text) for key, text in table[LAUNCH].items()}
     return further | {
-        SCRIPT: digest(table[SCRIPT], files.CODE),
+        # A module's files are among the inputs that its runs log.
+        SCRIPT: table[SCRIPT] if _is_module(table) else digest(table[SCRIPT], files.CODE),
         "arguments": list(map(replace_argument, table["arguments"])),
         FLEET: files.rewrite_paths({FLEET: table[FLEET]}, digest)[FLEET],
         SEED: table[SEED],
@@ -273,7 +337,8 @@ def check_cell(table: Table) -> None:
     """Raise ConfigError if ``offbeat launch`` would refuse a cell's script, fleet or method."""
     from offbeat.runtime.emulation.fleets import parse_fleet
 
-    if not Path(table[SCRIPT]).expanduser().is_file():
-        raise ConfigError(f"script: there is no file {table[SCRIPT]}")
+    is_unchanged = is_unchanged_cell(table)
+    if not find_script_file(table).is_file():
+        raise ConfigError(f"{DDP if is_unchanged else SCRIPT}: there is no file {table[SCRIPT]}")
     parse_fleet(table[FLEET])
-    check_method_options(table.get(LAUNCH, {}))
+    check_method_options({**table.get(LAUNCH, {}), "is_unchanged": is_unchanged})

@@ -4,10 +4,12 @@ A line's ``inputs`` has a digest for each of them. Their paths are relative to t
 or to the current one if possible, so that a project can be moved with its results.
 """
 
+import re
 import zipfile
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from offbeat.runtime.launch.project_view import ProjectView
 from offbeat.runtime.launch.script_log import (
     MISSING,
     FileRead,
@@ -21,21 +23,32 @@ from offbeat.runtime.studies.lines import Line
 BESIDE_SCRIPT = "{script}/"
 SETTINGS_SUFFIXES = (".py", ".toml", ".yaml", ".yml", ".json", ".ini", ".cfg", ".gin", ".env")
 CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
+DATA_SUFFIXES = (".npz", ".zip")  # archives that torch.save has not written
 MAX_CHECKSUMS = 1000  # of one run's weights
 KEEP_APART = (
     "Keep each run's checkpoints in its own folder, by an argument such as --save-dir {out}."
 )
 
 
-def describe_files(entries: Sequence[LogEntry], script: Path, folder: Path, began_ns: int) -> Line:
-    """Return the ``inputs`` and ``outputs`` of a run that began at that time in that ``folder``."""
+def describe_files(
+    entries: Sequence[LogEntry],
+    script: Path,
+    folder: Path,
+    began_ns: int,
+    view: ProjectView | None = None,
+) -> Line:
+    """Return the ``inputs`` and ``outputs`` of a run that began at that time in that ``folder``.
+
+    What it has written in its ``view`` is no output, since no other run sees it.
+    """
 
     def name_file(text: str) -> str:
+        path = Path(text) if view is None else view.find_original(text)
         for base, prefix in ((script.parent, BESIDE_SCRIPT), (folder, "")):
             for spelling in (base, base.resolve()):
-                if Path(text).is_relative_to(spelling):
-                    return prefix + str(Path(text).relative_to(spelling))
-        return text
+                if path.is_relative_to(spelling):
+                    return prefix + str(path.relative_to(spelling))
+        return str(path)
 
     outputs = {entry.path for entry in entries if isinstance(entry, FileWritten)}
     reads = [entry for entry in reversed(entries) if isinstance(entry, FileRead)]
@@ -52,6 +65,10 @@ def describe_files(entries: Sequence[LogEntry], script: Path, folder: Path, bega
             outputs.add(path)
         elif path not in outputs and path.isprintable():
             inputs[name_file(path)] = read.digest
+            if view is not None and view.contains(path) and modified_ns >= began_ns:
+                # A subprocess has made it. Another run is due if the project's own file changes.
+                inputs[name_file(path)] = read_version(view.find_original(path))[0]
+    outputs = {path for path in outputs if view is None or not view.contains(path)}
     kept = sorted(path for path in outputs if path.isprintable() and Path(path).exists())
     return {"inputs": inputs, "outputs": list(map(name_file, kept))}
 
@@ -80,23 +97,45 @@ def _is_binary(path: str) -> bool:
         return b"\0" in file.read(1024)
 
 
-def find_shared_checkpoint(entries: Sequence[LogEntry], since_ns: int | None) -> str | None:
-    """Return a checkpoint that a run has started from, although the study's runs write it.
-
-    That is the case if it has changed after it was loaded, or after the time ``since_ns``.
-    """
-    for entry in entries:
-        if isinstance(entry, FileRead) and entry.is_before_training and entry.digest != MISSING:
-            modified_ns = read_version(entry.path)[1]
-            is_rewritten = modified_ns not in (0, entry.modified_ns)
-            is_new = since_ns is not None and entry.modified_ns >= since_ns
-            if (is_rewritten or is_new) and _is_checkpoint(entry.path):
-                return entry.path
-    return None
+def list_loaded_checkpoints(entries: Sequence[LogEntry]) -> list[FileRead]:
+    """Return the files that a run has read before it trained, and that may be checkpoints."""
+    reads = (entry for entry in entries if isinstance(entry, FileRead))
+    early = (read for read in reads if read.is_before_training and read.digest != MISSING)
+    return [read for read in early if _is_checkpoint(read.path)]
 
 
 def _is_checkpoint(path: str) -> bool:
     return path.endswith(CHECKPOINT_SUFFIXES) or zipfile.is_zipfile(path)  # as torch.save writes
+
+
+def find_shared_checkpoint(loaded: Sequence[FileRead], since_ns: int | None) -> str | None:
+    """Return a checkpoint that a run has started from, although the study's runs write it.
+
+    That is the case if it has changed after it was loaded, or after the time ``since_ns``.
+    """
+    for read in loaded:
+        is_rewritten = read_version(read.path)[1] not in (0, read.modified_ns)
+        if is_rewritten or (since_ns is not None and read.modified_ns >= since_ns):
+            return read.path
+    return None
+
+
+def find_continued_checkpoint(
+    loaded: Sequence[FileRead], written: Sequence[Path], arguments: Sequence[str]
+) -> str | None:
+    """Return a checkpoint that a run has loaded and then continued, as epoch-3.pt by epoch-4.pt.
+
+    Pretrained weights and data are not written again. A run may also continue a checkpoint that
+    its ``arguments`` name, unless it overwrites that.
+    """
+    series = {re.sub(r"\d+", "0", str(path)) for path in written}
+    for read in loaded:
+        path = Path(read.path)
+        names = [name for name in (path.name, path.parent.name) if re.search(r"\d", name)]
+        is_named = any(word.rstrip("/").endswith(tuple(names)) for word in arguments)
+        if path in written or (re.sub(r"\d+", "0", read.path) in series and not is_named):
+            return read.path
+    return None
 
 
 class InputChecker:

@@ -23,7 +23,8 @@ DIRECTIONS = (
 )
 NEGATIONS = {"neg", "negative", "minus"}  # they may or may not reverse the other words
 RECORD_EVALUATIONS = (
-    'Every few steps, call optimizer.record(val_loss=...) inside "with optimizer.averaged():".'
+    'Every few steps, call optimizer.record(val_loss=...) inside "with optimizer.averaged():". '
+    "An unchanged script needs a metric in its output instead."
 )
 
 

@@ -22,6 +22,7 @@ from offbeat.runtime.studies.cell import CellJob
 from offbeat.runtime.studies.graphs import GRAPHS
 from offbeat.runtime.studies.lines import Line, decode_line, encode_line, start_line
 from offbeat.runtime.studies.script_cell import clear_run_folder, run_script_cells
+from offbeat.runtime.studies.script_command import find_script_file
 from offbeat.runtime.studies.script_inputs import locate_file
 
 MAX_RETRIES = 3  # of a run whose node or process is lost, as for lack of memory
@@ -47,8 +48,9 @@ def run_script_cells_on_ray(
     work: Sequence[CellJob], jobs: int, limit_s: float, address: str
 ) -> Generator[bytes, None, None]:
     """Yield each cell's encoded line, once its run folder has arrived."""
-    script = Path(os.path.abspath(os.path.expanduser(work[0].table["script"])))
-    root = Path.cwd() if script.is_relative_to(Path.cwd()) else script.parent
+    script = find_script_file(work[0].table)
+    is_module = not Path(work[0].table["script"]).expanduser().is_file()
+    root = Path.cwd() if is_module or script.is_relative_to(Path.cwd()) else script.parent
     study_folder = Path(str(work[0].folder)).parent.parent
     files = {f"code/{name}": one for name, one in shipping.pack_script_folder(script, root).items()}
     for path in (study_folder / GRAPHS).glob("*"):
@@ -108,6 +110,8 @@ def _run_in_copy(files: shipping.Files, limit_s: float, job: CellJob) -> Reply:
             if (room := room - path.stat().st_size) >= 0:
                 packed[name] = path.read_bytes(), path.stat().st_mode
         made = {code / name for name, _ in written}
+        if job.is_private:
+            made = {code / name for name in shipping.read_dates(folder / FILES)}
         script = job.table["script"]
         generated = [name for name in line["inputs"] if code / locate_file(name, script) in made]
         return Reply(line, packed, sorted(paths.keys() - packed.keys()), generated)

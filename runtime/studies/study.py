@@ -193,6 +193,16 @@ class Study:
         return Judge(self.target, by, self.tuned_metric or "loss")
 
     @property
+    def has_private_runs(self) -> bool:
+        """Whether each run of a script gets its own view of the project.
+
+        Only a ported script outside advice does not: a program may go on to read what it wrote.
+        """
+        if self.script is None:
+            return False
+        return self.script.is_unchanged or self.race_options is not None
+
+    @property
     def _first_length(self) -> Setting:
         """The value of ``{length}`` at which all methods of a race begin, if it has one."""
         length = self.race_options and self.race_options.length

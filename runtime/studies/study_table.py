@@ -17,7 +17,7 @@ from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import KEYS
 from offbeat.runtime.experiment.overrides import apply_override
 from offbeat.runtime.studies.lines import Table
-from offbeat.runtime.studies.script_command import is_script_table, locate_script
+from offbeat.runtime.studies.script_command import DDP, SCRIPT, is_script_table, locate_script
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.work.contract import WORK
@@ -150,7 +150,8 @@ def _locate_script_files(table: Table, folder: Path) -> None:
         return fleet if has_placeholder else _locate_value({}, "fleet", fleet, folder)
 
     experiment, grid = table["experiment"], table.get("grid")
-    experiment["script"] = locate_script(experiment["script"], folder)
+    for key in experiment.keys() & {SCRIPT, DDP}:
+        experiment[key] = locate_script(experiment[key], folder)
     if "fleet" in experiment:
         experiment["fleet"] = locate_fleet(experiment["fleet"])
     if isinstance(grid, dict) and isinstance(grid.get("fleet"), list):

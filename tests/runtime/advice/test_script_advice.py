@@ -1,4 +1,4 @@
-"""``advise --script`` for runs whose times and results are known."""
+"""``advise --script`` and ``--ddp`` for runs whose times and results are known."""
 
 import csv
 import json
@@ -33,6 +33,7 @@ class Cluster:
     Attributes:
         methods: For a method's name or hook, its seconds and its last value; or a function of the
             script's options that returns them. A text in their place is an error.
+        unchanged: The fields that the summary of an unchanged script adds.
         runs: The method and the script's options of each launch.
     """
 
@@ -40,6 +41,7 @@ class Cluster:
         self.methods, self.runs, self.recorded = {}, [], {}
         self.metric, self.first_value, self.communicating_s = "val_loss", 9.0, 50
         self.evaluated_share, self.interrupt_at = 1, math.inf
+        self.unchanged = {"resize_obstacle": "", "needs_ddp": "", "collectives": []}
 
     def run_cells(self, work, jobs, limit_s):
         for job in work:
@@ -62,6 +64,9 @@ class Cluster:
         steps = round(120 * float(options.get("epochs", 1)))
         worker = {"batches": steps, "computing_s": 50, "communicating_s": self.communicating_s}
         summary = {"workers": [worker] * 2, "gradients": 2 * steps, "step": steps, "bytes": 1e6}
+        if "metric" in job.table:
+            summary |= self.unchanged
+            line |= self.unchanged | {"is_own_model": name == "motef-pairs"}
         Path(job.folder).mkdir(parents=True, exist_ok=True)
         Path(job.folder, "summary.json").write_text(json.dumps(summary | {"has_own_data": False}))
         recorded = {
@@ -88,6 +93,10 @@ class Cluster:
 
     def advise(self, *words, code=0, fleet=FLEET):
         return self.invoke("advise", "--script", "train.py", fleet, *words, code=code)
+
+    def advise_unchanged(self, *words):
+        fleet = "2 1s stragglers=1x4"
+        return self.invoke("advise", fleet, "--ddp", "train.py", "--metric", "val loss", *words)
 
     def read_verdict(self):
         return collect_data([FOLDER])["answer"].splitlines()
@@ -374,6 +383,65 @@ def test_rates_are_charged_for_the_device_unless_the_fleet_has_its_own(cluster):
     Path("fleet.toml").unlink()
     assert cluster.read_verdict()[0].startswith("Keep DDP")
     assert "contradicts" in cluster.advise("--device", "cpu", fleet="2 1s device=cuda", code=2)
+
+
+def test_an_unchanged_script_gets_its_whole_launch_line(cluster):
+    cluster.communicating_s = 1
+    cluster.methods = {
+        "ddp": (100, 1.0),
+        "motef-pairs": lambda epochs, **_: (5 * int(epochs), 1.0 if epochs == "5" else 2.0),
+    }
+    cluster.unchanged["collectives"] = [
+        {"line": "train.py:41", "call": "all_reduce", "calls": 300, "seconds": 5}
+    ]
+    words = "--metric", "train loss", "--length", "4", "--device", "cpu", *SEEDED
+    output = cluster.advise_unchanged(*words, "--epochs", "{length}", "--save", "{out}/a b")
+    verdict = cluster.read_verdict()
+    assert verdict[0].startswith("Use MoTEF with length=5: it ends as well as ddp, 4.00 times")
+    assert verdict[2].startswith("For MoTEF, this judges rank 0's own model")
+    assert shlex.split(verdict[-1]) == [
+        *("offbeat", "launch", "--fleet"),
+        "2 1s stragglers=1x4 evaluations=free rates={} device=cpu",
+        *("--ddp", "train.py", "--algorithm", "motef-pairs", "--balance", "batch-size"),
+        *("--metric", "val loss", "--metric", "train loss"),
+        *("--", "--seed", "0", "--epochs", "5", "--save", "runs/advised/a b"),
+    ]
+    assert verdict[-1] in output
+    assert "async-allreduce" not in dict(cluster.runs)
+    assert "async-allreduce is left out" in output
+    assert "20% of the time in the script's own collectives" in output
+    rows = collect_data([FOLDER])["machines"][0]["rows"]
+    assert rows == [["train.py:41", "all_reduce", 300, 5, 5]]
+
+
+def test_only_what_can_run_an_unchanged_script_races(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0)}
+    cluster.unchanged["resize_obstacle"] = "it has no DataLoader"
+    output = cluster.advise_unchanged()
+    assert "It has no DataLoader. After a port" in output
+    assert "--balance" not in cluster.read_verdict()[-1]
+
+    cluster.runs.clear()
+    cluster.unchanged["needs_ddp"] = "it uses FSDP"
+    output = cluster.advise_unchanged("--out", "sharded")
+    assert "Keep DDP: no other method can run this script unchanged. It uses FSDP." in output
+    assert "--algorithm ddp --metric 'val loss'" in output
+    assert cluster.runs == [("ddp", {})]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--ddp train.py --script train.py", "Keep one"),
+        ("--script train.py --metric loss", "--set advice.metric=NAME"),
+        ("--ddp missing.py", "--ddp: there is no file"),
+        ("--ddp train.py --metric step", "column of every run"),
+        ("--ddp train.py --also async-allreduce", "an unchanged script cannot"),
+    ],
+)
+def test_a_mistake_about_an_unchanged_script_is_refused_before_any_run(words, message, cluster):
+    assert message in cluster.invoke("advise", FLEET, *words.split(), code=2)
+    assert not cluster.runs
 
 
 @needs_chromium

@@ -111,11 +111,28 @@ def test_a_mistake_is_refused_before_any_run(arguments, sections, message, scrip
         ({"script": "train.py"}, "needs its workers"),
         ({"script": "train.py", "fleet": 2, "task": "mlp"}, "only script, fleet.*not task"),
         ({"script": "train.py", "fleet": 2, "stop": {"steps": 5}}, "only limit a script's time"),
+        ({"script": "train.py", "ddp": "train.py", "fleet": 2}, "Keep one"),
+        ({"script": "train.py", "fleet": 2, "metric": "loss"}, "metric is for ddp"),
+        ({"ddp": "train.py", "fleet": 2, "metric": 1}, "metric must be a text"),
+        ({"ddp": "missing.py", "fleet": 2}, r"ddp: there is no file missing\.py"),
+        ({"ddp": "missing.module", "fleet": 2}, "no runnable module"),
     ],
 )
 def test_the_experiment_has_a_script_and_a_fleet(experiment, message):
     with pytest.raises(ConfigError, match=message):
         Study({"experiment": experiment})
+
+
+def test_an_unchanged_script_balances_by_batch_size_except_with_ddp(script):
+    def plan_unchanged(metric):
+        experiment = {"ddp": script, "fleet": "2 1s", "metric": metric, "balance": True}
+        table = {"experiment": experiment, "grid": {"algorithm": ["ddp", "allreduce"]}}
+        return Study(table).plan({})[1]
+
+    ddp, balanced = plan_unchanged("val loss")
+    assert ddp.table["launch"] == {"algorithm": "ddp", "balance": "none"}
+    assert balanced.table["launch"] == {"algorithm": "allreduce", "balance": "batch-size"}
+    assert plan_unchanged(["val loss"])[0].key == ddp.key != plan_unchanged("loss")[0].key
 
 
 def test_a_cell_depends_on_the_contents_of_its_files_and_not_on_their_place(script, tmp_path):
