@@ -136,7 +136,8 @@ class ProjectView:
 
     def make_private(self, path: Path, keeps_contents: bool = True) -> None:
         """Replace each link by which an absolute path leaves the view. Ranks take turns."""
-        if self.contains(os.path.realpath(path)):
+        # The parent is missing for a moment while another rank replaces its link.
+        if self.contains(os.path.realpath(path)) and path.parent.exists():
             return
         lock = os.open(self.root, os.O_RDONLY)
         try:

@@ -6,9 +6,12 @@ On Linux, Landlock enforces that for subprocesses and compiled libraries too.
 """
 
 import os
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator
+from functools import wraps
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -59,13 +62,14 @@ class ViewGuard(WriteGuard):
         return threading.get_ident() in self._copying
 
     def install(self) -> None:
-        """Guard the writers that raise no audit event."""
+        """Wrap the compiled functions that raise no audit event for their files."""
         self.guard_saving(torch, "save", "f")
         self.guard_saving(torch.serialization, "save", "f")
         if find_spec("safetensors") is not None:
             import safetensors
 
             self.guard_saving(safetensors, "serialize_file", "filename")
+            _audit_loading(import_module("safetensors.torch"))
         if self._is_strict:
             restrict_writes([*self._own, *self._caches, *_make_cache_folders()])
 
@@ -107,6 +111,18 @@ class ViewGuard(WriteGuard):
             self._copying.remove(threading.get_ident())
 
 
+def _audit_loading(module: Any) -> None:
+    """Let the script's log see the checkpoints that ``module.load_file`` reads."""
+    load_file = module.load_file
+
+    @wraps(load_file)
+    def audit_and_load(filename: str | Path, *arguments: Any, **named: Any) -> Any:
+        sys.audit("open", filename, "rb", os.O_RDONLY)
+        return load_file(filename, *arguments, **named)
+
+    module.load_file = audit_and_load
+
+
 def _make_cache_folders() -> Iterator[Path]:
     """Yield the caches that a library may have yet to create, which Landlock would forbid."""
     folders = [Path.home() / ".cache", *([Path.home() / ".triton"] if find_spec("triton") else [])]
@@ -115,6 +131,6 @@ def _make_cache_folders() -> Iterator[Path]:
             folders.append(Path(value))
     for folder in folders:
         nearest = next(filter(os.path.exists, (folder, *folder.parents)))
-        if nearest != folder and os.access(nearest, os.W_OK):
+        if nearest != folder and not folder.suffix and os.access(nearest, os.W_OK):
             folder.mkdir(parents=True, exist_ok=True)
         yield folder

@@ -23,7 +23,8 @@ from offbeat.runtime.studies.lines import Line
 BESIDE_SCRIPT = "{script}/"
 SETTINGS_SUFFIXES = (".py", ".toml", ".yaml", ".yml", ".json", ".ini", ".cfg", ".gin", ".env")
 CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
-DATA_SUFFIXES = (".npz", ".zip")  # archives that torch.save has not written
+DUMP_SUFFIXES = (".pkl", ".pickle", ".npy")  # data, unless a run goes on to write them
+DATA_SUFFIXES = (*DUMP_SUFFIXES, ".npz", ".zip")
 MAX_CHECKSUMS = 1000  # of one run's weights
 KEEP_APART = (
     "Keep each run's checkpoints in its own folder, by an argument such as --save-dir {out}."
@@ -105,7 +106,8 @@ def list_loaded_checkpoints(entries: Sequence[LogEntry]) -> list[FileRead]:
 
 
 def _is_checkpoint(path: str) -> bool:
-    return path.endswith(CHECKPOINT_SUFFIXES) or zipfile.is_zipfile(path)  # as torch.save writes
+    has_suffix = path.endswith(CHECKPOINT_SUFFIXES + DUMP_SUFFIXES)
+    return has_suffix or zipfile.is_zipfile(path)  # as torch.save writes
 
 
 def find_shared_checkpoint(loaded: Sequence[FileRead], since_ns: int | None) -> str | None:
@@ -115,7 +117,8 @@ def find_shared_checkpoint(loaded: Sequence[FileRead], since_ns: int | None) -> 
     """
     for read in loaded:
         is_rewritten = read_version(read.path)[1] not in (0, read.modified_ns)
-        if is_rewritten or (since_ns is not None and read.modified_ns >= since_ns):
+        is_new = since_ns is not None and read.modified_ns >= since_ns
+        if (is_rewritten or is_new) and not read.path.endswith(DUMP_SUFFIXES):
             return read.path
     return None
 

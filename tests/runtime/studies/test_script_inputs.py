@@ -3,9 +3,18 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
-from offbeat.runtime.launch.script_log import LOG_VARIABLE, MISSING, read_script_log, read_version
-from offbeat.runtime.studies.script_inputs import describe_files
+import pytest
+
+from offbeat.runtime.launch.script_log import (
+    LOG_VARIABLE,
+    MISSING,
+    FileRead,
+    read_script_log,
+    read_version,
+)
+from offbeat.runtime.studies.script_inputs import describe_files, find_continued_checkpoint
 
 SCRIPT = """
 import os, sqlite3
@@ -45,3 +54,22 @@ def test_a_file_that_may_be_written_is_an_input_unless_it_changes(tmp_path):
     read = {name: read_version(project / name)[0] for name in ("mapped", "database", "generated")}
     assert files["inputs"] == read | {"absent": MISSING}
     assert files["outputs"] == ["appended", "created", "edited", "emptied"]
+
+
+@pytest.mark.parametrize(
+    ("loaded", "written", "argument", "is_resumed"),
+    [
+        ("snapshot.pt", "snapshot.pt", "snapshot.pt", True),
+        ("out/epoch-3.pt", "out/epoch-10.pt", "out", True),
+        ("out/step-500/optimizer.pt", "out/step-1000/optimizer.pt", "out", True),
+        ("out/step-500/optimizer.pt", "out/step-1000/optimizer.pt", "out/step-500/", False),
+        ("out/epoch-3.pt", "out/epoch-4.pt", "--resume=out/epoch-3.pt", False),
+        ("pretrained.pt", "final.pt", "", False),
+    ],
+)
+def test_a_run_has_resumed_if_it_continues_a_checkpoint_unasked(
+    loaded, written, argument, is_resumed
+):
+    read = FileRead(f"/view/{loaded}", "digest", 0, is_before_training=True)
+    found = find_continued_checkpoint([read], [Path("/view", written)], [argument])
+    assert found == (read.path if is_resumed else None)
