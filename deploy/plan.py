@@ -82,6 +82,7 @@ class Deployment:
         loaders: The data loaders that each process starts.
         launch_options: Those of ``offbeat launch``, if the script has a ``DistributedOptimizer``.
         grace_s: The time from SIGTERM to SIGKILL, for the last save; None for the recipe's default.
+        is_unchanged: Whether the script is a plain one for torchrun, which ``--ddp`` starts.
     """
 
     name: str
@@ -106,6 +107,7 @@ class Deployment:
     loaders: int = 0
     launch_options: Mapping[str, str] = field(default_factory=dict)
     grace_s: int | None = None
+    is_unchanged: bool = False
 
     @property
     def server_mb(self) -> int:
@@ -189,6 +191,8 @@ class Deployment:
         words += self._list_launch_options()
         if self.script is None:
             return ["peer", *words]
+        if self.is_unchanged:  # it chooses its own GPUs
+            return self._launch(self.script, words)
         on = device or ("cuda:0" if self.cuda else "cpu")
         return self._launch(self.script, [*words, "--device", on])
 
@@ -208,7 +212,8 @@ class Deployment:
 
     def _launch(self, script: Script, words: list[str]) -> list[str]:
         several = ["--nproc-per-node", str(script.processes)] if script.processes > 1 else []
-        return ["launch", *words, *several, "--script", script.path, "--", *script.arguments]
+        option = "--ddp" if self.is_unchanged else "--script"
+        return ["launch", *words, *several, option, script.path, "--", *script.arguments]
 
     def known(self, keys: str) -> list[str]:
         """Return the ``--keys`` argument, or nothing if nodes have no keys."""

@@ -152,6 +152,11 @@ def slurm(
         raise ConfigError(
             f"--per-machine must be from 1 to {MAX_TASKS_PER_MACHINE}, not {per_machine}"
         )
+    if plan.is_unchanged and plan.cuda and per_machine > 1:
+        raise ConfigError(
+            "--per-machine shows each task only its own GPUs, but with --ddp a machine's ranks "
+            f"must see all. Pass --nproc-per-node {per_machine} in its place."
+        )
     problem = "is not a Slurm time; write 12:00:00 or 2-00:00:00"
     checked("--time", r"(\d+-)?\d+(:\d+){0,2}", time, problem)
     if partition is not None:
@@ -437,6 +442,7 @@ class CopyPlaces(NamedTuple):
 
     place: str
     first_place: str
+    owners: Mapping[str, str]  # for each node that works in another's copy, that other node
 
 
 def render_ssh_launcher(

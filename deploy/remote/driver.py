@@ -40,11 +40,12 @@ from offbeat.deploy.remote.launcher import (
     NodeState,
     map_nodes,
 )
-from offbeat.deploy.remote.placement import list_logins, propose_host_files, share_hosts
+from offbeat.deploy.remote.placement import NodeShare, list_logins, propose_host_files, share_hosts
 from offbeat.deploy.remote.probing import HostFacts, make_host_error, probe_hosts
 from offbeat.deploy.remote.project import Project
 from offbeat.deploy.remote.project_files import MAX_NAMED
 from offbeat.deploy.remote.request import HostsRequest
+from offbeat.deploy.remote.unchanged import UnchangedFollower
 from offbeat.deploy.remote.variables import (
     WRAPPER,
     describe_uneven_variables,
@@ -187,11 +188,12 @@ class HostsDriver:
                     "apply the changes, run the command again after Ctrl-C or the run's end."
                 )
             stopped = [node for node, state in states.items() if isinstance(state, ExitCode)]
-            to_start = [] if SUCCEEDED in states.values() or CLOSED in states.values() else stopped
+            is_over = SUCCEEDED in states.values() or CLOSED in states.values()
+            to_start = [] if is_over or self._request.is_unchanged else stopped
         else:
             self._prepare_hosts(states)
             states, to_start = dict.fromkeys(record.nodes, RUNNING), record.nodes
-        follower = RunFollower(
+        follower = (UnchangedFollower if self._request.is_unchanged else RunFollower)(
             self.launcher, self._request.out, states, record.min_replicas, record.workdir
         )
         code = follower.run(to_start)
@@ -270,7 +272,7 @@ class HostsDriver:
         facts = probe_hosts(self._logins, request.variables, self._list_crowded_logins())
         candidates = propose_host_files(self._listed, facts, request.processes)
         nodes = [node.name for node in candidates[0].nodes()]
-        given = request.forwarded.get("min_replicas")
+        given = len(nodes) if request.is_unchanged else request.forwarded.get("min_replicas")
         record.min_replicas = given if isinstance(given, int) else count_majority(len(nodes))
         check_machines(len(nodes), record.min_replicas, has_mailbox=False)
         self._check_can_continue(nodes, states)
@@ -322,7 +324,7 @@ class HostsDriver:
 
     def _push_recipe(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> None:
         request = self._request
-        shares, _ = share_hosts(hosts, facts, request.processes)
+        shares, _ = share_hosts(hosts, facts, request.processes, request.is_unchanged)
         plan = Deployment(
             name=self._record.name,
             text="# The settings of this run are in its script.\n",
@@ -331,10 +333,12 @@ class HostsDriver:
             participants=tuple(shares),
             hosts=hosts,
             launch_options={"min_replicas": str(self._record.min_replicas)},
+            is_unchanged=request.is_unchanged,
             grace_s=max(math.ceil(GRACE_S if request.grace_s is None else request.grace_s), 1),
         )
         workdir, layout = self._project.workdir, self._layout
-        places = render.CopyPlaces(layout.place(workdir), layout.place(request.root))
+        owners = {node: share.copy for node, share in shares.items() if share.copy != node}
+        places = render.CopyPlaces(layout.place(workdir), layout.place(request.root), owners)
         files = render.render_ssh_launcher(
             plan,
             self._folder,
@@ -348,7 +352,7 @@ class HostsDriver:
         render.write(files, self._recipe, overwrite=True)
         self._remove_staged_files()  # those of a command that was killed
         try:
-            self._stage_files(list(shares))
+            self._stage_files(shares)
             map_nodes(partial(self.launcher.call, "push"), shares)
         finally:  # this machine may be one of the hosts, and must not keep the others' secrets
             self._remove_staged_files()
@@ -356,20 +360,21 @@ class HostsDriver:
         record.root, record.workdir = str(layout.root), places.place
         record.is_beside_script = workdir != Path.cwd()
         self._write_record()
-        self._describe_kept_files(map_nodes(self._update_copy, shares))
+        self._describe_kept_files(map_nodes(partial(self._update_copy, shares), shares))
 
-    def _stage_files(self, nodes: list[str]) -> None:
+    def _stage_files(self, shares: Mapping[str, NodeShare]) -> None:
         """Write each node's keys, and the wrapper with its environment."""
         places = list(map(self._layout.place, self._project.list_import_folders()))
         (self._recipe / "keys").mkdir(mode=0o700)
-        for node, keys in zip(nodes, make_keys(nodes), strict=True):
-            folders = [f"work-{node}/{place}" for place in places]
+        for node, keys in zip(shares, make_keys(list(shares)), strict=True):
+            folders = [f"work-{shares[node].copy}/{place}" for place in places]
             wrapper = os.fsencode(write_wrapper(self._request.variables, folders))
             unpack_files({**keys, WRAPPER: (wrapper, 0o600)}, self._recipe / "keys" / node)
 
-    def _update_copy(self, node: str) -> list[Path]:
+    def _update_copy(self, shares: Mapping[str, NodeShare], node: str) -> list[Path]:
         """Send a node the files that it lacks, and return those that the run has written there."""
-        update = CopyUpdate(self._project.listing, self._layout, self.launcher.read_listing(node))
+        listing = self._project.listing if shares[node].copy == node else {}
+        update = CopyUpdate(listing, self._layout, self.launcher.read_listing(node))
         with tempfile.TemporaryFile(dir=self._recipe) as archive:
             update.write_archive(archive)
             if b"offbeat-updated" not in self.launcher.call("update", node, archive):

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 NodeStatus = Literal["running", "closed", "dead", "missing", "unreachable"]
 RUNNING: Final = "running"
-CLOSED: Final = "closed"  # its script still runs, but has finished its training
+CLOSED: Final = "closed"  # its script still runs, but has finished its training or its timing
 DEAD: Final = "dead"  # it has ended without an exit code, as after a power cut
 MISSING: Final = "missing"  # its host has lost the run's folder
 UNREACHABLE: Final = "unreachable"  # ssh has failed, so the node may be in any state

@@ -28,12 +28,14 @@ class NodeShare(NamedTuple):
         device: The value of ``--device``. With "cpu", the host file decides.
         threads: For each process; 0 leaves the number as it is.
         is_first: Whether it is the host's first node.
+        copy: The node in whose copy of the project it works.
     """
 
     login: Login
     device: str
     threads: int
     is_first: bool
+    copy: str
 
 
 def list_logins(listed: Hosts | Slots, local_home: Path) -> dict[str, Login]:
@@ -101,9 +103,12 @@ def _find_free_ports(count: int) -> int:
 
 
 def share_hosts(
-    hosts: Hosts, facts: Mapping[str, HostFacts], processes: int
+    hosts: Hosts, facts: Mapping[str, HostFacts], processes: int, is_unchanged: bool = False
 ) -> tuple[dict[str, NodeShare], list[str]]:
-    """Return each node's share, and notes on GPUs that are idle or shared."""
+    """Return each node's share, and notes on GPUs that are idle or shared.
+
+    The ranks of an unchanged script share their host's GPUs and files, as under torchrun.
+    """
     shares, notes = {}, []
     for login in dict.fromkeys(host.login for host in facts.values()):
         entries = [host for host in hosts.hosts if facts[host.name].login == login]
@@ -114,8 +119,10 @@ def share_hosts(
         assigns_gpus = all(host.device == "cpu" for host in entries)
         threads = max(cores // total, 1) if cores and len(nodes) > 1 else 0
         for index, node in enumerate(nodes):
-            device = f"cuda:{index % groups}" if assigns_gpus and groups and nodes[1:] else "cpu"
-            shares[node.name] = NodeShare(login, device, threads, is_first=index == 0)
+            has_own_gpus = assigns_gpus and groups and len(nodes) > 1 and not is_unchanged
+            device = f"cuda:{index % groups}" if has_own_gpus else "cpu"
+            copy = nodes[0].name if is_unchanged else node.name
+            shares[node.name] = NodeShare(login, device, threads, is_first=index == 0, copy=copy)
         if assigns_gpus and gpus not in (0, total):
             notes.append(
                 f"{login.destination} has {gpus} GPUs for {total} processes. For one process on "

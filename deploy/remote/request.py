@@ -84,9 +84,9 @@ class HostsRequest:
     ) -> str:
         """Return the shell command that runs a node, from the run's folder on its host.
 
-        ``place`` is that of the script's ``workdir`` within the node's copy.
+        ``place`` is that of the script's ``workdir`` within the copy.
         """
-        folder = Path(f"work-{node}", place)
+        folder = Path(f"work-{share.copy}", place)
         up = "/".join([".."] * len(folder.parts))
         environment = ["env", f"--chdir={folder}"]
         if share.threads:

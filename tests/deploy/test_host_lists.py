@@ -24,8 +24,8 @@ def project(tmp_path, monkeypatch):
 
 @pytest.fixture
 def parse_request(monkeypatch):
-    def parse_request(line):
-        requests, words = [], ["launch", "--script", "train.py", *shlex.split(line)]
+    def parse_request(line, script="--script"):
+        requests, words = [], ["launch", script, "train.py", *shlex.split(line)]
         monkeypatch.setattr(driver, "run_on_hosts", requests.append)
         monkeypatch.setattr(sys, "argv", words)
         app(words, standalone_mode=False)
@@ -97,6 +97,22 @@ def test_an_ambiguous_or_wrong_list_is_refused_with_its_cause(text, message):
 def test_what_would_be_ignored_is_refused(line, message, parse_request):
     with pytest.raises(ConfigError, match=message):
         parse_request(line)
+
+
+def test_the_slots_of_an_unchanged_script_share_their_gpus_and_files(parse_request):
+    request = parse_request("--hosts a:2,b --metric 'val loss' --metric acc", script="--ddp")
+    listed = read_host_list(request.hosts, request.processes)
+    logins = list_logins(listed, Path())
+    facts = {name: HostFacts(login, 16, 2, name, name, "here") for name, login in logins.items()}
+    (hosts,) = propose_host_files(listed, facts, request.processes)
+    folders = {}
+    for node, share in share_hosts(hosts, facts, 1, request.is_unchanged)[0].items():
+        words = shlex.split(request.build_node_command(node, share, Path.cwd(), "project"))
+        given = deploying.parses(words[words.index("launch") :])
+        assert (given["ddp"], given["device"]) == ("train.py", "cpu")
+        assert list(given["metric"]) == ["val loss", "acc"]
+        folders[node] = words[words.index("env") + 1].removeprefix("--chdir=work-")
+    assert folders == {"a-0": "a-0/project", "a-1": "a-0/project", "b": "b/project"}
 
 
 def test_each_node_gets_its_gpus_its_cores_and_the_options(parse_request):

@@ -42,7 +42,9 @@ while [ -z "$stopping" ]; do
     child=''
     case $status in
         0 | 2 | 3 | 4 | 7 | 126 | 127 | 130) exit "$status" ;;
-{% if plan.launch_options %}
+{% if plan.is_unchanged %}
+        *) exit "$status" ;;  # with --ddp, only all ranks can restart, and the launcher does that
+{% elif plan.launch_options %}
         1 | 6) exit "$status" ;;  # the launcher has used up its own restarts, or cannot save
 {% endif %}
     esac

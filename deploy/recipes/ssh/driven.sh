@@ -13,7 +13,11 @@ read_state() {  # sets state to running, closed (after its training), dead, or t
     $find_it
     if [ -z "\$pid" ]; then
         state=\$(cat "$1.exit" 2>/dev/null)
+{% if plan.is_unchanged %}
+    elif [ -e "$1.done" ]; then  # offbeat calibrate has timed it
+{% else %}
     elif [ "run-$1/summary.json" -nt "$1.code" ]; then
+{% endif %}
         state=closed
     else
         state=running

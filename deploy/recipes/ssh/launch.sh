@@ -115,7 +115,11 @@ END
 find_it='
     pid=
 {% if code %}
-    workdir=work-$node/$(cat "$node.workdir" 2>/dev/null) || true
+    copy=$node
+{% for node, owner in code.owners.items() %}
+    [ "$node" != {{ node }} ] || copy={{ owner }}
+{% endfor %}
+    workdir=work-$copy/$(cat "$node.workdir" 2>/dev/null) || true
 {% endif %}
     own="{{ "--node" if plan.peers else "--name" }} $node "
     [ "$node" != server ] || own=" serve "
