@@ -101,6 +101,9 @@ TokenAuth = Annotated[
 Grace = Annotated[
     int | None, typer.Option(min=1, help="Seconds for a stopped node to save (default: estimated).")
 ]
+Unchanged = Annotated[
+    bool, typer.Option("--ddp", help="The script is an unchanged one for torchrun.")
+]
 IMAGE = "offbeat:latest"
 # Where a container finds the experiment file, and the user's files that are shipped with it.
 IN_CONTAINERS: dict[str, Any] = {"experiment": "/config/experiment.toml", "place": f"/{SHIPPED}"}
@@ -158,16 +161,26 @@ class GraceOption(TypedDict, total=False):
     grace_s: Annotated[Grace, Default(None)]
 
 
+class UnchangedOption(TypedDict, total=False):
+    """For the recipes that can leave all restarts to ``offbeat launch``."""
+
+    ddp: Annotated[Unchanged, Default(False)]
+
+
 class LauncherOptions(OutputOptions, ScriptOptions, ExperimentOptions):
     """The options of every recipe that can run a script."""
 
 
-class SshOptions(LauncherOptions, GraceOption):
+class SshOptions(LauncherOptions, GraceOption, UnchangedOption):
     """The options of the ssh launcher."""
 
 
 class ServiceOptions(LauncherOptions, NodeMemoryOption, ServerMemoryOption, GraceOption):
     """The options of Slurm, systemd and Compose, which also limit memory."""
+
+
+class SlurmOptions(ServiceOptions, UnchangedOption):
+    """The options of Slurm."""
 
 
 class KubernetesOptions(LauncherOptions, ServerMemoryOption, GraceOption):
@@ -201,7 +214,10 @@ def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment
         arguments = "" if options["script_args"] == ADDRESS else options["script_args"]
         script = parse_script(file, arguments, options["nproc_per_node"])
         assert script is not None
+        settings["is_unchanged"] = options.get("ddp", False)
         return plan_script(script, run=options["name"], grace_s=options["grace_s"], **settings)
+    if options.get("ddp"):
+        raise ConfigError(f"--ddp is for a Python script, but {file} is not one. Leave it out.")
     if "script" in options:
         settings["script"] = parse_script(
             options["script"], options["script_args"], options["nproc_per_node"]
@@ -232,7 +248,7 @@ def slurm(
     partition: Annotated[str | None, typer.Option(help="The Slurm partition.")] = None,
     device: Device = "cpu",
     offbeat: Program = "offbeat",
-    **options: Unpack[ServiceOptions],
+    **options: Unpack[SlurmOptions],
 ) -> None:
     """Write a Slurm job script that starts all nodes with new keys, and requeues at its limit."""
     deployment = _plan(file, options, nodes=nodes, device=device, offbeat=offbeat)
@@ -451,7 +467,7 @@ def _write_recipe(
         )
     if recipe != "ssh":  # which sets no limit
         console.print(f"note: {_describe_memory(deployment)}", soft_wrap=True)
-    if deployment.launch_options:
+    if deployment.launch_options and not deployment.is_unchanged:
         has_volume = recipe in ("kubernetes", "kuberay")
         volume = "Each volume (--storage)" if has_volume else "Each run folder"
         console.print(

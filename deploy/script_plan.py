@@ -1,6 +1,6 @@
-"""The ``Deployment`` of a script with ``DistributedOptimizer``, which has no experiment file."""
+"""The ``Deployment`` of a script for ``offbeat launch``, which has no experiment file."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +10,7 @@ from offbeat.deploy.resources import MIN_MEMORY_MB, parse_memory_mb
 from offbeat.deploy.scripts import Script, ship_script
 from offbeat.deploy.shipping import SHIPPED, Shipment
 from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.launch.method_options import check_method_options
 from offbeat.runtime.network.hosts import Hosts
 
 __all__: list[str] = []
@@ -23,6 +24,12 @@ SETTINGS = {
     "save_every_s": SECONDS,
     "max_restarts": r"\d+",
     "metrics": r"([\w.-]+:)?\d+",
+}
+NAME = r"[\w:-]+"
+UNCHANGED_SETTINGS = {
+    **{key: SETTINGS[key] for key in ("timeout_s", "hang_timeout_s", "max_restarts", "metrics")},
+    **dict.fromkeys(("algorithm", "topology", "balance"), NAME),
+    "local_steps": r"[1-9]\d*",
 }
 
 
@@ -39,6 +46,7 @@ def plan_script(
     memory: str = "",
     server_memory: str = "",
     engine: str = "zmq",
+    is_unchanged: bool = False,
     **fields: Any,
 ) -> Deployment:
     """Like ``plan``, for machines that each start ``script``. The ``fields`` are the result's."""
@@ -55,8 +63,12 @@ def plan_script(
     else:
         hosts, names = None, count_names(prefix[1].format(run=name), nodes)
         processes = script.processes
-    options = {"min_replicas": str(len(names) // 2 + 1), **_parse_settings(overrides), "run": name}
-    check_machines(len(names), int(options["min_replicas"]), bool(hosts and hosts.mailbox))
+    if is_unchanged:
+        options = _parse_settings(overrides, UNCHANGED_SETTINGS)
+        check_method_options(options | {"is_unchanged": True})
+    else:
+        options = {"min_replicas": str(len(names) // 2 + 1), **_parse_settings(overrides, SETTINGS)}
+    check_machines(len(names), int(options.get("min_replicas", 1)), bool(hosts and hosts.mailbox))
     shipment = Shipment(place.format(run=name), include)
     shipped = ship_script(script, shipment)
     shipment.check_included()
@@ -78,21 +90,23 @@ def plan_script(
         memory_mb=parse_memory_mb(memory, "--memory") if memory else MIN_MEMORY_MB * processes,
         script=shipped,
         requirements=tuple(requirements),
-        launch_options=options,
+        launch_options=options | {"run": name},
+        is_unchanged=is_unchanged,
         **fields,
     )
 
 
-def _parse_settings(overrides: Sequence[str]) -> dict[str, str]:
+def _parse_settings(overrides: Sequence[str], known: Mapping[str, str]) -> dict[str, str]:
     settings: dict[str, str] = {}
     for text in overrides:
         key, _, value = map(str.strip, text.partition("="))
-        if key not in SETTINGS:
+        if key not in known:
             raise ConfigError(
-                f'--set: a script has no setting "{key}"{suggest_name(key, SETTINGS)} Pass its own '
+                f'--set: a script has no setting "{key}"{suggest_name(key, known)} Pass its own '
                 "options in --script-args."
             )
         if key in settings:
             raise ConfigError(f"--set: {key} is given twice. Keep one.")
-        settings[key] = checked(f"--set {key}", SETTINGS[key], value, "is not a valid number")
+        problem = "is not a plain name" if known[key] == NAME else "is not a valid number"
+        settings[key] = checked(f"--set {key}", known[key], value, problem)
     return settings

@@ -49,6 +49,24 @@ def test_every_machine_launches_the_script_with_the_host_file(recipe):
         assert read_hosts(out / "hosts.toml").hosts[-1].nproc_per_node == 4
 
 
+@pytest.mark.parametrize("recipe", ["ssh", "slurm"])
+def test_an_unchanged_script_keeps_all_gpus_and_is_never_restarted(recipe):
+    out = deploy(recipe, "--ddp", "--set", "algorithm=motef-pairs", "--set", "max_restarts=2")
+    launches = [deploying.parses(one) for one in deploying.command_lines(out) if one[0] == "launch"]
+    assert launches
+    for given in launches:
+        assert given["ddp"].endswith("train.py")
+        assert (given["algorithm"], given["max_restarts"]) == ("motef-pairs", 2)
+        assert (given["script"], given["min_replicas"], given["device"]) == (None, None, "cpu")
+    lost_peer = [out / "keep.sh", "sh", "-c", "echo started; exit 5"]
+    done = subprocess.run(lost_peer, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (5, "started\n")
+    if recipe == "slurm":
+        text = (out / "offbeat.sbatch").read_text()
+        assert text.startswith("#!/bin/bash\n# train")
+        assert re.findall(r"--(?:no-)?(?:requeue|kill|signal=B)(?!-)", text) == ["--no-requeue"]
+
+
 def pretend_versions(monkeypatch, **versions):
     installed = render.version
     monkeypatch.setattr(render, "version", lambda name: versions.get(name) or installed(name))
@@ -120,6 +138,9 @@ def test_a_ray_job_retries_in_the_same_folder_and_can_require_a_token():
         (["slurm", "--set", "lr=1"], "--script-args"),
         (["slurm", "--set", "min_replicas=4"], "number of machines is 3"),
         (["slurm", "--set", "timeout_s=1;ls"], "not a valid number"),
+        (["slurm", "--ddp", "--set", "min_replicas=2"], 'no setting "min_replicas"'),
+        (["slurm", "--ddp", "--set", "algorithm=alreduce"], 'did you mean "allreduce"'),
+        (["slurm", "--ddp", "--device=cuda", "--per-machine=3"], "Pass --nproc-per-node 3"),
     ],
 )
 def test_what_cannot_work_is_refused(words, message):

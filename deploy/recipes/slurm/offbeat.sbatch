@@ -1,12 +1,17 @@
 #!/bin/bash
+{% set survives = plan.launch_options and not plan.is_unchanged %}
 # {{ plan.name }}: {{ plan.about }}. All machines must share this folder. Submit from it: sbatch offbeat.sbatch
 #SBATCH --job-name={{ plan.name }}
 #SBATCH --time={{ time }}
+{% if plan.is_unchanged %}
+#SBATCH --no-requeue
+{% else %}
 #SBATCH --requeue
-{% if plan.launch_options %}
+{% if survives %}
 #SBATCH --no-kill
 {% endif %}
 #SBATCH --signal=B:USR1@{{ grace_s }}
+{% endif %}
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
 {% if separate_server %}
@@ -85,7 +90,7 @@ srun {{ layout }} bash -c 'echo "$SLURM_PROCID $(unused $((OFFBEAT_PORT + SLURM_
     done >hosts.toml
 {% endif %}
 
-{% set options = layout ~ " --kill-on-bad-exit=0 --wait=0 --input=all" ~ (" --no-kill" if plan.launch_options else "") %}
+{% set options = layout ~ " --kill-on-bad-exit=0 --wait=0 --input=all" ~ (" --no-kill" if survives else "") %}
 {% if separate_server %}
 srun --het-group=0 {{ options }} ./task.sh server < <(echo "$archive") &
 steps=($!)
@@ -105,7 +110,7 @@ count_ended() {  # count_ended PATTERN: prints how many of the files NAME.STATUS
 }
 
 # Stops the job once it cannot make progress, so that it does not hold its machines for nothing.
-{% if plan.launch_options %}
+{% if survives %}
 check_nodes() {
     if (({{ tasks }} - $(count_ended '*.[1-9]*') < {{ plan.launch_options.min_replicas }})); then
         echo "offbeat.sbatch: fewer than min_replicas are left; stopping them" >&2
@@ -156,7 +161,7 @@ for step in "${steps[@]}"; do
     wait "$step" || status=$?
 done
 
-{% if plan.launch_options %}
+{% if survives %}
 if (($(count_ended '*.0'))); then
 {% elif plan.peers %}
 if (($(count_ended '*.0') == {{ tasks }})); then
@@ -164,7 +169,7 @@ if (($(count_ended '*.0') == {{ tasks }})); then
 if (($(count_ended server.0))); then
 {% endif %}
     exit 0  # the run is complete
-{% if plan.launch_options %}
+{% if survives %}
 elif (($(count_ended '*.6') && !$(count_ended '*.130'))); then
     echo "offbeat.sbatch: no machine could save its state, so the job is not requeued" >&2
     exit 6
